@@ -46,9 +46,7 @@ log = logging.getLogger(__name__)
 
 
 class ModelSource(NamedTuple):
-    """The location of a model's weights, in the form that `rlzoo.models.policy.load_frozen`
-    takes.
-    """
+    """Where a model's weights are, in the form that `rlzoo.models.policy.load_frozen` takes."""
 
     path: str  # a model directory or a name on the Hugging Face Hub
     # The checkpoint to load the weights from, or None if they are in `path`.

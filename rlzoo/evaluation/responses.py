@@ -482,8 +482,9 @@ def changed_column(stored_row: str, prompt: Prompt) -> str | None:
 
 
 def batch_questions(missing: Iterable[Missing], size: int) -> Iterator[list[Missing]]:
-    """Yields batches of questions that lack at least `size` responses, except for the last
-    batch.
+    """Groups questions into batches with at least `size` missing responses.
+
+    The last batch may have fewer.
     """
     batch: list[Missing] = []
     for question in missing:

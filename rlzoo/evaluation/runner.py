@@ -245,8 +245,10 @@ def generate_responses(
 
 
 def reward_of_run(run: StoredRun) -> DictConfig | None:
-    """The reward that a model was trained with; None if it is unknown or may not be used. Questions
-    with reference answers do not need it."""
+    """Returns the reward that a model was trained with, or None if it is unknown or not allowed.
+
+    A refused reward only causes a warning, since questions with reference answers do not need it.
+    """
     try:
         node = run.component("reward")
     except UserError as error:
@@ -258,14 +260,14 @@ def reward_of_run(run: StoredRun) -> DictConfig | None:
 def choose_reward(
     cfg: DictConfig, suites: Mapping[str, PreparedSuite], trained: DictConfig | None
 ) -> None:
-    """Takes the reward of the run that trained the model, if there are no reference answers and the
-    configured reward needs them.
+    """Falls back on the training run's reward if the configured one lacks reference answers.
 
     Raises:
-        UserError: there is no such reward.
+        UserError: reference answers are missing, and the run has no reward that works without them.
     """
     if not reads_answers(cfg.reward) or all(
-        prompt.answer.strip() and prompt.ground_truth is None  # an object is for the run's reward
+        # A reference answer that is an object or a list is meant for the run's own reward.
+        prompt.answer.strip() and prompt.ground_truth is None
         for suite in suites.values()
         for prompt in suite.prompts
     ):
@@ -278,7 +280,7 @@ def choose_reward(
 
 
 def choose_templates(cfg: DictConfig, source: ModelSource) -> None:
-    """Gives each suite the prompt template of the model, unless it has its own."""
+    """Gives each suite the prompt template that the model trained with, unless it has its own."""
     trained = source.run.component("data.template")
     if trained is None:
         trained = trained_template(source.init_from, source.path)
@@ -294,10 +296,11 @@ def suite_has_answers(name: str, node: DictConfig) -> bool:
 
 
 def generation_conditions(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
-    """The record of the model, the engine and the environment."""
+    """Records the settings and digests of the model, the engine and the environment."""
     config = to_container(cfg, resolve=True)
     model = config["model"]
-    load_config(model["path"], model["trust_remote_code"])  # which explains why a model is missing
+    # Called only as a check: if the model is missing, its error explains why.
+    load_config(model["path"], model["trust_remote_code"])
     weights = model["init_from"] or model_directory(model["path"])
     settings = {
         "model": {"path": weights},
@@ -311,7 +314,7 @@ def generation_conditions(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -
 
 
 def reward_conditions(cfg: DictConfig) -> dict[str, Any]:
-    """The record of the reward, and the package version that scores depend on."""
+    """Records the reward's settings and the version of math-verify, on which scores depend."""
     settings = {"reward": to_container(cfg.reward, resolve=True)}
     record = make_record(settings, Caller.EVALUATION, run_dir=cfg.run_dir)
     return {"math-verify": installed("math-verify"), REWARD: record.to_dict()}
@@ -323,7 +326,7 @@ def write_metrics(
     """Writes `figures.json` and `figures.txt`, and prints the tables.
 
     Args:
-        suites: k, and the columns to group by, of each suite.
+        suites: for each suite, its k and the columns to group the results by.
     """
     with VerifierPool() as pool:
         metrics = {
@@ -337,7 +340,7 @@ def write_metrics(
 
 
 def warn_of_default_reward(cfg: DictConfig) -> None:
-    """For `rescore=` without `reward=`: warns if the responses were graded by another reward."""
+    """Warns if `rescore=` without `reward=` would replace another reward by the default one."""
     source = Path(cfg.rescore).expanduser()
     old = read_conditions(source, evaluated_suites(source)[0])
     differences = changed_conditions(old, reward_conditions(cfg))
@@ -375,11 +378,13 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
 
 
 def start_processes(trainer: DictConfig) -> None:
-    """Starts the processes of an evaluation, with the same launchers as training, and connects
-    them. Each process runs the whole command.
+    """Launches and connects the processes of an evaluation, with the same launchers as training.
+
+    Each process runs the whole command.
 
     Args:
-        trainer: has `accelerator` (auto is replaced), `devices` and `num_nodes`.
+        trainer: the settings `accelerator`, `devices` and `num_nodes`. An `accelerator` of "auto"
+            is resolved in place.
     """
     if trainer.accelerator == "auto":
         trainer.accelerator = "gpu" if why_no_cuda() is None else "cpu"

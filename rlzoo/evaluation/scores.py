@@ -1,4 +1,4 @@
-"""Reads the scores of an evaluation's responses. Imports no PyTorch, which takes seconds."""
+"""Reads the scores of an evaluation's responses, without the slow import of PyTorch."""
 
 import json
 import math
@@ -15,39 +15,47 @@ import pyarrow.parquet as pq
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import scored_mean
 
-CURRENT = "_asked.json"  # ids of the current questions; the folder may have others
-FAILURES = ("ungraded", "environment_error")  # optional columns; either marks an ungraded response
+# This file lists the ids of the suite's current questions. The folder may also have responses to
+# other questions.
+CURRENT = "_asked.json"
+# A response is ungraded if either of these optional columns is set.
+FAILURES = ("ungraded", "environment_error")
 
 
 class Scores(NamedTuple):
     """The scores of a model on a suite."""
 
-    # `reward`; with verdicts also `avg` and `pass`; `unscored`, if these leave out any response
+    # Maps each kind of score to its values by question id. `reward` is always present, `avg` and
+    # `pass` only with verdicts. `unscored`, the share of responses that these scores leave out, is
+    # present only if there are any.
     by_question: dict[str, dict[str, float]]
-    k: int  # responses to each question
+    k: int  # the number of responses to each question
 
 
 class ResponseRange(NamedTuple):
-    """Consecutive responses to a question in a file."""
+    """A range of consecutive responses to one question within a file."""
 
     prompt_id: str
-    row: int  # of the first one in the file
-    first: int  # its index among all responses to the question
+    row: int  # the row of the first response in the file
+    first: int  # the index of the first response among all responses to the question
     size: int
 
 
 class Ungraded(NamedTuple):
-    response: ResponseRange  # alone
-    group: ResponseRange  # with those that were scored together with it
+    response: ResponseRange  # the ungraded response alone
+    group: ResponseRange  # the whole group with which the response was scored
 
 
 def suite_folder(run_dir: Path, suite: str) -> Path:
-    """The folder of its responses; readers of parquet turn the name into a column `suite`."""
+    """Returns the folder of a suite's responses.
+
+    Parquet readers turn its name, `suite=NAME`, into a column `suite`.
+    """
     return run_dir / "responses" / f"suite={suite}"
 
 
 def evaluated_suites(run_dir: Path) -> list[str]:
-    """The suites with responses in an evaluation."""
+    """Returns the names of the suites for which an evaluation has responses."""
     names = [path.name for path in sorted((run_dir / "responses").glob("suite=*"))]
     if not names:
         raise UserError(
@@ -62,7 +70,7 @@ def response_files(folder: Path) -> list[Path]:
 
 
 def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> pyarrow.Table:
-    """These columns of all responses of a folder, and the optional ones that any file has."""
+    """Reads `columns` of all responses in a folder, plus the `optional` ones that any file has."""
     tables = []
     for path in response_files(folder):
         try:
@@ -79,7 +87,10 @@ def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> p
 
 
 def read_graded(folder: Path, *columns: str) -> pyarrow.Table:
-    """`read_columns`, with the column `ungraded`: whether something else than the policy failed."""
+    """Reads columns like `read_columns`, and adds the boolean column `ungraded`.
+
+    A response is ungraded if something other than the policy failed, such as a judge.
+    """
     table = read_columns(folder, *columns, optional=FAILURES)
     ungraded = np.zeros(len(table), bool)
     for name in {*FAILURES} & {*table.column_names}:
@@ -88,9 +99,9 @@ def read_graded(folder: Path, *columns: str) -> pyarrow.Table:
 
 
 def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[Ungraded]]:
-    """The ungraded ones among the first k responses to some questions, by file."""
+    """Lists, by file, the ungraded responses among the first k to each question in `ids`."""
     rows = iter(read_graded(folder, "prompt_id").to_pylist())
-    earlier = Counter[str]()  # responses in the files before
+    earlier = Counter[str]()  # Counts the responses to each question that came earlier.
     ungraded: dict[Path, list[Ungraded]] = {}
     for path in response_files(folder):
         in_file = enumerate(islice(rows, pq.read_metadata(path).num_rows))
@@ -107,7 +118,10 @@ def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[
 
 
 def read_scores(folder: Path, k: int | None = None) -> Scores:
-    """Scores of the current questions, by their first k responses; None: all that each has."""
+    """Reads the scores of the suite's current questions, from the first k responses to each.
+
+    If `k` is None, it is the smallest number of responses that any question has.
+    """
     table = read_graded(folder, "prompt_id", "verdict", "reward")
     if (folder / CURRENT).exists():
         current = {*json.loads((folder / CURRENT).read_text())}
@@ -129,7 +143,7 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
 
 
 def scores_of_question(rows: Sequence[dict[str, Any]], has_verdicts: bool) -> dict[str, float]:
-    """Each kind of `Scores` from the responses to a question; NaN if none has a score."""
+    """Computes each kind of `Scores` for one question. A mean without scored responses is NaN."""
     unverifiable = np.array([row["verdict"] == "unverifiable" for row in rows])
     reward = scored_mean(np.array([row["reward"] for row in rows], float), unverifiable)
     if not has_verdicts:

@@ -1,6 +1,7 @@
 """Means with 95% confidence intervals, over questions and over seeds, and paired differences.
 
-Q questions have k responses each, which differ in their random seed only.
+In shapes, Q is the number of questions and k the number of responses to each. These responses
+differ only in their random seed.
 """
 
 from __future__ import annotations
@@ -10,9 +11,12 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
-from scipy.special import ndtr, ndtri, stdtr, stdtrit  # faster to import than scipy.stats
 
-if TYPE_CHECKING:  # `rlzoo evaluate compare=` runs without PyTorch, whose import takes seconds
+# scipy.special is faster to import than scipy.stats.
+from scipy.special import ndtr, ndtri, stdtr, stdtrit
+
+# PyTorch takes seconds to import, and `rlzoo evaluate compare=` runs without it.
+if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
     from torch import Tensor
 
@@ -21,33 +25,33 @@ QUANTILE = (1 + CONFIDENCE) / 2
 
 
 class Estimate(NamedTuple):
-    """A mean over questions: of scores in [0, 1], or of rewards."""
+    """A mean over questions with its uncertainty, of either scores in [0, 1] or rewards."""
 
     value: float
-    low: float  # of the 95% interval
+    low: float  # `low` and `high` bound the 95% interval.
     high: float
-    stderr: float  # over questions; NaN for a single one
+    stderr: float  # the standard error over questions; NaN if there is only one
 
 
 class Difference(NamedTuple):
     """A mean paired difference of scores, in [-1, 1]."""
 
     value: float
-    low: float  # of the 95% interval
+    low: float  # `low` and `high` bound the 95% interval.
     high: float
-    p_value: float  # of the hypothesis that there is no difference
+    p_value: float  # under the null hypothesis that there is no difference
 
 
 def question_scores(correct: Tensor) -> dict[str, Tensor]:
-    """The score of each question, [Q] float64 in [0, 1], by metric.
+    """Computes avg@k and pass@j for each question, as [Q] float64 in [0, 1] by metric name.
 
     Args:
-        correct: [Q, k] 1 or 0, and NaN for an ungraded response. A question with no other has
-            the score NaN.
+        correct: [Q, k] 1 for a correct response, 0 for a wrong one, and NaN for an ungraded one. A
+            question with only ungraded responses gets the score NaN.
 
     Returns:
-        `avg_at_k`: the share of correct responses; `pass_at_j`, for j = 2, 4, 8 ... and k: the
-        probability that j of them include a correct one (`pass_at_k`).
+        `avg_at_k`, the share of correct responses, and `pass_at_j` for j = 2, 4, 8 ... and k. The
+        latter is the probability that j of the responses include a correct one (see `pass_at_k`).
     """
     from rlzoo.learning.accuracy import pass_at_k
 
@@ -60,20 +64,21 @@ def question_scores(correct: Tensor) -> dict[str, Tensor]:
 
 
 def std_over_runs(correct: Tensor) -> float:
-    """Standard deviation of the score with one response per question, from run to run.
+    """Returns how much the score varies between evaluations with one response per question.
 
-    SOBER (arXiv:2504.07086) reports it "over seeds". NaN for k = 1.
+    The result is a standard deviation, which SOBER (arXiv:2504.07086) reports as "over seeds". It
+    is NaN for k = 1.
 
     Args:
-        correct: [Q, k], see `question_scores`; column i is run i.
+        correct: [Q, k] as for `question_scores`. Each column counts as one evaluation.
     """
     return float(correct.double().nanmean(0).std()) if correct.shape[1] > 1 else math.nan
 
 
 def mean_of_suites(estimates: Sequence[Estimate]) -> Estimate:
-    """The unweighted mean of the scores of several suites, whose errors are independent.
+    """Averages the scores of several suites with equal weights, assuming independent errors.
 
-    The interval is normal, because it is based on many questions.
+    The interval uses the normal distribution, because it is based on many questions.
     """
     count = len(estimates)
     value = sum(suite.value for suite in estimates) / count
@@ -83,19 +88,21 @@ def mean_of_suites(estimates: Sequence[Estimate]) -> Estimate:
 
 
 def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
-    """The mean over questions, which are a sample of all questions that could be asked.
+    """Estimates the mean score, treating the questions as a sample of all possible ones.
 
-    The interval is Wilson's for a share, with Student's quantile. Responses to the same question
-    are not independent, so their number is replaced by the number of independent responses that
-    would have the same standard error over questions. Unlike Student's interval and the bootstrap,
-    it stays within [0, 1] and has a width where all questions are solved, or none: 0 of 30 correct
-    does not prove 0%. The closer the scores are to 0 or 1, the less do further responses to the
-    same questions tell about other questions.
+    The interval is Wilson's interval for a proportion, with Student's quantile. Unlike Student's
+    interval and the bootstrap, it stays within [0, 1], and does not collapse if all questions are
+    solved or none is: 0 of 30 correct does not prove 0%.
+
+    Responses to the same question are not independent. So their number is replaced by the number of
+    independent responses that would have the same standard error over questions. The closer the
+    scores are to 0 or 1, the less further responses to the same questions reveal about other
+    questions.
 
     Args:
         scores: [Q] float64 in [0, 1], such as the share of correct responses. NaN leaves the
             question out.
-        num_responses: responses behind each score.
+        num_responses: the number of responses from which each score was computed.
     """
     values = without_nans(scores)
     count = len(values)
@@ -105,7 +112,8 @@ def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
     if count == 1:
         return Estimate(mean, 0.0, 1.0, math.nan)
     stderr = standard_error(values)
-    uncertain = 4 * float((values * (1 - values)).mean())  # from 0, if all are 0 or 1, to 1
+    # This ranges from 0, if every score is 0 or 1, up to 1, if every score is 0.5.
+    uncertain = 4 * float((values * (1 - values)).mean())
     most = count * (1 + (num_responses - 1) * uncertain)
     independent = min(most, mean * (1 - mean) / stderr**2) if stderr else most
     quantile = float(stdtrit(count - 1, QUANTILE))
@@ -116,11 +124,11 @@ def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
 
 
 def estimate_reward(rewards: ArrayLike) -> Estimate:
-    """The mean reward over questions, whose range is unknown, with Student's interval.
+    """Estimates the mean reward over questions with Student's interval, as its range is unknown.
 
     Args:
-        rewards: [Q] float64, mean reward of the responses to each question; NaN if none has a
-            score, which leaves the question out.
+        rewards: [Q] float64, the mean reward of the responses to each question. A question without
+            any scored response has NaN, and is left out.
     """
     scores = without_nans(rewards)
     if not len(scores):
@@ -135,21 +143,21 @@ def without_nans(values: ArrayLike) -> NDArray[np.float64]:
 
 
 def standard_error(values: ArrayLike) -> float:
-    """Of the mean; NaN for a single value."""
+    """Returns the standard error of the mean, or NaN for a single value."""
     numbers = np.asarray(values, float)
     count = len(numbers)
     return float(np.std(numbers, ddof=1)) / math.sqrt(count) if count > 1 else math.nan
 
 
 def difference(first: ArrayLike, second: ArrayLike) -> Difference:
-    """`first` minus `second` by a paired t-test.
+    """Estimates the mean of `first` minus `second`, and tests it with a paired t-test.
 
     The difficulty of a question cancels out in a pair, so the test detects much smaller differences
     than two separate intervals.
 
     Args:
         first, second: [Q] float64 in [0, 1], scores of the same questions, or of the same seeds, in
-            the same order; Q > 1. A pair with a NaN, which is no score, is left out.
+            the same order; Q > 1. NaN marks a missing score, and its pair is left out.
     """
     differences = without_nans(np.asarray(first, float) - np.asarray(second, float))
     count = len(differences)
@@ -157,9 +165,11 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
         return Difference(math.nan, math.nan, math.nan, math.nan)
     value = float(differences.mean())
     stderr = standard_error(differences)
-    if np.ptp(differences) < 1e-12:  # the t-test needs a variance
+    # All differences are equal, so the t-test, which needs a variance, does not apply.
+    if np.ptp(differences) < 1e-12:
         undetected = 1 - ((1 - CONFIDENCE) / 2) ** (1 / count)
-        p_value = 1.0 if value == 0 else 2.0 ** (1 - count)  # that all signs are equal
+        # This is a sign test: the probability that all differences have the same sign by chance.
+        p_value = 1.0 if value == 0 else 2.0 ** (1 - count)
         low = max(-1.0, value - undetected)
         high = min(1.0, value + undetected)
         return Difference(value, low, high, p_value)
@@ -169,9 +179,10 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
 
 
 def mean_difference(differences: Sequence[Difference]) -> Difference:
-    """The difference of the unweighted means of several suites, whose errors are independent.
+    """Averages the differences of several suites equally, assuming independent errors.
 
-    The intervals of the suites are added as standard errors are; the p-value is normal.
+    The half-widths of the suites' intervals are combined like standard errors. The p-value uses the
+    normal distribution.
     """
     count = len(differences)
     value = float(np.mean([each.value for each in differences]))
@@ -182,8 +193,11 @@ def mean_difference(differences: Sequence[Difference]) -> Difference:
 
 
 def holm(p_values: Sequence[float]) -> list[float]:
-    """p-values corrected for their number (Holm, 1979): the chance that any true hypothesis gets
-    one below 0.05 is at most 5%, however the tests depend on each other."""
+    """Corrects p-values for multiple comparisons (Holm, 1979).
+
+    The chance that any true null hypothesis gets a corrected p-value below 0.05 is at most 5%,
+    however the tests depend on each other.
+    """
     order = np.argsort(p_values)
     scaled = np.asarray(p_values, float)[order] * np.arange(len(order), 0, -1)
     corrected = np.minimum(1.0, np.maximum.accumulate(scaled))
@@ -191,15 +205,17 @@ def holm(p_values: Sequence[float]) -> list[float]:
 
 
 def student_quantile(count: int) -> float:
-    """Half the width of the 95% interval of a mean of `count` values, in standard errors; 0 below
-    two values."""
+    """Returns the half-width, in standard errors, of the 95% interval of `count` values' mean.
+
+    It is 0 for fewer than two values.
+    """
     return float(stdtrit(count - 1, QUANTILE)) if count > 1 else 0.0
 
 
 def mean_and_margin(values: ArrayLike) -> tuple[float, float]:
-    """The mean over seeds, and half the width of its 95% interval (Student's t).
+    """Returns the mean and the half-width of its 95% interval (Student's t).
 
-    The second number is NaN for a single value.
+    The half-width is NaN for a single value.
     """
     numbers = np.asarray(values, float)
     quantile = float(stdtrit(len(numbers) - 1, QUANTILE))
@@ -207,10 +223,10 @@ def mean_and_margin(values: ArrayLike) -> tuple[float, float]:
 
 
 def seed_interval(values: ArrayLike) -> tuple[float, float]:
-    """The 95% interval of the mean over seeds (Student's t), from three seeds on.
+    """Returns the 95% interval of the mean over three or more seeds (Student's t).
 
-    That of two seeds would be 13 times as wide as their distance and say nothing, so they stand for
-    themselves: the smaller and the larger value. NaN for a single seed.
+    For two seeds, it returns the smaller and the larger value instead, since their interval would
+    be 13 times as wide as their distance and say nothing. For a single seed, it returns NaN.
     """
     numbers = np.asarray(values, float)
     if len(numbers) == 2:
@@ -220,15 +236,20 @@ def seed_interval(values: ArrayLike) -> tuple[float, float]:
 
 
 def interval_name(seeds: Iterable[int]) -> str:
-    """What `seed_interval` is, for these numbers of seeds; empty for single seeds."""
+    """Returns the legend text that describes `seed_interval` for these numbers of seeds.
+
+    The text is empty if every number is 1.
+    """
     counts = {*seeds}
     names = ["95% interval over seeds"] if max(counts, default=0) > 2 else []
     return ", ".join([*names, *(["range of two seeds"] if 2 in counts else [])])
 
 
 def format_mean(values: Sequence[float], decimals: int = 1) -> str:
-    """The mean over seeds with `seed_interval`: "61.2 ± 5.9", of two seeds "49.2 (44.5–53.9)"; "-"
-    without values."""
+    """Formats the mean over seeds with its `seed_interval`, as in "61.2 ± 5.9".
+
+    Two seeds give their range, as in "49.2 (44.5–53.9)", and no values give "-".
+    """
     if not values:
         return "-"
     mean = float(np.mean(values))
@@ -240,7 +261,7 @@ def format_mean(values: Sequence[float], decimals: int = 1) -> str:
 
 
 def format_ratio(ratios: Sequence[float]) -> str:
-    """The geometric mean of ratios with `seed_interval`: "1.50 (1.20–1.88)"."""
+    """Formats the geometric mean of ratios with its `seed_interval`: "1.50 (1.20–1.88)"."""
     logs = np.log(ratios)
     low, high = np.exp(seed_interval(logs))
     text = f"{math.exp(logs.mean()):.2f}"
@@ -248,10 +269,10 @@ def format_ratio(ratios: Sequence[float]) -> str:
 
 
 def majority(num_correct: int, wrong: Sequence[int]) -> float:
-    """Whether the most frequent answer is correct; the expected value if several answers tie.
+    """Returns 1 if the most frequent answer is correct, else 0; for a tie, the expected value.
 
     Args:
-        num_correct: responses with the correct answer.
+        num_correct: the number of responses with the correct answer.
         wrong: number of responses for each wrong answer; responses without an answer do not vote.
     """
     if num_correct == 0 or num_correct < max(wrong, default=0):

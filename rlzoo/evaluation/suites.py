@@ -39,27 +39,30 @@ from rlzoo.utils.values import AtLeast0, AtLeast1, NonNegative, PathText, ShareA
 
 log = logging.getLogger(__name__)
 
-SMALL = 100  # questions; in a smaller suite one correct answer changes the score by over a point
-MANY = 32  # default k of a small suite; SOBER asks for 30 seeds on AIME
-FEW = 4  # default k of other suites
-SOBER = SamplingParams(temperature=0.8, max_response_tokens=32768, top_p=0.9)  # arXiv:2504.07086
+# A suite with fewer questions counts as small: one answer changes its score by over a point.
+SMALL = 100
+# The default number of responses per question in a small suite. SOBER asks for 30 seeds on AIME.
+MANY = 32
+FEW = 4  # the default number of responses per question in a larger suite
+# The sampling settings that the paper SOBER recommends (arXiv:2504.07086).
+SOBER = SamplingParams(temperature=0.8, max_response_tokens=32768, top_p=0.9)
 
 
 class PreparedSuite(NamedTuple):
     """A suite with all settings resolved for a model."""
 
     prompts: list[Prompt]  # tokenized
-    k: int  # responses to each
+    k: int  # the number of responses to each prompt
     params: SamplingParams
-    by: tuple[str, ...]  # see `Suite`
+    by: tuple[str, ...]  # the columns of the data set by which results are grouped
 
     @property
     def longest_prompt(self) -> int:
-        """Tokens."""
+        """The number of tokens in the longest prompt."""
         return max(len(prompt.token_ids) for prompt in self.prompts)
 
     def metrics(self, rollouts: Rollouts) -> dict[str, float]:
-        """Columns of metrics.csv after `val/NAME/`."""
+        """Computes the suite's metrics, which metrics.csv stores under `val/NAME/`."""
         metrics: dict[str, float] = {}
         if rollouts.has_verdicts:
             scores = question_scores(grades(rollouts).view(-1, self.k))
@@ -76,7 +79,10 @@ class PreparedSuite(NamedTuple):
         }
 
     def group_scores(self, rollouts: Rollouts) -> dict[str, float]:
-        """avg@k, or without verdicts the mean reward, for each value of the columns `by`."""
+        """Computes avg@k for each value of the columns in `by`.
+
+        If the reward gives no verdicts, it computes the mean reward instead.
+        """
         name = f"avg_at_{self.k}" if rollouts.has_verdicts else "reward"
         if rollouts.has_verdicts:
             scores = grades(rollouts).view(-1, self.k).nanmean(1)
@@ -97,19 +103,19 @@ class PreparedSuite(NamedTuple):
 class Suite:
     """Questions with reference answers, and settings for the responses.
 
-    `rlzoo evaluate` replaces None by the defaults of SOBER, validation during training by
-    the settings of the run's validation split.
+    For settings that are None, `rlzoo evaluate` uses the defaults of the paper SOBER. Validation
+    during training uses the settings of the run's validation split instead.
 
     Args:
         data: source of the questions.
-        path: a local copy for `data` to read.
-        files: possible names of a local copy, see `find_copy`.
+        path: a local copy of the data set, which `data` reads.
+        files: the file names under which to search for a local copy; see `find_copy`.
         split: which split of the data to use.
-        k: responses to each question.
-        temperature, top_p, top_k, max_response_tokens: of sampling.
+        k: the number of responses to each question.
+        temperature, top_p, top_k, max_response_tokens: the settings for sampling the responses.
         stop: texts that end a response.
         by: columns of the source to group results by, such as subject and level.
-        every: rollout steps between two validations during training.
+        every: the number of rollout steps between two validations during training.
     """
 
     def __init__(
@@ -145,19 +151,19 @@ class Suite:
         self.sampling = {name: value for name, value in sampling.items() if value is not None}
 
     def questions(self, name: str) -> Sequence[Prompt]:
-        """The questions without tokens; errors name the keys of the suite with this name."""
+        """Loads the untokenized questions. Errors cite the settings under `eval.NAME`."""
         try:
             return self.data.load(self.split)
         except UserError as error:
             raise UserError(use_suite_keys(name, str(error))) from error
 
     def prompts(self, name: str, tokenizer: PreTrainedTokenizerBase) -> list[Prompt]:
-        """The tokenized questions, with ids `NAME/ID`.
+        """Returns the tokenized questions, with ids of the form `NAME/ID`.
 
         Long questions are not dropped: scores on fewer questions are not comparable.
 
         Args:
-            name: of the suite.
+            name: the suite's name.
         """
         questions = self.questions(name)
         columns = {column for prompt in questions for column in prompt.row}
@@ -184,7 +190,7 @@ class Suite:
         return prompts
 
     def group_columns(self, prompts: Sequence[Prompt]) -> tuple[str, ...]:
-        """`by`; without it the column `data_source`, if it names several sources."""
+        """Returns the columns to group results by: `by`, or `data_source` for a mixture."""
         has_sources = prompts[0].source is not None and SOURCE_COLUMN in prompts[0].row
         return self.by or ((SOURCE_COLUMN,) if has_sources else ())
 
@@ -192,7 +198,10 @@ class Suite:
         return defaults._replace(**self.sampling)
 
     def prepare(self, name: str, data: RolloutDataModule) -> PreparedSuite:
-        """The suite for validation during training. The engine makes room for its sequences."""
+        """Prepares the suite for validation during training.
+
+        It also reserves enough context in the engine for the suite's sequences.
+        """
         prompts = self.prompts(name, data.tokenizer)
         warn_of_own_template(name, vars(self.data.template), vars(data.source.template))
         warn_of_overlap(name, prompts, data.training_keys())
@@ -201,7 +210,8 @@ class Suite:
         params = within_context(params, data.tokenizer)
         if self.stop is not None:
             params = params._replace(stop=make_stop_strings(self.stop, data.tokenizer))
-        if any(prompt.answer for prompt in data.val_prompts):  # then the reward reads them
+        # If the run's validation prompts have reference answers, the reward needs them here too.
+        if any(prompt.answer for prompt in data.val_prompts):
             check_answers(name, prompts)
         k = distinct_responses(name, self.k, data.val_responses, params)
         prepared = PreparedSuite(prompts, k, params, self.group_columns(prompts))
@@ -210,7 +220,7 @@ class Suite:
 
 
 def warn_of_own_template(name: str, own: Template, trained: Template | None) -> None:
-    """Warns if a suite asks in other words than the training."""
+    """Warns if a suite's prompt template differs from the one used in training."""
     if is_first() and (change := difference(own, trained)):
         log.warning(
             f"{name}: the prompt template has {change}. For the template of the training, set"
@@ -229,7 +239,7 @@ def check_answers(name: str, prompts: Sequence[Prompt]) -> None:
 
 
 def make_suite(name: str, node: DictConfig) -> Suite:
-    """Instantiates a suite; errors of its data source name the keys of the suite."""
+    """Instantiates a suite. Errors of its data source cite the settings under `eval.NAME`."""
     try:
         suite: Suite = build(node)
     except UserError as error:
@@ -250,14 +260,15 @@ def ask(
     stop: str | Sequence[str] | None = None,
     shared_limit: bool = False,
 ) -> PreparedSuite:
-    """Prepares a suite for an evaluation, with the defaults of SOBER.
+    """Prepares a suite for `rlzoo evaluate`, with the sampling defaults of the paper SOBER.
 
-    If the context of the model is too short for `max_response_tokens`, responses get what remains
-    after their question, and a warning says so.
+    If the model's context is too short for `max_response_tokens`, each response is limited to the
+    context that its question leaves, and a warning says so.
 
     Args:
-        stop: texts that end a response, unless the suite has its own; None: those of the model.
-        shared_limit: whether all responses get what remains after the longest question instead.
+        stop: texts that end a response, unless the suite has its own. None uses the model's.
+        shared_limit: whether all responses are instead limited to the context that the longest
+            question leaves.
 
     Raises:
         UserError: see `Suite.prompts`.
@@ -276,7 +287,7 @@ def ask(
 def limit_by_longest(
     name: str, prepared: PreparedSuite, tokenizer: PreTrainedTokenizerBase
 ) -> PreparedSuite:
-    """The suite with a length limit that fits into the model's context after any question."""
+    """Lowers the suite's response limit, so that it fits the context after the longest question."""
     params = prepared.params
     limits = limits_of(tokenizer)
     longest = prepared.longest_prompt
@@ -292,7 +303,10 @@ def limit_by_longest(
 
 
 def distinct_responses(suite: str, k: int | None, default: int, params: SamplingParams) -> int:
-    """k, or 1 for greedy sampling: equal responses would make the interval too narrow."""
+    """Returns the number of responses per question: `k` or `default`, but 1 if greedy.
+
+    Greedy responses are all equal, and counting several would make the interval too narrow.
+    """
     if not params.is_greedy:
         return k or default
     if k is not None and k > 1:

@@ -1,4 +1,4 @@
-"""Tables as text: Markdown and LaTeX."""
+"""Formats tables as Markdown and LaTeX."""
 
 import re
 import unicodedata
@@ -9,7 +9,9 @@ TableFormat = Literal["markdown", "csv", "latex"]
 SUFFIXES = {"markdown": "md", "csv": "csv", "latex": "tex"}
 LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
 LATEX |= {character: f"\\{character}" for character in "&%$#_{}"}
-LATEX |= {character: f"{{{character}}}" for character in "[*"}  # else arguments of a line's end
+# At the start of a row, LaTeX would read an unbraced `[` or `*` as part of the preceding line
+# break.
+LATEX |= {character: f"{{{character}}}" for character in "[*"}
 LATEX |= {character: f"${character}$" for character in "<>|"}
 LATEX |= {"–": "--", "−": "$-$", '"': "''", "≈": r"$\approx$", "±": r"$\pm$", "×": r"$\times$"}
 LATEX |= {"≤": r"$\leq$", "≥": r"$\geq$", "≠": r"$\neq$", "→": r"$\to$", "∞": r"$\infty$"}
@@ -25,15 +27,16 @@ LATEX |= {
 }
 LATEX |= {letter: f"$_{digit}$" for digit, letter in enumerate("₀₁₂₃₄₅₆₇₈₉")}
 LATEX |= {letter: f"$^{digit}$" for digit, letter in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")} | {"⁻": "$^-$"}
-MINUS = re.compile(r"(?<![^\s(≈–*])-(?=\d)")  # before a number, not within a name
+# Matches a minus sign before a number, but not a hyphen within a name.
+MINUS = re.compile(r"(?<![^\s(≈–*])-(?=\d)")
 
 
 def latex_table(rows: Sequence[Sequence[str]], num_labels: int = 1) -> str:
-    """A table for the package booktabs; the first row is the header.
+    """Formats a table for LaTeX's booktabs package. The first row is the header.
 
     Args:
         rows: a cell may have several lines, and text between `**` is bold.
-        num_labels: columns that are aligned to the left.
+        num_labels: the number of leading columns that are aligned to the left.
     """
     head, *body = (f"{' & '.join(map(latex_cell, row))} \\\\" for row in rows)
     columns = "l" * num_labels + "r" * (len(rows[0]) - num_labels)
@@ -49,18 +52,18 @@ def latex_cell(text: str) -> str:
 
 
 def latex_text(text: str) -> str:
-    pieces = re.split(r"\*\*(.+?)\*\*", MINUS.sub("−", text))  # plain and bold in turn
+    pieces = re.split(r"\*\*(.+?)\*\*", MINUS.sub("−", text))  # Plain and bold text alternate.
     escaped = ["".join(map(latex_character, piece)) for piece in pieces]
     return "".join(rf"\textbf{{{x}}}" if i % 2 else x for i, x in enumerate(escaped))
 
 
 def latex_character(character: str) -> str:
-    """Also of other forms of a letter, such as ϵ for ε."""
+    """Escapes a character for LaTeX. Variants of a letter, such as ϵ for ε, are recognized too."""
     return LATEX.get(character) or LATEX.get(unicodedata.normalize("NFKC", character), character)
 
 
 def latex_document(body: str) -> str:
-    r"""A file that compiles alone, and of which `\input` in a paper takes only the body."""
+    r"""Wraps `body` in a LaTeX file that compiles alone and also works with `\input` in a paper."""
     lines = (
         r"\ifdefined\section\let\rlzooend\relax\else  % only if compiled alone",
         r"\documentclass{article}\usepackage{booktabs}\usepackage[margin=1cm]{geometry}",
@@ -71,7 +74,7 @@ def latex_document(body: str) -> str:
 
 
 def markdown_table(rows: Sequence[Sequence[str]], num_labels: int = 1) -> str:
-    """A table that is also aligned as plain text; see `latex_table`."""
+    """Formats a Markdown table that is aligned as plain text too. Arguments: see `latex_table`."""
     rows = [[cell.replace("\n", " ").replace("|", r"\|") for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []

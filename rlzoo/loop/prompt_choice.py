@@ -1,4 +1,4 @@
-"""Tells the user that a sampler chooses prompts, and records which prompts train."""
+"""Tells the user if a sampler does not use all prompts equally, and counts which prompts train."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ if TYPE_CHECKING:
     from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.types import Rollouts
 
-REPEAT_NUMBER = re.compile(r"#\d+$")  # see `rlzoo.data.mixed_order.number_repeats`
+# Matches the suffix, as in ID#2, that `rlzoo.data.mixed_order.number_repeats` gives a repeated
+# prompt.
+REPEAT_NUMBER = re.compile(r"#\d+$")
 
 
 def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> bool:
-    """Returns whether a sampler may leave prompts out of an allocation of this size.
+    """Returns whether a sampler may skip prompts when it divides these responses among them.
 
-    Its declaration `Sampler.chooses_prompts` decides, or else the hooks that it overrides.
+    The attribute `Sampler.chooses_prompts` decides if it is set. Otherwise the answer is inferred
+    from the hooks that the sampler overrides.
     """
     if sampler.chooses_prompts is not None:
         return sampler.chooses_prompts
@@ -38,7 +41,7 @@ def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> b
 
 
 def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
-    """Returns the line for the start of a run whose sampler chooses prompts, or else None.
+    """Returns the start-up notice that the sampler favours some prompts, or None if it does not.
 
     Args:
         has_settings: True for `rlzoo run` and `rlzoo.train`, False for a plain Trainer.
@@ -56,9 +59,10 @@ def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
 
 
 def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutDataModule) -> None:
-    """Counts the prompts of the data to which a step gives the algorithm a response.
+    """Adds to `counts` the prompts for which this step passes a response to the algorithm.
 
-    Replayed prompts, and those that `extend_rollouts` derives, are not prompts of the data.
+    Only prompts of the training data count, not replayed ones or those that `extend_rollouts`
+    derives.
     """
     if rollouts.replayed:
         return
@@ -76,18 +80,21 @@ def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutDataMod
 
 
 def id_in_data(prompt_id: str, train_prompts: LazyPrompts) -> str:
-    """Returns an id without the number that data with sources gives a repeat in one allocation."""
+    """Strips the suffix, such as `#2`, that a mixture of data sets adds to a repeated prompt's
+    id.
+    """
     original_id = REPEAT_NUMBER.sub("", prompt_id)
     if original_id == prompt_id:
         return prompt_id
-    # An id of the data may end in such a number too. A mixture hashes ids without their source.
+    # An original id may end in such a suffix too, so look it up in the data. A mixture hashes ids
+    # without the prefix that names their source.
     hashes = [np.uint64(hash_id(text)) for text in (prompt_id, prompt_id.partition("/")[2])]
     is_in_data = any(value in train_prompts.hashes.ids for value in hashes)
     return prompt_id if is_in_data else original_id
 
 
 def data_shape(data: RolloutDataModule) -> DataShape:
-    """Describes the data as `sampler=uniform` would read it."""
+    """Returns the sizes and shares of the data sources, as `sampler=uniform` would read them."""
     order = data.order
     sizes = {NO_SOURCE: len(order.prompts)}
     shares = {NO_SOURCE: 1.0}

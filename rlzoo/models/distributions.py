@@ -1,4 +1,4 @@
-"""Functions of a model's whole next-token distributions, with gradient and in bounded memory.
+"""Computes differentiable functions of whole next-token distributions in bounded memory.
 
 The logits exist for one block of positions at a time, and the backward pass computes them again.
 The top-k log-probs and the divergences of distillation are such functions.
@@ -53,12 +53,12 @@ def response_top_k(
 ) -> TopK:
     """Returns the k most likely tokens at each position of a microbatch's responses.
 
-    The logits of all positions never exist at once, in the backward pass either. It works with
-    every strategy, and also for a frozen or a further trained model.
+    The logits of all positions are never in memory at once, not even in the backward pass. The
+    function works with every strategy, and also for a frozen model or a second trained one.
 
     Args:
         temperature: divides the logits. In an algorithm, pass `self.temperature`.
-        hidden: [M, D] result of `response_hidden`; None computes it.
+        hidden: [M, D] the result of `response_hidden`. If None, it is computed here.
 
     Returns:
         A named tuple with `logprobs`, which have a gradient, and `ids`. Each is [B, T, k], with the
@@ -82,7 +82,8 @@ def _response_top_k(
     positions = torch.arange(len(hidden), device=hidden.device)
 
     def split(head: Head) -> Iterator[Block]:
-        # A rank without responses gets one empty block, so that its head has a gradient too.
+        # A rank without responses gets one empty block, so that its output head gets a gradient
+        # too.
         for rows in block_slices(len(positions), len(head.weight), head) or [slice(0, 0)]:
             yield Block(positions[rows], partial(top_of_block, k=k))
 
@@ -126,7 +127,8 @@ def reduce_distributions(
 
     Args:
         hidden: [M, D] last hidden states of the model.
-        split: returns the blocks. It gets the model's head, which the strategy has gathered.
+        split: a function that returns the blocks. It receives the model's output head, whose
+            weights the strategy has gathered.
     """
     module = model.get_output_embeddings()
 
@@ -172,8 +174,8 @@ class Blockwise(torch.autograd.Function):
         hidden, weight, bias = ctx.saved_tensors
         settings, blocks = ctx.arguments
         if not torch._C._autograd._get_current_graph_task_keep_graph():
-            # The graph survives into the next forward pass, and these arguments would keep the
-            # heads' weights in memory.
+            # The autograd graph survives into the next forward pass, and `ctx.arguments` would keep
+            # the heads' weights in memory until then.
             del ctx.arguments
         weight = weight.detach().requires_grad_(ctx.needs_input_grad[1])
         bias = None if bias is None else bias.detach().requires_grad_(ctx.needs_input_grad[2])

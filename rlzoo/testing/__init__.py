@@ -1,9 +1,11 @@
-"""`check_algorithm` tests a subclass of an algorithm against the laws that training relies on.
+"""`check_algorithm` tests whether a subclass of an algorithm obeys the laws of training.
 
-`check.py` has the order. `runs.py` trains the class, `probes.py` repeats one rollout step with
-other inputs, and the files `*_laws.py`, `devices.py` and `ranks.py` judge the results.
+A law is a property that training relies on, such as "the update does not depend on padding".
 
-`explain_algorithm`, in `explanation/`, measures what the update of a class does to a token.
+`check.py` runs the checks in order. `runs.py` trains the class, `probes.py` repeats one rollout
+step with modified inputs, and the files `*_laws.py`, `devices.py` and `ranks.py` judge the results.
+
+`explain_algorithm`, in `explanation/`, measures how a class's update changes a token's log-prob.
 """
 
 from rlzoo.testing.check import check_algorithm

@@ -1,6 +1,6 @@
-"""The laws `reference`, `temperature` and `masked_tokens`, which only warn.
+"""Checks the laws `reference`, `temperature` and `masked_tokens`, which only cause warnings.
 
-Each function raises if its law does not hold, and returns if it cannot tell.
+Each check raises if its law is broken, and simply returns if it cannot decide.
 """
 
 from collections.abc import Iterator
@@ -29,22 +29,23 @@ from rlzoo.types.fields import PerToken
 from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.utils.overriding import overrides
 
-# The distances from the reference, in nats. At 5, k3 is 142 and so above its usual bound of 10.
+# The tested gaps between the log-probs of policy and reference model, in nats. At 5, the KL
+# estimator k3 is 142, which exceeds its usual bound of 10.
 DISTANCES = (0.5, 5.0)
 REPLY_TOKENS = 3
-ROUNDING = 1e-5  # relative to a norm
+ROUNDING = 1e-5  # the tolerance for rounding errors, relative to a tensor's norm
 
 
 def is_changed(before: Tensor, after: Tensor) -> bool:
-    """Returns whether two tensors differ by more than rounding errors; False with NaN."""
+    """Returns whether two tensors differ by more than rounding errors; False if one has NaN."""
     if before.shape != after.shape:
         return True
     return bool((after.double() - before).norm() > ROUNDING * before.double().norm())
 
 
 def recompute_advantages(step: Step, rollouts: Rollouts) -> list[Tensor]:
-    """Returns the advantages of each response's sampled tokens, for edited `step.rollouts`."""
-    # The hooks may change the rewards in place.
+    """Computes the advantages of the sampled tokens for an edited copy of `step.rollouts`."""
+    # The rewards are copied, since the algorithm's hooks may change them in place.
     rollouts = replace(rollouts, rewards=rollouts.rewards.clone())
     credit = updates.compute_advantages(step.algo, rollouts)
     check_token_values(step.algo, replace(rollouts, scores={}), credit)
@@ -69,7 +70,8 @@ def check_reference(probe: Probe) -> None:
 
 
 def check_kl_in_loss(step: Step) -> None:
-    rows = [i for unit in step.units[::3] for i in unit]  # A part of the step saves time.
+    # A third of the step is enough, and saves time.
+    rows = [i for unit in step.units[::3] for i in unit]
 
     @cache
     def total_push(policy: float, reference: float) -> float:
@@ -92,9 +94,10 @@ def check_kl_in_loss(step: Step) -> None:
 
 
 def lower_logprobs(policy: float, reference: float, scores: Scores, batch: RolloutBatch) -> Scores:
-    """Puts the policy and the reference so many nats below the present log-probs.
+    """Lowers the log-probs of the policy and of the reference by the given numbers of nats.
 
-    The old policy and the engine move with the policy, so all ratios are 1.
+    Both start from the policy's current log-probs. The old policy's and the engine's log-probs move
+    with the policy's, so all importance ratios are 1.
     """
     logprobs = scores["logprobs"] - policy * batch.response_mask
     batch.old_logprobs = logprobs.clone()
@@ -104,9 +107,10 @@ def lower_logprobs(policy: float, reference: float, scores: Scores, batch: Rollo
 
 
 def check_kl_in_advantages(step: Step) -> None:
-    """Raises if responses gain credit when the policy favours them more than the reference does.
+    """Raises if a response's advantage grows with its log-ratio of policy to reference.
 
-    One response moves at a time, since a normalization lets the others change its advantage.
+    Only one response is changed at a time, since with normalized advantages a change to the others
+    would affect its advantage too.
     """
     distance = DISTANCES[0]
     responses = [group[0] for group in members_of_groups(step.rollouts)]
@@ -127,8 +131,10 @@ def check_kl_in_advantages(step: Step) -> None:
 
 
 def credit_after_lowering(step: Step, response: int, policy: float, reference: float) -> Tensor:
-    """Returns a response's mean advantage if the old policy and the reference are so many nats
-    below its present log-probs."""
+    """Returns a response's mean advantage after lowering its old and reference log-probs.
+
+    They are set to `policy` and `reference` nats below the engine's log-probs.
+    """
     rollouts = step.rollouts
 
     def lowered(rows: list[Tensor], distance: float) -> list[Tensor]:
@@ -151,16 +157,19 @@ def credit_after_lowering(step: Step, response: int, policy: float, reference: f
 
 
 class UpdateResults(NamedTuple):
-    """The gradients of one update by module, and the scores that it has read by name."""
+    """The gradient of each module in one update, and the per-token scores that the update read."""
 
     gradients: Scores
     scores: Scores
 
 
 def check_temperature(probe: Probe) -> None:
-    """Doubles all logits and the temperature, which leaves every distribution as it is."""
+    """Checks that the update is unchanged if all logits and the temperature are doubled.
+
+    Doubling both leaves every token distribution as it is.
+    """
     if any(transform_of(model).cap is not None for model in language_models(probe.algo)):
-        return  # Doubling a head does not double logits that have a soft cap.
+        return  # With a soft cap, doubling the head's weights does not double the logits.
     plain = update_with_scaled_logits(probe, 1)
     doubled = update_with_scaled_logits(probe, 2)
     if not changed_names(plain.gradients, doubled.gradients):
@@ -187,9 +196,9 @@ def language_models(algo: PolicyAlgorithm) -> list[PreTrainedModel]:
 
 @contextmanager
 def scaled_logits(algo: PolicyAlgorithm, factor: float) -> Iterator[None]:
-    """Multiplies the output heads and the temperature by a factor.
+    """Temporarily multiplies the weights of the output heads and the temperature by `factor`.
 
-    The heads get frozen copies of their weights, which an embedding may share.
+    The heads get frozen copies of their weights, since an input embedding may share the originals.
     """
     with ExitStack() as patches:
         for head in {model.get_output_embeddings() for model in language_models(algo)}:
@@ -221,23 +230,27 @@ def update_with_scaled_logits(probe: Probe, factor: float) -> UpdateResults:
 
 
 def check_masked_tokens(probe: Probe) -> None:
-    """Inserts the reply of a tool into the middle of each response."""
+    """Checks that advantages stay the same if a tool's reply is inserted into each response."""
     algo = probe.algo
     step = probe.step
     if algo.extends_rollouts or any(step.rollouts.turns):
-        return  # Turns and attached values may hold positions, which an insertion would shift.
+        # Turns, and values that `extend_rollouts` attached, may hold token positions, which an
+        # insertion would shift.
+        return
     plain = advantages_with_reply(step, [])
     if plain is None:
         return
     tokens = (algo.pad_token_id, int(torch.cat(step.rollouts.responses).mode().values))
     try:
         first, second = (advantages_with_reply(step, [x] * REPLY_TOKENS) for x in tokens)
-    except Exception as error:  # The class may raise anything.
+    except Exception as error:  # The class under test may raise any exception.
         if overrides(algo, "add_scores"):
-            return  # That hook may have kept values for the tokens without the reply.
+            # The error may be harmless: `add_scores` may have stored values for the responses as
+            # they were before the insertion.
+            return
         problem = str(error) if isinstance(error, UserError) else describe_error(error)
     else:
-        # A class whose advantages depend on what the reply says reads it on purpose.
+        # If the advantages depend on the reply's content, the class reads replies on purpose.
         if first is None or second is None or is_changed(first, second):
             return
         if not is_changed(plain, first):
@@ -251,11 +264,14 @@ def check_masked_tokens(probe: Probe) -> None:
 
 
 def advantages_with_reply(step: Step, reply: list[int]) -> Tensor | None:
-    """Returns the advantages of all sampled tokens; None if they are random."""
+    """Returns the sampled tokens' advantages after inserting `reply`, or None if they are
+    random.
+    """
     algo = step.algo
     rollouts = insert_reply(step.rollouts, reply)
     step.snapshot.restore()
-    algo.overlong_buffer = 0.0  # Replies rightly count towards the length limit.
+    # The length penalty is turned off, since replies rightly count towards the length limit.
+    algo.overlong_buffer = 0.0
     with seeded_random(0), GeneratorUse() as generators:
         before = state.random_state(algo)
         advantages = recompute_advantages(step, rollouts)
@@ -264,7 +280,10 @@ def advantages_with_reply(step: Step, reply: list[int]) -> Tensor | None:
 
 
 def insert_reply(rollouts: Rollouts, reply: list[int]) -> Rollouts:
-    """Returns the responses with these tokens in their middle. As in a run, their scores are 0."""
+    """Inserts the tokens `reply` into the middle of each response.
+
+    Their per-token scores are 0, as in a real run.
+    """
 
     def insert(rows: list[Tensor], values: Tensor) -> list[Tensor]:
         return [

@@ -1,7 +1,10 @@
-"""The law `arguments`, which only warns: each argument that a subclass adds changes something.
+"""Checks the law `arguments`: each constructor argument that a subclass adds has an effect.
 
-A probe with another value shows the effect of most arguments at once. The others may act in a hook
-that the probes do not repeat, such as `optimizer_step`, so a run with that value decides.
+Breaking this law only causes a warning.
+
+For most arguments, repeating one rollout step with another value (a probe) shows the effect. The
+others may act in a hook that probes do not repeat, such as `optimizer_step`, so they are tested in
+a whole run.
 """
 
 import inspect
@@ -24,7 +27,10 @@ from rlzoo.utils.introspection import annotations_of, constructor_arguments, is_
 
 
 def other_values(value: object, annotation: object) -> list[Any]:
-    """Returns values that are far enough from an argument's to reach its thresholds and periods."""
+    """Returns other values to try for an argument.
+
+    They are far enough from `value` to trigger a threshold or a period that the argument sets.
+    """
     candidates: list[Any] = []
     if get_origin(annotation) is Literal:
         candidates = [*get_args(annotation)]
@@ -38,7 +44,7 @@ def other_values(value: object, annotation: object) -> list[Any]:
 
 
 def own_arguments(cls: type[PolicyAlgorithm]) -> dict[str, object]:
-    """Returns the annotation of each argument that a constructor below those of rlzoo names."""
+    """Returns the arguments that a user's subclasses declare, with their annotations."""
     arguments: dict[str, object] = {}
     for constructor in (vars(x)["__init__"] for x in cls.__mro__ if "__init__" in vars(x)):
         if is_checked(constructor):
@@ -50,13 +56,16 @@ def own_arguments(cls: type[PolicyAlgorithm]) -> dict[str, object]:
 
 
 def inherited_arguments(cls: type[PolicyAlgorithm]) -> set[str]:
-    """Returns the arguments that a constructor of rlzoo names."""
+    """Returns the names of the arguments that rlzoo's base classes of `cls` declare."""
     constructors = (vars(x).get("__init__") for x in cls.__mro__)
     return {name for x in constructors if x and is_checked(x) for name in annotations_of(x)}
 
 
 def values_to_try(subject: Subject, algo: PolicyAlgorithm) -> dict[str, list[Any]]:
-    """Returns other values by argument, unless `Needs` declares that it has no effect here."""
+    """Maps each argument to the other values to try.
+
+    An argument is skipped if `Needs` declares that it has no effect with the current settings.
+    """
     values = constructor_arguments(algo)
     needs = declared_needs(subject.cls)
     inactive = {
@@ -77,7 +86,7 @@ def with_argument(subject: Subject, name: str, value: object) -> Subject:
 
 
 def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
-    """Returns the attributes that the constructor sets differently for the other subject."""
+    """Returns the attributes that the constructor sets differently with `other`'s arguments."""
     before, after = (state.attributes(x.build()) for x in (subject, other))
     return {
         name: value
@@ -87,7 +96,7 @@ def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
 
 
 def probe_results(probe: Probe, attributes: dict[str, Any]) -> object:
-    """Returns the gradients, metrics and logged values of a step with these attributes."""
+    """Repeats the step with these attributes, and returns its gradients, metrics and logs."""
     probe.snapshot.restore()
     vars(probe.algo).update(attributes)
     with mock.patch.object(type(probe.algo), "log") as log, seeded_random(0):
@@ -110,10 +119,11 @@ class ComparingLoop(CheckedLoop):
 
 
 class ArgumentCheck:
-    """Tries other values of a subject's arguments, first in probes and then in runs.
+    """Tries other values of a class's arguments, first on one rollout step and then in runs.
 
     Attributes:
-        suspects: the arguments that showed no effect in a probe, with the values that were tried.
+        suspects: maps each argument that showed no effect on the single step to the values that
+            were tried.
     """
 
     def __init__(self, subject: Subject) -> None:
@@ -133,11 +143,12 @@ class ArgumentCheck:
             if name in attributes and name in inherited_arguments(self.subject.cls):
                 return True  # The class passes the argument on to its parent.
             return bool(attributes) and probe_results(probe, attributes) != expected
-        except Exception:  # A class that refuses a value, or fails with it, reads it.
+        except Exception:
+            # If a value makes the class raise an error, the class evidently uses the argument.
             return True
 
     def check_in_runs(self, run: CheckedLoop, folder: Path) -> None:
-        """Raises if a suspect does not change the run either."""
+        """Raises if an argument in `suspects` has no effect on a whole run either."""
         if not self.suspects or change_of(run, "self.policy") == 0:
             return
         unused = [
@@ -160,7 +171,8 @@ class ArgumentCheck:
         repeated = ComparingLoop(run)
         try:
             repeated.fit(other, other.build(), folder)
-        except Exception:  # A class that fails with a value reads it.
+        except Exception:
+            # If a value makes the run fail, the class evidently uses the argument.
             return True
         differing = state.differing_attributes(run.final_attributes, repeated.final_attributes)
         return repeated.checksums != run.checksums or not {*differing} <= {*set_by_value}

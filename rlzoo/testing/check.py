@@ -1,4 +1,4 @@
-"""The order of a check: one run, the probes of its last step, a resume, and two ranks."""
+"""Runs the stages of `check_algorithm`: a run, probes of its last step, a resume, and two ranks."""
 
 import re
 import sys
@@ -80,17 +80,19 @@ def check_algorithm(
 ) -> dict[str, str]:
     """Trains an algorithm for a few tiny steps on a CPU, and tests the laws of docs/extending.md.
 
-    The laws `reference`, `temperature`, `masked_tokens` and `arguments` never fail. A `LawWarning`
-    names those that the class breaks.
+    The laws `reference`, `temperature`, `masked_tokens` and `arguments` never fail the check. If
+    the class breaks one of them, a `LawWarning` names it.
 
     Args:
         cls: a subclass of `PolicyAlgorithm`.
-        skip: the names of laws that the method breaks on purpose; `rlzoo.testing.LAWS` has all.
-        strategies: also compares two ranks with one process, under each of "ddp", "fsdp",
-            "deepspeed_zero1", "deepspeed_zero2" and "deepspeed_zero3" that it lists.
+        skip: the names of laws that the method breaks on purpose. `rlzoo.testing.LAWS` lists all
+            laws.
+        strategies: the distributed strategies under which training on two ranks is compared with
+            one process. Choose from "ddp", "fsdp", "deepspeed_zero1", "deepspeed_zero2" and
+            "deepspeed_zero3".
         datamodule: arguments of `RolloutDataModule`, for a class that needs certain columns of
             the `data` or parts of the `reward`.
-        arguments: of the class's constructor. The default of `policy` is "tiny".
+        arguments: keyword arguments for the class's constructor. `policy` defaults to "tiny".
 
     Returns:
         The laws that cannot be decided for this class, each with the reason. An `UncheckedWarning`
@@ -99,7 +101,7 @@ def check_algorithm(
     Raises:
         AssertionError: names each broken law, the likely hook and the usual fix.
     """
-    __tracebackhide__ = True  # pytest shows the caller's line
+    __tracebackhide__ = True  # pytest then shows the caller's line instead of this function.
     if not (isinstance(cls, type) and issubclass(cls, PolicyAlgorithm)):
         raise UserError(
             f"check_algorithm got {cls!r:.60}, but needs a subclass of PolicyAlgorithm. Pass the"
@@ -155,15 +157,19 @@ def check_laws(
 def train_and_probe(
     subject: Subject, folder: Path, findings: Findings, arguments: argument_law.ArgumentCheck
 ) -> CheckedLoop | None:
-    """The run that the others are compared with; None if it fails."""
+    """Trains the class and probes its last step. Returns the run, or None if it fails.
+
+    Later runs are compared with this one.
+    """
     algo = subject.build()
-    algo.update_watch.max_skipped = sys.maxsize  # the law `finite` reports them
+    # Non-finite updates must not stop the run, since the law `finite` reports them.
+    algo.update_watch.max_skipped = sys.maxsize
     tensors = {name: value for name, value in vars(algo).items() if isinstance(value, Tensor)}
     checkpoint = None if "resume" in findings.skip else folder / "step.ckpt"
     run = CheckedLoop(checkpoint, partial(run_probes, findings, tensors, arguments))
     try:
         run.fit(subject, algo, folder)
-    except Exception as error:  # the class may raise anything
+    except Exception as error:  # The class under test may raise any exception.
         findings.first_error = error
         law, advice = explain_failure(error)
         sentences = (describe_error(error), advice, "No other law was checked.")
@@ -176,7 +182,7 @@ def train_and_probe(
 
 
 def explain_failure(error: Exception) -> tuple[str, str]:
-    """The law and the advice for an error that has ended the run."""
+    """Returns the law to blame for an error that ended the run, and advice on fixing it."""
     if "does not require grad" in str(error):
         return "gradient", (
             "The loss must depend on the argument `logprobs` of `policy_loss`, without detach() or"
@@ -197,7 +203,10 @@ def run_probes(
     run: CheckedLoop,
     rollouts: Rollouts,
 ) -> None:
-    """Judges a run at the start of its last step; `tensors` are those of the constructor."""
+    """Runs the checks of `RUN_CHECKS` and `PROBES` at the start of a run's last step.
+
+    `tensors` are the tensor attributes that the algorithm's constructor set.
+    """
     algo = run.algo
     constants = [name for name, tensor in tensors.items() if vars(algo).get(name) is tensor]
     probe = Probe(algo, rollouts, constants, run.set_by_extension)
@@ -207,7 +216,8 @@ def run_probes(
     for law, check in checks:
         if law in findings.skip:
             continue
-        # A run's warning fails the check, so an advisory law must not leave one behind.
+        # A warning that the algorithm has logged fails the check. So warnings that arise while an
+        # advisory law is tested are discarded.
         undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
         with findings.judging(law), undo_warnings:
             check()

@@ -1,4 +1,7 @@
-"""The law about the importance weights that a run gets from an engine in half precision."""
+"""Checks the law `correction`: the loss must handle the importance weights of `tis_cap`.
+
+A run gets these weights if its inference engine uses half precision.
+"""
 
 import math
 from collections.abc import Iterator
@@ -16,10 +19,11 @@ from rlzoo.testing.probes import Gradient, Losses, Probe, Step, differ
 from rlzoo.testing.state import Snapshot
 from rlzoo.types import RolloutBatch
 
-# Weights that differ from 1 by `NUDGE` may change the gradient by the share `JUMP` of its norm.
+# If importance weights differ from 1 by `NUDGE`, the gradient may change by at most the fraction
+# `JUMP` of its norm.
 NUDGE = 1e-4
 JUMP = 0.05
-SPREAD = 0.5  # nats, the largest log of a weight that differs from token to token
+SPREAD = 0.5  # the largest log-weight, in nats, when weights vary between tokens
 CONTEXT = "With an engine in half precision, tis_cap multiplies batch.advantages by a weight near 1"
 OPT_OUT = "or pass tis_cap=None"
 
@@ -32,7 +36,7 @@ def check_correction(probe: Probe) -> None:
         return
     with mock.patch.object(algo.logprob_passes, "engine_is_exact", False):
         unweighted = total_gradient(step.losses())
-        # Other laws report a gradient that is not finite or 0.
+        # A gradient that is 0 or not finite is skipped here, since other laws report it.
         if is_finite(unweighted) and any(x.any() for x in unweighted.values()):
             check_single_correction(step, unweighted)
             with with_cap(step) as weighted_step:
@@ -41,7 +45,7 @@ def check_correction(probe: Probe) -> None:
 
 @contextmanager
 def with_cap(step: Step) -> Iterator[Step]:
-    """Yields the step as a run with importance weights has it."""
+    """Yields a copy of the step in which importance weights (`tis_cap`) are turned on."""
     step.snapshot.restore()
     step.algo.tis_cap = step.algo.tis_cap or AUTO_CAP
     weighted = copy(step)
@@ -53,7 +57,7 @@ def with_cap(step: Step) -> Iterator[Step]:
 
 
 def check_weighted(step: Step, unweighted: Gradient) -> None:
-    """Raises if weights break the loss, or if those of later tokens do not reach it."""
+    """Raises if importance weights break the loss, or if it ignores those of later tokens."""
     try:
         varied = total_gradient(step.losses(edits=[vary_weights]))
         edits = [partial(scale_weights, sign * NUDGE) for sign in (1, -1)]
@@ -77,7 +81,7 @@ def check_weighted(step: Step, unweighted: Gradient) -> None:
 
 
 def check_single_correction(step: Step, unweighted: Gradient) -> None:
-    """Raises if the loss corrects for the engine by itself, so that a run would do so twice."""
+    """Raises if the loss has its own correction for the engine, which `tis_cap` would repeat."""
     has_weights = step.algo.logprob_passes.tis_cap is not None
     if not has_weights and differ(unweighted, total_gradient(step.losses(edits=[vary_weights]))):
         raise Undecided(
@@ -87,13 +91,15 @@ def check_single_correction(step: Step, unweighted: Gradient) -> None:
 
 
 def scale_weights(log_weights: Tensor | float, batch: RolloutBatch) -> RolloutBatch:
-    """Returns the microbatch with the engine's log-probs that give these importance weights."""
+    """Shifts the engine's log-probs in a microbatch to produce these log importance weights."""
     return batch.replaced(engine_logprobs=batch.engine_logprobs - log_weights * batch.response_mask)
 
 
 def vary_weights(batch: RolloutBatch) -> RolloutBatch:
-    """Gives each position its own weight. That of the first is 1, so a loss that reads only the
-    first advantage of a response does not change."""
+    """Gives each token position a different importance weight.
+
+    The first position gets 1, so a loss that reads only a response's first advantage is unchanged.
+    """
     positions = torch.arange(batch.response_mask.shape[1])
     return scale_weights(SPREAD * positions.sin(), batch)
 

@@ -1,4 +1,4 @@
-"""The laws about which responses get credit. Each function raises if its law does not hold."""
+"""Checks the laws about response selection and advantages. Each check raises if its law fails."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,9 +12,12 @@ from rlzoo.testing.findings import BrokenLaw, Undecided, describe_error
 from rlzoo.testing.probes import Gradient, Probe, Scores, Step, differ, on_policy
 from rlzoo.types import RolloutBatch, Rollouts
 
-EQUAL_SIZE = 8  # the default of `responses_per_prompt`
-FAR = 0.7  # nats; a ratio of 2 or 1/2 is outside of the usual clip ranges
-MAX_ADVANTAGE = 3e3  # for rewards of 0 and 1; a division by an epsilon gives 1e4 or more
+# The group size for a test with equal groups. It is the default of `responses_per_prompt`.
+EQUAL_SIZE = 8
+# A log-ratio in nats. It gives a ratio of 2 or 1/2, which is outside the usual clip ranges.
+FAR = 0.7
+# The largest plausible advantage for rewards of 0 and 1. Dividing by an epsilon gives 1e4 or more.
+MAX_ADVANTAGE = 3e3
 BY_GROUP_IDS = (
     "Groups differ in size and order, as with sampler=gvm: find them by rollouts.group_ids, not by"
     " reshaping, and keep state by the prompt's id."
@@ -27,7 +30,7 @@ def members_of_groups(rollouts: Rollouts) -> list[list[int]]:
 
 
 def regrouped(rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Rollouts:
-    """The responses of these groups, as if their prompts had come in this order."""
+    """Returns the responses of `groups`, as if their prompts had come in this order."""
     return Rollouts.join([rollouts.at([i for group in groups for i in group])])
 
 
@@ -68,7 +71,7 @@ def differing_hook(first: Step, second: Step) -> str | None:
 
 
 def results_by_hook(step: Step) -> dict[str, Gradient]:
-    """The results for each new response, by the id of its prompt and its place in the group."""
+    """Collects each hook's result for every new response, keyed by prompt id and index in group."""
     rollouts = step.rollouts
     assert rollouts.selected is not None, "set by training_groups"
     shaped = rollouts.rewards if rollouts.shaped_rewards is None else rollouts.shaped_rewards
@@ -84,7 +87,10 @@ def results_by_hook(step: Step) -> dict[str, Gradient]:
 
 
 def check_single_response(probe: Probe) -> None:
-    """Unverifiable responses may leave a group with one response, and another with none."""
+    """Checks that advantages are finite if one group has a single response and another has none.
+
+    Unverifiable responses can leave such groups in a real run.
+    """
     if probe.set_by_extension or not probe.step.has_finite_advantages:
         return
     first, _, *others = members_of_groups(probe.rollouts)
@@ -93,7 +99,7 @@ def check_single_response(probe: Probe) -> None:
         if step.has_finite_advantages:
             return
         problem = "`compute_advantages` returns values that are not finite."
-    except Exception as error:  # the class may raise anything
+    except Exception as error:  # The class under test may raise any exception.
         problem = describe_error(error)
     message = (
         f"With one response to a prompt, and none to another: {problem} A sampler or unverifiable"
@@ -105,7 +111,10 @@ def check_single_response(probe: Probe) -> None:
 
 
 def check_single_correct(probe: Probe) -> None:
-    """A statistic of the other responses is degenerate if only one response is correct."""
+    """Checks that advantages stay moderate if only one response of each group is correct.
+
+    A statistic of the other responses, such as their standard deviation, is then 0.
+    """
     if probe.set_by_extension or not probe.algo.traits.uses_rewards:
         return
     correct = torch.zeros(len(probe.rollouts), dtype=torch.bool)
@@ -136,12 +145,15 @@ def without_advantages(batch: RolloutBatch) -> RolloutBatch:
 
 
 def push_of_advantages(step: Step, moved: float) -> list[Tensor]:
-    """For each response that trains, [L] how strongly the advantages push the log-prob of each
-    token their way. The other terms of the loss cancel.
+    """Returns how strongly the advantages push each token's log-prob in their own direction.
+
+    The result has an [L] tensor for each response that trains. The gradient with advantages of 0 is
+    subtracted, so the other terms of the loss cancel.
 
     Args:
-        moved: nats by which the policy has already moved each token that way. The result is 0 for
-            tokens whose probability has no room for that.
+        moved: by how many nats the policy has already moved each token in its advantage's
+            direction. The result is 0 for tokens whose probability is too close to 1 for such a
+            move.
     """
     signs = step.batch(step.rows).advantages.sign()
 
@@ -194,14 +206,18 @@ def check_clipped_side(step: Step) -> None:
 
 
 def check_follows_rewards(probe: Probe) -> None:
-    """Calls every other response of a group correct, and then the others. What does not depend on
-    the rewards, such as a critic's values or a teacher, cancels."""
+    """Checks that the update favours correct responses over wrong ones.
+
+    It marks the even responses of each group as correct, then the odd ones, and subtracts the
+    results. Terms that do not depend on rewards, such as a critic's values or a teacher, cancel.
+    """
     groups = [group for group in members_of_groups(probe.rollouts) if len(group) > 1]
     is_even = torch.zeros(len(probe.rollouts), dtype=torch.bool)
     is_even[[i for group in groups for i in group[0::2]]] = True
     steps = [probe.step_with(graded(probe.rollouts, correct)) for correct in (is_even, ~is_even)]
     first, second = (total_pushes(step, len(is_even)) for step in steps)
-    gain = first - second  # [N] from calling the even ones correct
+    # [N] how much more each response is pushed up if the even responses are the correct ones.
+    gain = first - second
     contrasts = torch.stack([gain[x[0::2]].mean() - gain[x[1::2]].mean() for x in groups])
     noticeable = 1e-3 * first.abs().max()
     if contrasts.sum() > noticeable:
@@ -227,6 +243,6 @@ def graded(rollouts: Rollouts, correct: Tensor) -> Rollouts:
 
 
 def total_pushes(step: Step, count: int) -> Tensor:
-    """[count] how strongly the first update raises the log-prob of each response."""
+    """Returns how strongly the first update raises each response's log-prob, [count]."""
     losses = step.losses(shift=on_policy)
     return torch.stack([losses.push(i).sum() for i in range(count)])

@@ -12,12 +12,13 @@ from rlzoo.testing.probes import Probe
 from rlzoo.utils.overriding import added_classes
 
 Place = Literal["host", "gpu"]
-HOST = torch.device("cpu", 0)  # the `device` of a tensor that would be in host memory
+# A tensor that would be in host memory reports this as its `device`, to tell it from the others.
+HOST = torch.device("cpu", 0)
 FACTORIES = {
     *("arange", "as_tensor", "empty", "eye", "full", "linspace", "logspace", "ones", "rand"),
     *("randint", "randn", "randperm", "tensor", "zeros"),
 }
-# These accept other tensors from any device, and their result is where the first one is.
+# These operations accept arguments from any device. Their result is on the first argument's device.
 TOLERANT = {"__setitem__", "copy_", "expand_as", "reshape_as", "view_as", "index_put", "index_put_"}
 ADVICE = (
     "Pass device=logprobs.device to a new tensor, keep a constant with self.register_buffer, and"
@@ -26,22 +27,26 @@ ADVICE = (
 
 
 class MixedDevices(RuntimeError):
-    """An operation would fail on a GPU."""
+    """Raised for an operation that would fail on a GPU because it mixes devices."""
 
 
 class ImaginedGPU(TorchFunctionMode):
-    """Follows where each tensor would be if the models were on a GPU. A tensor of unknown origin
-    fits both places. The device `meta` cannot do this job, since a loss may read values."""
+    """Tracks on which device each tensor would be if the models were on a GPU.
+
+    A tensor of unknown origin is compatible with both the host and the GPU. PyTorch's `meta` device
+    cannot replace this class, since a loss may read the values of tensors.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self.places: dict[int, tuple[Place, Tensor]] = {}  # the reference keeps each id unique
+        # Each entry holds on to its tensor, so that Python cannot reuse the tensor's id.
+        self.places: dict[int, tuple[Place, Tensor]] = {}
 
     def put(self, tensors: Iterable[Tensor], place: Place) -> None:
         self.places |= {id(tensor): (place, tensor) for tensor in tensors}
 
     def place_of(self, value: object) -> Place | None:
-        """Of a tensor, or of a device argument."""
+        """Returns where a tensor or a `device` argument would be, or None if unknown."""
         if isinstance(value, str | torch.device):
             return "host" if value in ("cpu", HOST) else "gpu"
         return self.places[id(value)][0] if id(value) in self.places else None
@@ -55,7 +60,8 @@ class ImaginedGPU(TorchFunctionMode):
         if place is None:
             return result
         if args and result is args[0] and self.place_of(result) != place:
-            result = result.view_as(result)  # a move makes a new tensor
+            # A real move between devices would return a new tensor.
+            result = result.view_as(result)
         self.put(tensors_in(result), place)
         return result
 
@@ -96,7 +102,8 @@ def check_device(probe: Probe) -> None:
     batch = step.batch(step.rows)
     gpu = ImaginedGPU()
     gpu.put([*batch.tensors().values(), *algo.parameters(), *algo.buffers()], "gpu")
-    # A class may move the constants that it knows, if it has a hook that runs before the loss.
+    # A class with a hook that runs before the loss may move its constant tensors to the GPU there.
+    # So the constants that such a class mentions are not assumed to be on the host.
     earlier_hooks = {*HOOKS} - {*MICROBATCH_HOOKS}
     movers = [cls for cls in added_classes(algo) if not earlier_hooks.isdisjoint(vars(cls))]
     may_move = {name for cls in movers for name in names_used_by(cls)}

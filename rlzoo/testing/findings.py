@@ -1,4 +1,4 @@
-"""The laws of an algorithm, and what a check has found about each."""
+"""Lists the laws that `check_algorithm` tests, and collects the result for each."""
 
 import traceback
 from collections.abc import Collection, Iterator, Mapping
@@ -30,7 +30,7 @@ LAWS = {
     "masked_tokens": "the reply of a tool changes no advantage",
     "arguments": "each argument of the class changes something",
 }
-# These laws only warn, since the check cannot tell a mistake from a method that is meant so.
+# These laws only warn, since the check cannot tell a mistake from a deliberate design.
 ADVISORY = ("reference", "temperature", "masked_tokens", "arguments")
 
 
@@ -43,22 +43,24 @@ class LawWarning(UserWarning):
 
 
 class BrokenLaw(Exception):
-    """Its message has the observation, the likely hook and the usual fix."""
+    """Raised if a law is broken. The message gives the symptom, the likely hook and the fix."""
 
 
 class Undecided(Exception):
-    """Its message says why a law cannot be decided for the class."""
+    """Raised if a law cannot be decided for the class. The message says why."""
 
 
 class Findings:
-    """The messages of broken and of unchecked laws, by their names."""
+    """Collects the messages about broken and undecided laws, keyed by the law's name."""
 
     def __init__(self, skip: Collection[str]) -> None:
         self.skip = skip
         self.broken: dict[str, list[str]] = {}
         self.unchecked: dict[str, str] = {}
-        self.warnings: dict[str, list[str]] = {}  # of the broken laws in `ADVISORY`
-        self.first_error: Exception | None = None  # that the class has raised
+        # the messages of broken laws that are in `ADVISORY`
+        self.warnings: dict[str, list[str]] = {}
+        # the first exception that the class under test raised
+        self.first_error: Exception | None = None
 
     def add(self, law: str, message: str) -> None:
         if law not in self.skip:
@@ -67,15 +69,17 @@ class Findings:
 
     @contextmanager
     def judging(self, law: str) -> Iterator[None]:
-        """Records what the check of a law raises."""
+        """Catches any exception from the check of `law`, and records it as the law's result."""
         try:
             yield
         except Undecided as reason:
-            if law not in ADVISORY:  # Users' tests compare the undecided laws with a fixed set.
+            # Advisory laws are never listed as undecided, since users' tests compare that list with
+            # a fixed set.
+            if law not in ADVISORY:
                 self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
         except BrokenLaw as message:
             self.add(law, str(message))
-        except Exception as error:  # the class may raise anything
+        except Exception as error:  # The class under test may raise any exception.
             self.first_error = self.first_error or error
             self.add(law, describe_error(error))
 
@@ -93,7 +97,7 @@ def describe_laws(messages: Mapping[str, list[str]]) -> list[str]:
 
 
 def describe_error(error: Exception) -> str:
-    """An error with its notes, and with the innermost hook that it has left."""
+    """Describes an error with its notes, and names the innermost hook in its traceback."""
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
     names = [frame.f_code.co_name for frame in frames if is_hook(frame)]
     hook = f"`{names[-1]}`" if names else "The run"
@@ -101,7 +105,9 @@ def describe_error(error: Exception) -> str:
 
 
 def trim_traceback(error: Exception | None) -> Exception | None:
-    """Removes the frames of Lightning and of the loop that lead to the hook that has raised."""
+    """Trims an error's traceback to begin at the hook that raised, hiding Lightning and the
+    loop.
+    """
     if error is None:
         return None
     entry = error.__traceback__

@@ -1,4 +1,4 @@
-"""The laws about the hooks that get a microbatch. Each function raises if its law does not hold."""
+"""Checks the laws about hooks that receive a microbatch. Each check raises if its law fails."""
 
 from functools import partial
 
@@ -22,7 +22,8 @@ from rlzoo.types import RolloutBatch
 from rlzoo.types.batches import CUTS
 
 SUM = "Return (batch.weights * losses).sum() of [B, T] losses"
-SCORE_ROUNDING = 1e-3  # by which the shape of a microbatch may change a score
+# A per-token score may change by this much with the shape of its microbatch, through rounding.
+SCORE_ROUNDING = 1e-3
 
 
 def check_microbatches(probe: Probe) -> None:
@@ -49,7 +50,7 @@ def compare_scores(hook: str, whole: Gradient, split: Gradient) -> None:
 
 
 def token_fields(batch: RolloutBatch) -> Scores:
-    """The tensors of a microbatch that are [B, T]."""
+    """Returns the per-token tensors of a microbatch, which have the shape [B, T]."""
     tensors = batch.tensors().items()
     return {name: x for name, x in tensors if x.ndim == 2 and name not in ("input_ids", CUTS)}
 
@@ -130,7 +131,7 @@ def check_token_level(probe: Probe) -> None:
     if probe.algo.logprob_passes.first_undeclared((*LOSS_METHODS, "policy_scores")):
         return
     if any(len(unit) > 1 for unit in step.units) or probe.algo.tis_mode == "geometric_mask":
-        return  # a run keeps these responses whole
+        return  # A run never splits these responses, so the law does not matter.
     if step.batch(step.rows).has_cuts:
         raise Undecided("@token_level is only checked on responses of one sequence.")
     require_separable(step)
@@ -144,7 +145,7 @@ def check_token_level(probe: Probe) -> None:
 
 
 def cut_tokens(start: int, stop: int | None, batch: RolloutBatch) -> RolloutBatch:
-    """The microbatch with some tokens of each response. The earlier ones join the prompt."""
+    """Keeps the tokens `start:stop` of each response. The earlier tokens join the prompt."""
     lengths = batch.response_lengths
     moved = lengths.clamp(max=start)
     return batch.replaced(
@@ -168,7 +169,10 @@ def check_loss_gradients(probe: Probe) -> None:
 
 
 def check_constant_terms(step: Step) -> None:
-    """Finds a term without gradient by an input that changes only the value of the loss."""
+    """Detects a loss term without a gradient.
+
+    Scaling an input of such a term changes the value of the loss, but not its gradient.
+    """
     algo = step.algo
     of_models = [name for name in algo.scores if algo.frozen.gives(name)]
     for name in [*of_models, *{"entropy"}.intersection(algo.scores)]:

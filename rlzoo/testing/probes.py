@@ -1,7 +1,8 @@
-"""Repeats the hooks of one rollout step with other inputs, each time from the same state.
+"""Probes an algorithm: repeats one rollout step's hooks with other inputs, from the same state.
 
-Rounding must not decide a law, although a loss may have thresholds. So a response has exactly the
-same scores in every microbatch, and the laws compare the gradients with respect to these scores.
+A loss may have thresholds, at which a rounding error could decide whether a law holds. To prevent
+that, a response has exactly the same per-token scores in every microbatch, and the laws compare the
+gradients with respect to these scores.
 """
 
 from collections import defaultdict
@@ -28,15 +29,21 @@ from rlzoo.testing.state import GENERATORS, Snapshot, attributes, random_state
 from rlzoo.types import RolloutBatch, Rollouts
 from rlzoo.utils.overriding import overrides
 
-LOSS_HOOKS = ("policy_loss", "auxiliary_loss", "total_loss")  # the inner ones first
-TOLERANCE = 1e-3  # of the gradient of a response
-FLOOR = 2e-6  # of the largest such gradient
-DRIFT = 0.3  # nats by which log-probs leave those of the old policy, so that ratios and clips act
+# `total_loss` is last, since it calls the others.
+LOSS_HOOKS = ("policy_loss", "auxiliary_loss", "total_loss")
+# Two gradients of a response count as equal if they differ by at most this fraction of its norm.
+TOLERANCE = 1e-3
+# Differences below this fraction of the largest response's gradient norm are ignored too.
+FLOOR = 2e-6
+# Log-probs are moved up to this many nats from the old policy's, so that ratios and clipping
+# matter.
+DRIFT = 0.3
 
 Scores = dict[str, Tensor]
 Edit = Callable[[RolloutBatch], RolloutBatch]
 Shift = Callable[[Scores, RolloutBatch], Scores]
-# By the name of a score and a response, [L]; or by the name of a module and None, [parameters]
+# A key (score name, response index) maps to the gradient at that response's tokens, [L]. A key
+# (module name, None) maps to the gradient of that module's flattened parameters.
 Gradient = dict[tuple[str, int | None], Tensor]
 
 
@@ -49,7 +56,7 @@ def on_policy(scores: Scores, batch: RolloutBatch) -> Scores:
 
 
 def off_policy(scores: Scores, batch: RolloutBatch) -> Scores:
-    """Moves each log-prob by an amount that only depends on its token."""
+    """Moves each log-prob away from the old policy by an amount that depends only on its token."""
     logprobs = scores["logprobs"]
     drift = DRIFT * batch.response_ids.double().sin().float() * batch.response_mask
     return scores | {"logprobs": (logprobs + drift).minimum(logprobs / 2)}
@@ -57,20 +64,23 @@ def off_policy(scores: Scores, batch: RolloutBatch) -> Scores:
 
 @dataclass
 class Losses:
-    """The results of the loss hooks by their names, summed over microbatches."""
+    """The values and gradients of each loss hook, summed over microbatches."""
 
     values: dict[str, float] = field(default_factory=lambda: defaultdict(float))
     gradients: dict[str, Gradient] = field(default_factory=lambda: defaultdict(dict))
     metrics: dict[str, float] = field(default_factory=lambda: defaultdict(float))
-    scores: Gradient = field(default_factory=dict)  # as `policy_scores` has computed them
+    scores: Gradient = field(default_factory=dict)  # the unmodified results of `policy_scores`
     is_random: bool = False
 
     def add_gradient(self, hook: str, key: tuple[str, int | None], values: Tensor) -> None:
         self.gradients[hook][key] = self.gradients[hook].get(key, 0) + values
 
     def differing_hook(self, other: "Losses", has_same_shapes: bool = False) -> str | None:
-        """The hook that makes the gradients differ, if they do. Microbatches of the same shapes
-        get the same random numbers."""
+        """Returns the first hook whose gradient differs from that in `other`, or None.
+
+        A loss that uses random numbers can only be compared between microbatches of the same
+        shapes, which get the same random numbers. Otherwise this raises `Undecided`.
+        """
         hooks = (x for x in LOSS_HOOKS if differ(self.gradients[x], other.gradients[x]))
         hook = next(hooks, None)
         if hook and not has_same_shapes and (self.is_random or other.is_random):
@@ -78,12 +88,12 @@ class Losses:
         return hook
 
     def push(self, response: int) -> Tensor:
-        """[L] how strongly the update raises the log-prob of each token."""
+        """Returns how strongly the update raises each token's log-prob, [L]."""
         return -self.gradients["total_loss"].get(("logprobs", response), torch.zeros(1))
 
 
 def differ(first: Gradient, second: Gradient, floor: float = FLOOR) -> bool:
-    """Whether any entry differs by more than rounding; a missing one is 0."""
+    """Returns whether two gradients differ beyond rounding. A missing entry counts as 0."""
     largest = max((float(x.norm()) for x in (*first.values(), *second.values())), default=0.0)
     for key in first.keys() | second.keys():
         one, other = (x.get(key, torch.zeros(())) for x in (first, second))
@@ -93,7 +103,7 @@ def differ(first: Gradient, second: Gradient, floor: float = FLOOR) -> bool:
 
 
 class GeneratorUse(TorchFunctionMode):
-    """Notices random numbers from a `torch.Generator`."""
+    """Detects whether any PyTorch operation samples from an explicit `torch.Generator`."""
 
     is_used = False
 
@@ -104,16 +114,16 @@ class GeneratorUse(TorchFunctionMode):
 
 
 class Step:
-    """The selection, scores and advantages of some responses, for one update on all of them.
+    """Prepares responses for one update on all of them: selection, scores and advantages.
 
     Args:
         scores_singly: gives each response its own scoring pass. That is slower, but the rounding
             errors then do not depend on the order of the responses.
 
     Attributes:
-        rollouts: the responses, with any stored ones after them.
-        units: those that train, in lists that stay in one microbatch.
-        with_pass: those of them that a run would not skip.
+        rollouts: the responses, followed by any that the algorithm stored in earlier steps.
+        units: the indices of the responses that train, in lists that must stay in one microbatch.
+        with_pass: the indices in `units` whose training pass a real run would not skip.
     """
 
     def __init__(
@@ -133,10 +143,11 @@ class Step:
         self.with_pass = passes.with_gradient(self.units, self.credit)
         self.rows = [i for unit in self.units for i in unit]
         self.snapshot = Snapshot(algo)
-        self._pinned: dict[tuple[str, int], Tensor] = {}  # [L] by score and response
+        # Maps (score name, response index) to the [L] values of that response's first forward pass.
+        self._pinned: dict[tuple[str, int], Tensor] = {}
 
     def advantages(self, response: int) -> Tensor:
-        """[L], 0 on tokens that the policy has not generated."""
+        """Returns a response's advantages, [L], with 0 on tokens the policy did not generate."""
         return (self.credit.advantages[response] * self.rollouts.masks[response]).float().flatten()
 
     @property
@@ -160,23 +171,23 @@ class Step:
         return microbatch(scored, assignment, self.credit, algo.pad_token_id)
 
     def policy_scores(self, batch: RolloutBatch) -> Scores:
-        """Runs the training pass of a microbatch."""
+        """Runs the policy's forward pass for training on a microbatch."""
         return self.algo.policy_scores(batch)
 
     def with_old_logprobs(self, batch: RolloutBatch, scores: Scores) -> RolloutBatch:
-        """As in the first update of a rollout step, they are those of the training pass."""
+        """Sets the old log-probs to the current ones, as in a rollout step's first update."""
         if "old_logprobs" not in self.algo.logprob_passes.read_scores:
             return batch
         return batch.replaced(old_logprobs=scores["logprobs"].detach().clone())
 
     @cached_property
     def whole(self) -> Losses:
-        """The losses of one microbatch with all responses."""
+        """The losses with all responses in one microbatch."""
         return self.losses()
 
     @cached_property
     def split(self) -> Losses:
-        """The losses of the smallest microbatches."""
+        """The losses with the responses split into the smallest possible microbatches."""
         return self.losses(self.units)
 
     def losses(
@@ -188,9 +199,10 @@ class Step:
         """Runs `policy_scores` and the loss.
 
         Args:
-            microbatches: the responses of each; None is one with all.
-            edits: each makes a version of each microbatch.
-            shift: changes the results of `policy_scores`.
+            microbatches: the response indices of each microbatch. None puts all responses into one.
+            edits: functions that modify a microbatch. Each microbatch is run once with each of
+                them.
+            shift: a function that modifies the results of `policy_scores` before the loss.
         """
         if not self.rows:
             raise Undecided("`select` chooses no response of the check.")
@@ -234,7 +246,7 @@ class Step:
     def _pin(
         self, scores: Scores, rows: Sequence[int], batch: RolloutBatch, losses: Losses
     ) -> Scores:
-        """The scores that are [B, T], with the values that each response had in its first pass."""
+        """Returns the [B, T] scores, fixed to the values of each response's first forward pass."""
         pinned = {}
         for name, values in padded_scores(scores, batch).items():
             pinned[name] = values.detach().clone()
@@ -245,21 +257,24 @@ class Step:
         return pinned
 
     def _positions(self, response: int, row: int, batch: RolloutBatch) -> Tensor:
-        """Where the tokens of a row are in its response, whose start may have joined the prompt."""
+        """Returns the positions of a microbatch row's tokens within the original response.
+
+        They are offset if the start of the response was moved into the prompt.
+        """
         start = batch.prompt_lengths[row] - len(self.rollouts.prompt_ids(response))
         return start + batch.response_mask[row].nonzero()[:, 0]
 
     def _by_response(
         self, values: Tensor, rows: Sequence[int], batch: RolloutBatch
     ) -> Iterator[tuple[int, Tensor]]:
-        """Each response with its [L] of the [B, T] values; 0 off `batch.response_mask`."""
+        """Splits [B, T] values into (response index, [L]), with 0 outside the response mask."""
         for row, i in enumerate(rows):
             own = values.new_zeros(len(self.rollouts.responses[i]))
             own[self._positions(i, row, batch)] = values[row, batch.response_mask[row]]
             yield i, own
 
     def custom_scores(self, microbatches: Sequence[Sequence[int]]) -> Gradient:
-        """The results of `score_batch`."""
+        """Runs the hook `score_batch` on the microbatches, and returns its scores by response."""
         self.snapshot.restore()
         scores: Gradient = {}
         with torch.no_grad(), seeded_random(0), GeneratorUse() as generators:
@@ -274,7 +289,7 @@ class Step:
 
 
 def padded_scores(scores: Scores, batch: RolloutBatch) -> Scores:
-    """The scores that are [B, T] floats."""
+    """Returns only the scores that are [B, T] float tensors."""
     return {
         name: values
         for name, values in scores.items()
@@ -284,7 +299,10 @@ def padded_scores(scores: Scores, batch: RolloutBatch) -> Scores:
 
 
 def differentiate(loss: Tensor, leaves: Scores, algo: PolicyAlgorithm) -> tuple[Scores, Scores]:
-    """The gradients of the scores, and those of the modules that the loss reaches in other ways."""
+    """Returns the loss's gradients with respect to `leaves`, and to each module's parameters.
+
+    A module gets a gradient only if the loss uses it other than through the scores in `leaves`.
+    """
     if not loss.requires_grad:
         return {}, {}
     algo.zero_grad()
@@ -304,8 +322,11 @@ def differentiate(loss: Tensor, leaves: Scores, algo: PolicyAlgorithm) -> tuple[
 
 @contextmanager
 def recording_losses(algo: PolicyAlgorithm) -> Iterator[dict[str, LossOutput]]:
-    """Collects what the loss hooks return. The parts count only if rlzoo adds them up, since a
-    class's own `total_loss` may do anything with them."""
+    """Records the results of the loss hooks while the context is active.
+
+    If a class overrides `total_loss`, only that hook is recorded, since it may combine the results
+    of the other hooks in any way.
+    """
     outputs: dict[str, LossOutput] = {}
 
     def recorded(name: str, hook: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -322,11 +343,11 @@ def recording_losses(algo: PolicyAlgorithm) -> Iterator[dict[str, LossOutput]]:
 
 
 class Probe:
-    """An algorithm at the start of a rollout step, with the responses of that step.
+    """An algorithm at the start of a rollout step, which checks can repeat with other inputs.
 
     Args:
-        constants: the algorithm's attributes that are still the tensors of its constructor.
-        set_by_extension: those that `extend_rollouts` has changed for these responses.
+        constants: the names of the attributes that still hold the tensors that the constructor set.
+        set_by_extension: the names of the attributes that `extend_rollouts` changed in this step.
     """
 
     def __init__(
@@ -349,7 +370,7 @@ class Probe:
         return self.step_with(self.rollouts)
 
     def step_with(self, rollouts: Rollouts, seed: int = 0) -> Step:
-        """The step as it would be with other responses, or with other random numbers."""
+        """Repeats the step from the initial state, with other responses or another seed."""
         self.snapshot.restore()
         self.algo.seed += seed
         with seeded_random(seed):

@@ -25,16 +25,17 @@ STRATEGIES: dict[str, Callable[..., Any]] = {
     "fsdp": FSDP,
     "deepspeed_zero1": partial(DeepSpeed, stage=1),
     "deepspeed_zero2": partial(DeepSpeed, stage=2),
-    # With the default threshold, it would shard no weight of the tiny policy.
+    # With the default threshold, ZeRO stage 3 would shard no weight of the tiny policy.
     "deepspeed_zero3": partial(DeepSpeed, stage=3, persistence_threshold=0),
 }
 TIMEOUT = 180.0  # seconds that a rank waits for the other
-TOLERANCE = 2e-3  # of the change of the weights
+# The final weights may differ by this fraction of how far training has moved them.
+TOLERANCE = 2e-3
 NOT_IMPORTABLE = "Other processes cannot import the class or an argument. Define it in a module."
 
 
 class Outcome(NamedTuple):
-    """What two ranks have made of a strategy."""
+    """The result of training on two ranks with one strategy. `weights` is empty after a failure."""
 
     weights: Weights
     problems: list[str]  # errors and warnings
@@ -60,8 +61,11 @@ def check_ranks(
 
 
 def train_on_ranks(subject: Subject, strategies: Sequence[str], folder: Path) -> dict[str, Outcome]:
-    """One pair of processes tries all strategies, since its start takes longer than a run. A new
-    pair goes on after a failure."""
+    """Trains the class on two ranks with each strategy, and returns the outcomes.
+
+    One pair of processes runs all strategies, since starting it takes longer than a run. After a
+    failure, a new pair continues with the remaining strategies.
+    """
     try:
         pickled = pickle.dumps(subject)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
@@ -89,7 +93,7 @@ def read_outcome(folder: Path, strategy: str) -> Outcome:
 
 
 def run_pair(pickled: bytes, strategies: Sequence[str], folder: Path) -> None:
-    """Returns when both ranks have ended, or one has failed."""
+    """Starts two ranks, and waits until both have ended or one has failed."""
     context = multiprocessing.get_context("spawn")
     arguments = (find_free_network_port(), pickled, strategies, folder)
     ranks = [context.Process(target=run_rank, args=(rank, *arguments)) for rank in range(2)]
@@ -122,11 +126,12 @@ def run_rank(rank: int, port: int, pickled: bytes, strategies: Sequence[str], fo
     with quiet_process():
         for name in strategies:
             outcome = train_rank(subject, name, folder)
-            unfinished = folder / f"rank{rank}"  # the process may be killed while it writes
+            # The result is renamed into place, since the process may be killed while it writes.
+            unfinished = folder / f"rank{rank}"
             unfinished.write_bytes(pickle.dumps(outcome))
             unfinished.rename(folder / f"{name}.rank{rank}")
             if not outcome.weights:
-                os._exit(1)  # a regular exit would wait for the other rank
+                os._exit(1)  # A regular exit would wait for the other rank.
             torch.distributed.barrier()
         torch.distributed.destroy_process_group()
 
@@ -137,7 +142,7 @@ def train_rank(subject: Subject, strategy: str, folder: Path) -> Outcome:
     try:
         loop.fit(subject, algo, folder, devices=2, strategy=STRATEGIES[strategy](timeout=TIMEOUT))
         outcome = Outcome(loop.final_weights, [])
-    except Exception as error:  # the class may raise anything
+    except Exception as error:  # The class under test may raise any exception.
         outcome = Outcome({}, [describe_error(error)])
     warnings = [text for mistake, text in logged_mistakes(algo).items() if mistake.law == "ranks"]
     return outcome._replace(problems=[*warnings, *outcome.problems])

@@ -1,4 +1,4 @@
-"""The laws about whole runs in one process. Each function raises if its law does not hold."""
+"""Checks the laws about whole runs in one process. Each check raises if its law fails."""
 
 from pathlib import Path
 
@@ -8,11 +8,12 @@ from rlzoo.testing.findings import BrokenLaw, Undecided
 from rlzoo.testing.runs import NUM_STEPS, CheckedLoop, Subject
 from rlzoo.testing.state import Weights, differing_attributes, distance
 
-RESUME_TOLERANCE = 1e-5  # of the change of the weights
+# After a resume, the final weights may differ by this fraction of how far training has moved them.
+RESUME_TOLERANCE = 1e-5
 
 
 def weight_difference(run: CheckedLoop, weights: Weights, tolerance: float) -> str | None:
-    """Describes the models whose weights are not those at the end of a run, if there are any."""
+    """Describes how `weights` differ from a run's final weights, or returns None if they agree."""
     differences = []
     for name, expected in run.final_weights.items():
         if name not in weights:
@@ -53,7 +54,8 @@ def check_resume(run: CheckedLoop, subject: Subject, folder: Path) -> None:
             f"A resume does not restore {unsaved}. That changes no weight in {NUM_STEPS} steps,"
             " but may do so later."
         )
-    if run.has_random_updates and not lora_of(run.algo.policy):  # rlzoo seeds LoRA's dropout
+    # LoRA's dropout uses the global generator too, but rlzoo seeds it.
+    if run.has_random_updates and not lora_of(run.algo.policy):
         raise Undecided(
             "The loss uses a global random generator, which no checkpoint holds. Apart from its"
             " numbers, the runs are equal."

@@ -1,4 +1,4 @@
-"""The tiny runs of a check: a real Trainer, engine and loop, with groups of unequal size."""
+"""The tiny runs of `check_algorithm`: a real Trainer, engine and loop, with unequal groups."""
 
 import logging
 import warnings
@@ -24,15 +24,20 @@ from rlzoo.samplers import Sampler, round_to_total
 from rlzoo.testing import state
 from rlzoo.types import Rollouts, Update
 
-NUM_STEPS = 5  # rollout steps whose weights are compared
-SAVED_STEP = 3  # after which a run resumes; odd, since many methods alternate
-GROUP_SIZES = (7, 3, 5, 4, 2, 3)  # their sum lets the usual reshapes succeed
-ADAM_EPS = 1e-3  # with the usual 1e-8, Adam magnifies rounding errors and hides a gradient's scale
+NUM_STEPS = 5  # Weights are compared after this many rollout steps.
+# The resume is tested from a checkpoint after this step. It is odd, since many methods alternate
+# between two kinds of steps.
+SAVED_STEP = 3
+# The sizes add up to 24, so code that wrongly reshapes into equal groups usually runs without an
+# error, and the laws can diagnose it.
+GROUP_SIZES = (7, 3, 5, 4, 2, 3)
+# With Adam's usual epsilon of 1e-8, it would magnify rounding errors and hide a gradient's scale.
+ADAM_EPS = 1e-3
 QUESTIONS = {"data": "arithmetic", "num_train": len(GROUP_SIZES), "num_val": 1, "levels": [1, 2]}
 
 
 class UnequalGroups(Sampler):
-    """Gives each prompt the same budget in every step."""
+    """A sampler with unequal group sizes. A given prompt gets the same size in every step."""
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self.sizes = sizes
@@ -43,7 +48,7 @@ class UnequalGroups(Sampler):
 
 
 def arbitrary_reward(completions: list[Any], answer: list[str], **columns: Any) -> list[float]:
-    """Makes a solved group, an unsolved one and mixed ones, however well the policy answers."""
+    """Scores responses so that all-correct, all-wrong and mixed groups occur with any policy."""
     rewards = []
     families = columns.get("family", [None] * len(completions))
     for text, reference, family in zip(map(str, completions), answer, families, strict=True):
@@ -78,8 +83,8 @@ class Subject:
             "engine": "transformers",
             "prompts_per_epoch": len(sizes),
             "responses_per_prompt": sum(sizes) // len(sizes),
-            "max_response_tokens": 20,  # truncates some responses
-            "temperature": 1.5,  # makes those of a group differ
+            "max_response_tokens": 20,  # This is short enough to truncate some responses.
+            "temperature": 1.5,  # This is high enough that the responses of a group differ.
         }
         for name in {"temperature", "max_response_tokens"} - algo.from_data:
             settings[name] = getattr(algo, name)
@@ -96,23 +101,24 @@ def checksum(weights: state.Weights) -> int:
 
 
 class Probed(Exception):
-    """Ends a run whose algorithm the probes have used."""
+    """Raised to end a run after the probes, which leave the algorithm in a modified state."""
 
 
 class CheckedLoop(RolloutLoop):
-    """A loop that records what the laws compare.
+    """A training loop that records the weights and state that the laws compare.
 
     Args:
-        save_to: the file for a checkpoint after `SAVED_STEP`.
-        probe: gets the responses of one further step, on which nothing trains.
-        tokens_per_microbatch: replaces the algorithm's.
+        save_to: the file to which a checkpoint is saved after `SAVED_STEP`.
+        probe: a function that is called with the responses of one extra step, which does not train.
+        tokens_per_microbatch: overrides the algorithm's setting of that name.
 
     Attributes:
-        initial_weights, final_weights, final_attributes: before the first and after the last step.
+        initial_weights, final_weights, final_attributes: the weights before the first step, and the
+            weights and the algorithm's attributes after the last one.
         has_random_steps, has_random_updates: whether the hooks of a rollout step, or those of an
             update, have used a global random generator. Each update gets its own seed.
         set_by_extension: the attributes that the latest `extend_rollouts` has changed.
-        has_advantages: whether any response had one.
+        has_advantages: whether any response had an advantage other than 0.
         checksums: a checksum of all weights after each step.
     """
 
@@ -177,7 +183,7 @@ class CheckedLoop(RolloutLoop):
         super().clean_up()
 
     def save_and_stop(self, trainer: Trainer) -> None:
-        """Saves at the point at which `rlzoo run` does."""
+        """Saves and records the state, at the point where `rlzoo run` saves checkpoints."""
         if self.save_to is not None and self.data.rollout_step == SAVED_STEP:
             trainer.save_checkpoint(self.save_to, weights_only=False)
         if self.data.rollout_step <= NUM_STEPS:
@@ -197,9 +203,11 @@ class CheckedLoop(RolloutLoop):
     ) -> None:
         trainer = Trainer(
             accelerator="cpu",
-            max_epochs=NUM_STEPS + 1,  # the same in all runs, since a schedule may read it
+            # All runs of a check get the same value, since a learning rate schedule may read it.
+            max_epochs=NUM_STEPS + 1,
             callbacks=[self],
-            plugins=[LightningEnvironment()],  # also within a job of SLURM
+            # This keeps Lightning from using SLURM's settings if the check runs inside a SLURM job.
+            plugins=[LightningEnvironment()],
             default_root_dir=folder,
             limit_val_batches=0,
             logger=False,
@@ -214,7 +222,7 @@ class CheckedLoop(RolloutLoop):
 
 @contextmanager
 def quiet_process() -> Iterator[None]:
-    """Hides the messages of the runs, and leaves the calling program as it was."""
+    """Silences the logs and warnings of the runs, and restores the process's state afterwards."""
     disabled = logging.root.manager.disable
     with restored_process(), torch.enable_grad():
         torch.set_num_threads(1)

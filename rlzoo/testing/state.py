@@ -1,4 +1,4 @@
-"""Copies, compares and restores what an algorithm keeps between the calls of its hooks."""
+"""Copies, compares and restores the state that an algorithm keeps between calls of its hooks."""
 
 import math
 import pickle
@@ -19,11 +19,12 @@ from rlzoo.utils.overriding import added_classes
 PLAIN_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
 GENERATORS = (*PLAIN_GENERATORS, torch.Generator)
 OF_LIGHTNING = frozenset(vars(LightningModule()))
-Weights = dict[str, dict[str, Tensor]]  # by the attribute of the algorithm, then by name
+# The outer key is the algorithm's attribute that holds a model, and the inner one a parameter name.
+Weights = dict[str, dict[str, Tensor]]
 
 
 def attributes(algo: PolicyAlgorithm) -> dict[str, Any]:
-    """The settings and the state of an algorithm, without its models and rlzoo's objects."""
+    """Returns an algorithm's settings and state, without its models and rlzoo's own objects."""
     own_modules = {cls.__module__ for cls in added_classes(algo)}
 
     def is_state(value: object) -> bool:
@@ -34,32 +35,33 @@ def attributes(algo: PolicyAlgorithm) -> dict[str, Any]:
 
 
 def copy_attributes(values: dict[str, Any], algo: PolicyAlgorithm) -> dict[str, Any]:
-    """Deep copies that refer to the same models. What cannot be copied stays the same object."""
+    """Deep-copies attributes, but shares the models and any value that cannot be copied."""
     shared = (algo.trainer, *algo.modules(), *algo.parameters(), *algo.frozen.values())
     memo = {id(x): x for x in shared}
     copies = {}
     for name, value in values.items():
         try:
             copies[name] = deepcopy(value, dict(memo))
-        except (TypeError, RuntimeError):  # an open file, or a tensor with a graph
+        except (TypeError, RuntimeError):
+            # Some values cannot be copied, such as an open file or a tensor with an autograd graph.
             copies[name] = value
     return copies
 
 
 def comparable_attributes(algo: PolicyAlgorithm) -> dict[str, object]:
-    """The `plain` values of the attributes that differ from those of the class."""
+    """Returns the attributes that differ from the class's defaults, converted by `plain`."""
     values = {name: plain(value) for name, value in attributes(algo).items()}
     return {name: x for name, x in values.items() if x != plain(getattr(type(algo), name, None))}
 
 
 def differing_attributes(first: dict[str, Any], second: dict[str, Any]) -> list[str]:
-    """The names in which two results of `comparable_attributes` differ."""
+    """Returns the names of the attributes in which two `comparable_attributes` results differ."""
     names = sorted(first.keys() | second.keys())
     return [f"self.{x}" for x in names if first.get(x) != second.get(x)]
 
 
 def plain(value: Any) -> object:
-    """A value that `==` can compare; None for an object of an unknown class."""
+    """Converts a value to a form that `==` can compare. Unknown types become None."""
     if isinstance(value, Tensor):
         return local_shard(value).detach().double().numpy().tobytes()
     if isinstance(value, np.ndarray):
@@ -69,7 +71,7 @@ def plain(value: Any) -> object:
     if isinstance(value, list | tuple | deque):
         return [*map(plain, value)]
     if isinstance(value, int | float | np.number):
-        return repr(float(value))  # NaN equals itself
+        return repr(float(value))  # As a string, NaN equals itself.
     return frozenset(value) if isinstance(value, set) else None
 
 
@@ -78,7 +80,10 @@ def models(algo: PolicyAlgorithm) -> dict[str, nn.Module]:
 
 
 def copy_weights(algo: PolicyAlgorithm) -> Weights:
-    """The full parameters of the algorithm and of its frozen models; collective."""
+    """Copies the unsharded parameters of the algorithm and of its frozen models to the CPU.
+
+    All ranks must call it.
+    """
     weights: Weights = {}
     for owner, model in models(algo).items():
         reshard(model)
@@ -89,7 +94,7 @@ def copy_weights(algo: PolicyAlgorithm) -> Weights:
 
 
 def distance(first: dict[str, Tensor], second: dict[str, Tensor]) -> float:
-    """The Euclidean distance between two sets of weights."""
+    """Returns the Euclidean distance between two sets of weights."""
     return math.hypot(*(float((x - second[name]).double().norm()) for name, x in first.items()))
 
 
@@ -98,13 +103,13 @@ def global_random_state() -> bytes:
 
 
 def random_state(algo: PolicyAlgorithm) -> bytes:
-    """Of the global generators, and of the algorithm's own ones of Python and NumPy."""
+    """Serializes the global random state, and the algorithm's own Python and NumPy generators."""
     own = [x for x in attributes(algo).values() if isinstance(x, PLAIN_GENERATORS)]
     return global_random_state() + pickle.dumps(own)
 
 
 class Snapshot:
-    """The attributes and weights of an algorithm in one process."""
+    """A restorable copy of an algorithm's attributes and weights, for a single process."""
 
     def __init__(self, algo: PolicyAlgorithm) -> None:
         self.algo = algo

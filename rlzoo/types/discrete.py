@@ -1,8 +1,9 @@
-"""Booleans and integers of `Credit.targets` in a microbatch.
+"""Lets boolean and integer `Credit.targets` act both as floats and as their original type.
 
-A microbatch holds every target as float32, and losses rely on that in expressions such as
-`1 - batch.flag` or `batch.count.mean()`. The classes here stay float32 in every operation that
-accepts floats, and take their original type in those that do not, such as `&` or indexing.
+A microbatch holds every target as float32, and losses rely on that in expressions such as `1 -
+batch.flag` or `batch.count.mean()`. The tensor classes here stay float32 in every operation that
+accepts floats. They convert to their original type in operations that do not, such as `&` or
+indexing.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,7 +23,8 @@ REARRANGING = frozenset(
         *("transpose", "unsqueeze", "view"),
     }
 )
-# PyTorch raises these for a type that an operation does not take, before it changes any tensor.
+# PyTorch raises these errors if an operation does not support a dtype. It does so before it changes
+# any tensor, so the operation can be retried.
 REFUSALS = (RuntimeError, TypeError, IndexError)
 
 
@@ -36,7 +38,8 @@ class DiscreteFloats(Tensor):
     original_dtypes: ClassVar[tuple[torch.dtype, ...]] = (torch.bool, torch.int64)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Tensor:
-        # PyTorch would remember the copy by the id of a temporary tensor, which another one reuses.
+        # PyTorch's default would memoize the copy under the id of a temporary tensor. Another
+        # tensor may reuse that id, and would then get the wrong copy.
         return self.clone()
 
     @classmethod
@@ -73,7 +76,8 @@ def unwrap(value: Any, choice: int | None) -> Any:
     """Replaces each `DiscreteFloats` in an argument by a plain tensor.
 
     Args:
-        choice: an index into its `original_dtypes`. None keeps float32, and shares the memory.
+        choice: selects the dtype, as an index into the tensor's `original_dtypes`. None keeps
+            float32, and shares the tensor's memory.
     """
     if isinstance(value, DiscreteFloats):
         floats = value.as_subclass(Tensor)
@@ -85,14 +89,14 @@ def unwrap(value: Any, choice: int | None) -> Any:
 
 
 def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
-    """Returns floats that replace a tensor of a microbatch, with the mark that this one has."""
+    """Gives the float tensor `new` the `DiscreteFloats` class of the tensor `old` it replaces."""
     if isinstance(old, DiscreteFloats) and new.is_floating_point():
         return new.as_subclass(type(old))
     return new
 
 
 def mark_discrete(padded: Tensor, values: Tensor | Sequence[Tensor]) -> Tensor:
-    """Returns the [B, T] floats of a target, marked if its values are booleans or integers."""
+    """Wraps a target's padded [B, T] floats in `DiscreteFloats` if `values` are bool or integer."""
     rows = [values] if isinstance(values, Tensor) else values
     if any(row.is_floating_point() for row in rows):
         return padded

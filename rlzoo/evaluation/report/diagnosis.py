@@ -159,9 +159,7 @@ def misleading_reward(run: Run) -> Iterator[Finding]:
 
 
 def is_reward_at_fault(run: Run) -> bool:
-    """Returns whether the reward explains a loss of accuracy, so the learning rate is not
-    blamed.
-    """
+    """Returns whether the reward, rather than the learning rate, explains a loss of accuracy."""
     return any(misleading_reward(run))
 
 

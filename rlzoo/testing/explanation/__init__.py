@@ -1,5 +1,5 @@
-"""`explain_algorithm` measures how strongly the update of an algorithm pushes a token.
+"""`explain_algorithm` measures how strongly an algorithm's update pushes a token's log-prob.
 
-`examples.py` runs the hooks on a made-up rollout step, and `measurements.py` lists these steps.
+`examples.py` runs the hooks on a synthetic rollout step, and `measurements.py` defines these steps.
 `explain.py` compares two classes, and `table.py` and `figure.py` show the result.
 """

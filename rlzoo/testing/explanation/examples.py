@@ -1,7 +1,7 @@
-"""Runs the hooks of an algorithm on made-up rollout steps, and reads the gradient of the loss.
+"""Runs the hooks of an algorithm on synthetic rollout steps, and reads the loss's gradient.
 
-An example sets the rewards and lengths of its responses, and replaces the outputs of the models by
-round numbers. So its result can be computed by hand from a paper's formula.
+Such a step, an `Example`, sets the rewards and lengths of its responses, and replaces the models'
+outputs with round numbers. So its result can be computed by hand from a paper's formula.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -25,41 +25,42 @@ from rlzoo.testing.state import Snapshot
 from rlzoo.types import RolloutBatch, Rollouts
 from rlzoo.utils.overriding import overrides
 
-LENGTH = 5  # tokens
-LENGTH_LIMIT = 10  # tokens
+LENGTH = 5  # the default number of tokens in a response
+LENGTH_LIMIT = 10  # the default `max_response_tokens`
 PROBABILITY = 0.1
-REPLY_LENGTH = 3  # tokens
+REPLY_LENGTH = 3  # the number of tokens in a tool's reply
 PART_WEIGHTS = (1.0, 0.5)
 MODEL_SCORES = ("old_logprobs", "ref_logprobs", "entropy", "values")
 TEACHER_SCORES = ("teacher_logprobs", "hinted_logprobs")
-# The results of the implementations of `policy_scores` that an example replaces completely
+# An example prescribes all results of these implementations of `policy_scores`, so they need not
+# run. Each maps to the names of its results.
 REPLACED_RESULTS: dict[object, tuple[str, ...]] = {
     PolicyAlgorithm.policy_scores: ("logprobs", "entropy"),
     PPO.policy_scores: ("logprobs", "entropy", "values"),
 }
 
-# One value for all tokens of a response, or one for each
+# Either one value for all tokens of a response, or a separate value for each token.
 PerToken = float | tuple[float, ...]
 
 
 @dataclass(frozen=True)
 class Response:
-    """A response of an example.
+    """A synthetic response, with the reward and the model outputs that it is to have.
 
     Attributes:
-        reward: makes the response correct if it is at least 1.
-        second_part: the score of a second part of the reward, which NaN leaves out. `reward` is
-            then the first part, and the two have `PART_WEIGHTS`.
+        reward: the response's reward. It counts as correct if this is at least 1.
+        second_part: the score of a second reward part, or NaN if that part does not apply. `reward`
+            is then the first part, and the two are weighted by `PART_WEIGHTS`.
         weight: the sampler's weight of the response.
         reply_after: the number of tokens after which a tool replies.
         advantage: replaces the result of `compute_advantages`.
-        probability: of a token under the old policy.
-        ratio: of the policy to the old policy.
-        engine_ratio: of the old policy to the inference engine.
+        probability: each token's probability under the old policy.
+        ratio: the probability under the policy divided by that under the old policy.
+        engine_ratio: the probability under the old policy divided by that in the inference engine.
         reference: log(reference / policy).
         teacher: log(teacher / policy).
         value: the critic's value before the update.
-        value_change: how far the critic's value has moved since.
+        value_change: how far the critic's value has moved since the start of the update.
     """
 
     reward: float
@@ -89,7 +90,7 @@ class Response:
 
     @cached_property
     def old_scores(self) -> Scores:
-        """The [L] outputs of the models before the update, by name."""
+        """The models' outputs before the update, as [L] tensors by name."""
         policy = self.new_scores["logprobs"]
         old = self._spread(torch.tensor(self.probability).log())
         return {
@@ -103,7 +104,7 @@ class Response:
 
     @cached_property
     def new_scores(self) -> Scores:
-        """The [L] results of `policy_scores` in the update, by name."""
+        """The results of `policy_scores` during the update, as [L] tensors by name."""
         logprobs = torch.tensor(self.probability).log() + torch.tensor(self.ratio).log()
         return {
             "logprobs": self._spread(logprobs),
@@ -121,12 +122,12 @@ Group = tuple[Response, ...]
 
 
 class Example(NamedTuple):
-    """A rollout step.
+    """A synthetic rollout step.
 
     Attributes:
-        after: the groups of a rollout step that the hooks see first.
+        after: the groups of an earlier rollout step, which the hooks process first.
         half_precision: whether `tis_cap="auto"` acts as with an engine in half precision.
-        variant: chooses other token ids and other random numbers.
+        variant: a seed that selects other token ids and other random numbers.
     """
 
     groups: tuple[Group, ...]
@@ -136,7 +137,7 @@ class Example(NamedTuple):
 
 
 class Push(NamedTuple):
-    """The negative gradient of the loss at the generated tokens of a response, [length] each.
+    """The "push": the loss's negative gradient at a response's generated tokens, [length] each.
 
     It is multiplied by the number of tokens in the step, so that GRPO's is ratio times advantage.
     If the example sets the advantage, it is divided by the token's share of the loss instead.
@@ -151,7 +152,7 @@ class Push(NamedTuple):
 class ExampleStep(Step):
     """A `Step` whose models have the outputs that its responses prescribe.
 
-    The models run only if the class computes scores of its own, since they take most of the time.
+    The models take most of the time, so they run only if the class computes scores of its own.
     """
 
     def __init__(
@@ -180,18 +181,18 @@ class ExampleStep(Step):
         self.credit = self.credit._replace(advantages=advantages)
 
     def _response(self, index: int) -> Response:
-        """Returns a response of the example, or the defaults for a stored one."""
+        """Returns a response of the example, or defaults for one that the class stored earlier."""
         if index < len(self.responses):
             return self.responses[index]
         return Response(float(self.rollouts.rewards[index]), self.rollouts.sizes[index])
 
     def _declare_scores(self, rollouts: Rollouts, *args: Any, **kwargs: Any) -> None:
-        """Stands in for the scoring pass, with zeros that `_score` replaces."""
+        """Replaces the scoring pass: it creates zeros, which `_score` then overwrites."""
         for name in {"old_logprobs", *self.algo.logprob_passes.read_scores}:
             rollouts.scores[name] = [torch.zeros(size) for size in rollouts.sizes]
 
     def _score(self, compute: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Computes scores, and replaces those that examples prescribe."""
+        """Runs `compute`, then overwrites the scores that the example prescribes."""
         compute(*args, **kwargs)
         if self.policy_copies is None:
             self.policy_copies = self._find_policy_copies()
@@ -239,11 +240,11 @@ class ExampleStep(Step):
 
     @cached_property
     def whole(self) -> Losses:
-        """The losses of one microbatch with all responses; none if no response trains."""
+        """The losses with all responses in one microbatch. Empty if no response trains."""
         return self.losses(shift=self._replace_scores) if self.rows else Losses()
 
     def pushes(self, num_tokens: int) -> list[Push]:
-        """Returns the push on each response of the example, which has so many tokens."""
+        """Returns the `Push` on each response, given the step's total number of tokens."""
         gradient = self.whole.gradients["total_loss"]
         weights = self.token_weights()
         shares = dict(zip(self.rows, weights.per_token / weights.divisor, strict=True))
@@ -266,19 +267,21 @@ class ExampleRunner:
     """Runs examples, each from the state that an algorithm has before its first rollout step.
 
     Args:
-        generated: the responses of that step, which give the examples a prompt and token ids.
+        generated: the real responses of that step, from which examples take a prompt and token ids.
 
     Attributes:
-        errors: a description of each error that a hook has raised, in their order.
-        score_names: the scores that the algorithm has had in the examples so far.
-        other_gradients: what the loss trains the policy through, besides the scores of `Push`.
+        errors: a description of each error that a hook has raised, in order.
+        score_names: the names of the per-token scores that the examples have used so far.
+        other_gradients: the other paths through which the loss trains the policy, besides the
+            scores in `Push`.
     """
 
     def __init__(self, algo: PolicyAlgorithm, generated: Rollouts, eos_token_id: int) -> None:
         self.algo = algo
         self.generated = generated
         self.eos_token_id = eos_token_id
-        # Many models pad with the token that ends a response, which a loss must not leave out.
+        # Many models pad with the end-of-sequence token. The examples do too, to expose a loss that
+        # mistakes that token for padding.
         algo.pad_token_id = eos_token_id
         self.snapshot = Snapshot(algo)
         self.errors: list[str] = []
@@ -287,11 +290,11 @@ class ExampleRunner:
         self._results: dict[Example, list[Push] | None] = {}
 
     def run(self, example: Example) -> list[Push] | None:
-        """Returns the push on each response of an example, or None if a hook raises an error."""
+        """Returns the `Push` on each response of an example, or None if a hook raises."""
         if example not in self._results:
             try:
                 self._results[example] = self._run(example)
-            except Exception as error:  # The class may raise anything.
+            except Exception as error:  # The class under test may raise any exception.
                 self.errors.append(describe_error(error))
                 self._results[example] = None
         return self._results[example]
@@ -351,8 +354,10 @@ class ExampleRunner:
         )
 
     def _make_parts(self, first: Tensor, responses: Sequence[Response]) -> Mapping[str, Tensor]:
-        """Returns the parts of the reward, and gives the algorithm their weights. They have the
-        names of the data module's parts, of which all but the first and the last are 0."""
+        """Builds the scores of the reward's parts, and sets their weights on the algorithm.
+
+        The parts are named like those of the data module. All but the first and the last are 0.
+        """
         names = [*self.generated.parts]
         if any(x.second_part is not None for x in responses) and len(names) < 2:
             names = [*(names or ["first"]), "second"]

@@ -1,4 +1,4 @@
-"""`explain_algorithm` and its result."""
+"""Defines `explain_algorithm` and its result, `Explanation`."""
 
 import io
 import os
@@ -37,23 +37,27 @@ class Explanation:
 
     @property
     def pushes(self) -> dict[str, dict[str, Values]]:
-        """The numbers of the table, by the title of a block and the label of a row. A dash is None.
-        It is empty if the class cannot be measured."""
+        """The numbers of the table, keyed by a block's title and then by a row's label.
+
+        A dash in the table is None here. The dictionary is empty if the class cannot be measured.
+        """
         return {block.title: block.rows for block in self.behavior.blocks}
 
     @property
     def differences(self) -> list[tuple[str, str]]:
-        """The title of the block and the label of each row that the table marks."""
+        """The rows in which the two algorithms differ, as (block title, row label)."""
         pairs = zip(self.behavior.blocks, self.beside.blocks if self.beside else (), strict=False)
         return [(one.title, label) for one, other in pairs for label in differing_rows(one, other)]
 
     def figure(self) -> "Figure":
-        """Returns the matplotlib figure: the push against pass rate, length, ratio and reference.
+        """Plots the push on a token against pass rate, length, ratio and the reference model.
+
+        Returns a matplotlib figure.
 
         Raises:
             UserError: the class cannot be measured.
         """
-        # Imported here, since matplotlib takes long to load and a table does not need it.
+        # Imported lazily: matplotlib is slow to load, and the table does not need it.
         from rlzoo.testing.explanation.figure import plot_explanation
 
         if self.behavior.curves is None:
@@ -69,7 +73,7 @@ class Explanation:
             raise UserError(f"Cannot save the figure as {file}. End it in {', '.join(FORMATS)}.")
         figure = self.figure()
         file.parent.mkdir(parents=True, exist_ok=True)
-        # Conferences refuse the fonts of type 3 that matplotlib embeds by default.
+        # Conferences reject the Type 3 fonts that matplotlib embeds by default.
         with rc_context({"pdf.fonttype": 42}):
             figure.savefig(file, dpi="figure")
 
@@ -93,16 +97,16 @@ def explain_algorithm(
 ) -> Explanation:
     """Measures how strongly an algorithm's update pushes a token, to compare with its paper.
 
-    It calls the hooks on made-up rollout steps, on a CPU and without training. The push is the
-    negative gradient of the loss with respect to a token's log-prob, times the tokens of the step.
-    So GRPO's is ratio times advantage.
+    It calls the hooks on synthetic rollout steps, on a CPU and without training. The push is the
+    negative gradient of the loss with respect to a token's log-prob, times the number of tokens in
+    the step. So GRPO's push is ratio times advantage.
 
     Args:
         cls: a subclass of `PolicyAlgorithm`.
         beside: the class to compare with, or None. To give it arguments, pass
             `functools.partial(GRPO, kl_coef=0.04)`.
         datamodule: arguments of `RolloutDataModule`, as for `check_algorithm`.
-        arguments: of the constructor of `cls`. The default of `policy` is "tiny".
+        arguments: keyword arguments for the constructor of `cls`. `policy` defaults to "tiny".
 
     Returns:
         An object that prints as a table, in which a * marks what differs. For a class that cannot
@@ -132,7 +136,7 @@ def as_subject(
 
 
 class MeasuringLoop(CheckedLoop):
-    """A loop that measures its algorithm when the first responses are there, and then ends."""
+    """A loop that measures its algorithm once the first responses are generated, and then ends."""
 
     behavior: Behavior
 
@@ -159,7 +163,7 @@ class MeasuringLoop(CheckedLoop):
         )
 
     def find_obstacle(self, rollouts: Rollouts) -> str | None:
-        """Returns why examples cannot show what the algorithm does; None if they can."""
+        """Returns why synthetic examples cannot measure the algorithm, or None if they can."""
         if self.algo.traits.compares_distributions and not self.algo.uses_advantages:
             return (
                 "its loss compares whole distributions, and the table shows only the push on the"
@@ -195,7 +199,7 @@ def measure_grpo() -> Behavior:
 
 
 def list_notes(measurements: Measurements) -> list[str]:
-    """Returns a sentence for each thing that a reader would miss or misread in the table."""
+    """Returns notes on what the table does not show, or what a reader could misread."""
     runner = measurements.runner
     notes = []
     if not runner.algo.uses_advantages:

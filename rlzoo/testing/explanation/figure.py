@@ -1,4 +1,4 @@
-"""The figure of an explanation, as wide as the page of a paper."""
+"""Plots the figure of an `Explanation`, as wide as the page of a paper."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -16,7 +16,8 @@ from rlzoo.testing.explanation.measurements import Curve, Curves
 from rlzoo.testing.explanation.table import NOISE, Behavior
 
 STYLE: Any = {"font.size": POINTS, "axes.linewidth": 0.6, "text.parse_math": False}
-# The styles of a correct response or A = +1, of a wrong one or A = -1, and of the other algorithm
+# The line styles for a correct response (advantage +1), for a wrong one (advantage -1), and for the
+# algorithm that is shown for comparison.
 CORRECT_LINE: dict[str, Any] = {"color": "#0072b2", "linewidth": 1.3}
 WRONG_LINE: dict[str, Any] = {"color": "#d55e00", "linewidth": 1.3, "dashes": (3, 1)}
 OTHER_LINE: dict[str, Any] = {"color": "#cfcfcf", "linewidth": 3.2}
@@ -36,7 +37,7 @@ X_TICKS: dict[str, dict[float, str]] = {
 
 @rc_context(STYLE)
 def plot_explanation(behavior: Behavior, beside: Behavior | None) -> Figure:
-    """Returns a figure with the push against pass rate, length, ratio and the reference."""
+    """Plots the push on a token against pass rate, length, ratio and the reference model."""
     assert behavior.curves is not None
     other = beside.curves if beside else None
     figure = Figure(figsize=(WIDTHS[2], 1.7), dpi=DPI, layout="constrained")
@@ -71,7 +72,7 @@ def plot_panel(axes: Axes, panel: str, curves: Curves, other: Curves | None) -> 
 
 
 def plot_curve(axes: Axes, curve: Curve, style: dict[str, Any]) -> None:
-    # A missing push becomes NaN, which leaves a gap.
+    # A missing value (None) becomes NaN, which leaves a gap in the line.
     pushes = np.array([*curve.values()], dtype=float)
     pushes[np.abs(pushes) < NOISE] = 0
     axes.plot([*curve], pushes, **style)

@@ -1,4 +1,7 @@
-"""The examples that an explanation runs, and the rows and curves that it reads from them."""
+"""Defines the synthetic steps of `explain_algorithm`, and reads rows and curves from them.
+
+The measured quantity is the "push": the negative gradient of the loss at a token's log-prob.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Sequence
@@ -27,28 +30,31 @@ CORRECT = Response(1)
 WRONG = Response(0)
 RATIOS = (0.5, 0.9, 1, 1.1, 2, 8)
 ENGINE_RATIOS = (0.25, 0.8, 1, 1.5, 4, 8)
-DISTANCES = (-20, -1, 0, 1, 5, 20)  # nats
+DISTANCES = (-20, -1, 0, 1, 5, 20)  # values of log(reference / policy) for the table, in nats
 PLOTTED_RATIOS = (0.05, *(2 ** (x / 4) for x in range(-10, 13)))
-PLOTTED_DISTANCES = tuple(x / 2 for x in range(-4, 5))  # nats
-# The search for a clip divides an interval into so many parts, so many times.
+# values of log(reference / policy) for the figure, in nats
+PLOTTED_DISTANCES = tuple(x / 2 for x in range(-4, 5))
+# To locate a clipping threshold, the search splits an interval of ratios into `SEARCH_PARTS` parts,
+# and repeats that `SEARCH_ROUNDS` times.
 SEARCH_PARTS = 7
 SEARCH_ROUNDS = 5
 MAX_CLIPS = 3
 SCORES_OF_MODELS = {"reference": ("ref_logprobs",), "teacher": TEACHER_SCORES}
 
-# None stands for a response that does not exist or does not train. A hook's error leaves no values.
+# A row of the table. None stands for a response that does not exist or does not train. The row is
+# empty if a hook raised an error.
 Values = tuple[float | None, ...]
 Curve = dict[float, float | None]
 FAILED: Values = ()
 
 
 class Block(NamedTuple):
-    """A part of the table.
+    """A block of the table, which shows how the push on a token depends on one input.
 
     Attributes:
         title: names the input that varies from column to column.
         columns: the values of this input.
-        rows: the pushes by the label of their row.
+        rows: maps each row's label to its measured pushes.
         has_effect: False if the input changes no push, so that the table may leave the block out.
     """
 
@@ -68,7 +74,10 @@ class Curves(NamedTuple):
 
 
 def group(*rewards: float, **columns: Sequence[Any]) -> Group:
-    """Returns responses with these rewards, and with a value of each column for each."""
+    """Builds a group of responses with these rewards.
+
+    Each keyword names a field of `Response`, and gives its value for each response.
+    """
     return tuple(
         Response(reward, **{name: values[i] for name, values in columns.items()})
         for i, reward in enumerate(rewards)
@@ -85,7 +94,7 @@ def mean(values: Iterable[float | None]) -> float | None:
 
 
 def are_close(first: Values, second: Values) -> bool:
-    """Returns whether two rows are equal but for rounding errors."""
+    """Returns whether two rows are equal up to rounding errors."""
     if len(first) != len(second) or [x is None for x in first] != [x is None for x in second]:
         return False
     one, other = ([x or 0.0 for x in row] for row in (first, second))
@@ -124,7 +133,7 @@ class Measurements:
         )
 
     def depends_on_tokens(self) -> bool:
-        """Returns whether pushes change with something that the examples do not set."""
+        """Returns whether gradients depend on token ids or on random numbers."""
         groups = (group(1, 1, 0, 0, ratio=(1.1, 1, 0.9, 1)),)
         first, second = (self.by_response(Example(groups, variant=x)) for x in (0, 1))
         return not are_close(first, second)
@@ -132,16 +141,16 @@ class Measurements:
     # --- reading an example -----------------------------------------------------------------
 
     def by_response(self, example: Example) -> Values:
-        """Returns the mean push on the tokens of each response."""
+        """Returns each response's `Push` on the log-probs, averaged over its tokens."""
         return tuple(float(push.logprobs.mean()) for push in self.runner.run(example) or ())
 
     def by_token(self, responses: Group, index: int = 0, score: str = "logprobs") -> Values:
-        """Returns the push on a score at each token of one response of a group."""
+        """Returns the `Push` on `score` at each token of the group's response `index`."""
         pushes = self.runner.run(Example((responses,)))
         return FAILED if pushes is None else tuple(getattr(pushes[index], score).tolist())
 
     def change(self, responses: Group, **changes: Any) -> Values:
-        """Returns how the push on each token of the first response changes with its fields."""
+        """Returns how the first response's `Push` changes per token if `changes` are applied."""
         changed = (replace(responses[0], **changes), *responses[1:])
         pairs = zip(self.by_token(changed), self.by_token(responses), strict=False)
         return tuple((after or 0.0) - (before or 0.0) for after, before in pairs)
@@ -152,8 +161,11 @@ class Measurements:
         read: Callable[[Tensor], Tensor] = torch.mean,
         half_precision: bool = False,
     ) -> Values:
-        """Returns the push on responses that have their advantage set. Each is in a group of its
-        own with correct and wrong responses, so that a filter or a choice of pairs keeps it."""
+        """Returns the `Push` on responses whose advantage is prescribed.
+
+        Each is put into its own group with both correct and wrong responses, so that an algorithm
+        that filters groups or chooses pairs keeps it.
+        """
         size = max(2, self.runner.algo.smallest_group)
         groups = []
         for response in responses:
@@ -165,8 +177,11 @@ class Measurements:
     def by_factor(
         self, field: str, factors: Sequence[float], sign: int, one_token: bool = False
     ) -> Values:
-        """Returns the push with an advantage of +1 or -1 for each value of a ratio, which all
-        tokens of the response have, or only the one whose push it is."""
+        """Returns the `Push` at an advantage of `sign` for each value of the ratio `field`.
+
+        All tokens of the response have that ratio. With `one_token`, only the middle token has it,
+        and only that token is measured.
+        """
         plain = Response(max(sign, 0), advantage=float(sign))
         changes: list[dict[str, Any]] = [
             {field: on_middle_token(x, 1) if one_token else x} for x in factors
@@ -213,7 +228,8 @@ class Measurements:
         }
         rows: dict[str, Values] = dict.fromkeys(steps, (None,))
         if self.runner.algo.reward_scale == "plus_minus_one":
-            # This setting refuses wrong responses whose rewards are negative already.
+            # With `reward_scale="plus_minus_one"`, negative rewards for wrong responses are an
+            # error.
             del steps["rewards 1 -1 -3"]
         rows |= {label: self.by_response(Example(tuple(groups))) for label, groups in steps.items()}
         second_step = Example((group(1, 0),), after=(group(1, 1, 1, 0),))
@@ -243,8 +259,11 @@ class Measurements:
         return Block("ratio, policy / old policy", RATIOS, rows)
 
     def ratio_curve(self, sign: int) -> tuple[Curve, Values]:
-        """Returns the push against the ratio, and the ratios at which it becomes 0 or ceases to be.
-        The curve has further points close to these."""
+        """Returns the curve of `Push` against the ratio, and the clipping thresholds.
+
+        A threshold is a ratio at which the push becomes 0 or stops being 0. The curve has extra
+        points near each.
+        """
 
         def measure(ratios: Sequence[float]) -> Curve:
             return dict(zip(ratios, self.by_factor("ratio", ratios, sign), strict=False))
@@ -277,8 +296,10 @@ class Measurements:
     # --- other models -----------------------------------------------------------------------
 
     def changes_by(self, model: str, distances: Sequence[float], others: Group) -> Values:
-        """Returns how the push on the first response of a group changes with its distance from the
-        "reference" or the "teacher", in nats."""
+        """Returns how the first response's `Push` changes with log(model / policy).
+
+        `model` is "reference" or "teacher", and `distances` are the log-ratios in nats.
+        """
         if self.runner.score_names.isdisjoint(SCORES_OF_MODELS[model]):
             return (0.0,) * len(distances)
         changes = []
@@ -334,7 +355,8 @@ class Measurements:
         has_effect = not (is_constant(correct + replied) and is_constant(wrong))
         change = self.change(group(1, 1, 0, 0), reference=on_middle_token(1, 0))
         rows["change if reference +1 at token 3"] = change
-        # A KL term in the loss changes only the push on that token, as the reference's block shows.
+        # A KL term in the loss affects only the changed token, which `reference_block` already
+        # shows. So only an effect on the other tokens counts here.
         has_effect |= not is_constant(change[:2] + change[3:], 0)
         return Block("position of a token", range(1, LENGTH + 1), rows, has_effect)
 
@@ -358,17 +380,20 @@ def correct_and_wrong(curves: Sequence[Curve]) -> dict[str, Values]:
 
 
 def clip_intervals(curve: Curve) -> list[tuple[float, float]]:
-    """Returns the first neighbouring ratios of which exactly one has a push of 0."""
+    """Returns the first few intervals of ratios that contain a clipping threshold.
+
+    These are neighbouring points of the curve of which exactly one has a push of 0.
+    """
     measured = [(ratio, push == 0) for ratio, push in curve.items() if push is not None]
     neighbours = pairwise(measured)
     return [(low, high) for (low, one), (high, other) in neighbours if one != other][:MAX_CLIPS]
 
 
 def probability_at(distance: float) -> float:
-    """Returns a token's probability that leaves room for a model this many nats above it."""
+    """Returns a token probability that stays at most 1 if its log rises by `distance` nats."""
     return min(PROBABILITY, math.exp(-distance))
 
 
 def is_constant(row: Values, value: float | None = None) -> bool:
-    """Returns whether all values of a row equal `value`, or else the first of them."""
+    """Returns whether all values of a row equal `value`, which defaults to the first one."""
     return are_close(row, (row[:1] if value is None else (value,)) * len(row))

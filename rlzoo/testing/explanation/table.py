@@ -1,4 +1,4 @@
-"""The text of an explanation: the rows of one algorithm, and those in which another differs."""
+"""Formats an `Explanation` as a table: one algorithm's rows, and those in which another differs."""
 
 import textwrap
 from collections.abc import Sequence
@@ -10,18 +10,19 @@ from rlzoo.testing.explanation.measurements import Block, Curves, Values, are_cl
 WIDTH = 96  # characters
 LABEL_WIDTH = 40
 CELL_WIDTH = 9
-NOISE = 2e-6  # Smaller pushes are rounding errors, and print as 0.
+NOISE = 2e-6  # Smaller gradients are rounding errors, and print as 0.
 
 
 class Behavior(NamedTuple):
-    """What has been measured for one algorithm.
+    """The measurements of one algorithm, from which the table and the figure are made.
 
     Attributes:
-        name: of the class.
-        title: the name with the arguments.
-        length_limit: its `max_response_tokens`.
-        blocks, curves: are empty and None if it cannot be measured.
-        notes: what the table does not show, or why there is none.
+        name: the name of the class.
+        title: the name of the class with its arguments.
+        length_limit: the algorithm's `max_response_tokens`.
+        blocks, curves: the content of the table and of the figure. They are empty and None if the
+            algorithm cannot be measured.
+        notes: sentences on what the table does not show, or on why there is no table.
     """
 
     name: str
@@ -33,7 +34,7 @@ class Behavior(NamedTuple):
 
 
 def format_values(values: Values, block: Block) -> str:
-    """Returns the cells of a row. Those of a block without columns are ratios, with more digits."""
+    """Formats the cells of a row. A block without columns holds ratios, which get more digits."""
     digits = 3 if block.columns else 5
     cells = ["-" if x is None else f"{0 if abs(x) < NOISE else x:.{digits}g}" for x in values]
     return "".join(f" {cell}".rjust(CELL_WIDTH) for cell in cells or ["error"])

@@ -246,9 +246,7 @@ def training_seed(evaluation: Path) -> int | None:
 
 
 def number_seeds(results: Sequence[Result]) -> list[Result]:
-    """Assigns the seeds 0, 1, ... to a variant's evaluations, if several exist and any lacks
-    one.
-    """
+    """Numbers a variant's evaluations as seeds 0, 1, ... if it has several and any lacks a seed."""
     for labels in {result.labels for result in results}:
         evaluations = [x for x in results if x.labels == labels and not x.curve]
         if len(evaluations) > 1 and any(result.seed is None for result in evaluations):
