@@ -80,9 +80,7 @@ def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutDataMod
 
 
 def id_in_data(prompt_id: str, train_prompts: LazyPrompts) -> str:
-    """Strips the suffix, such as `#2`, that a mixture of data sets adds to a repeated prompt's
-    id.
-    """
+    """Strips the suffix, such as `#2`, that a data mixture adds to a repeated prompt's id."""
     original_id = REPEAT_NUMBER.sub("", prompt_id)
     if original_id == prompt_id:
         return prompt_id

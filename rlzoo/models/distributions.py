@@ -54,7 +54,7 @@ def response_top_k(
     """Returns the k most likely tokens at each position of a microbatch's responses.
 
     The logits of all positions are never in memory at once, not even in the backward pass. The
-    function works with every strategy, and also for a frozen model or a second trained one.
+    function works with every strategy, and also for a frozen model or an additional trained one.
 
     Args:
         temperature: divides the logits. In an algorithm, pass `self.temperature`.

@@ -54,10 +54,9 @@ def recompute_advantages(step: Step, rollouts: Rollouts) -> list[Tensor]:
 
 
 # --- reference ------------------------------------------------------------------------------------
-#
-# A KL depends on the difference between policy and reference. So a distance must have its effect
-# whichever of the two has moved. That leaves out other uses of the reference, such as the log-ratio
-# of a reward model.
+# A KL divergence depends only on the difference between the log-probs of policy and reference. So
+# these checks report an effect only if it appears whichever of the two is moved. That excludes
+# other uses of the reference, such as the log-ratio of a reward model.
 
 
 def check_reference(probe: Probe) -> None:
@@ -264,9 +263,7 @@ def check_masked_tokens(probe: Probe) -> None:
 
 
 def advantages_with_reply(step: Step, reply: list[int]) -> Tensor | None:
-    """Returns the sampled tokens' advantages after inserting `reply`, or None if they are
-    random.
-    """
+    """Returns the sampled tokens' advantages with `reply` inserted, or None if they are random."""
     algo = step.algo
     rollouts = insert_reply(step.rollouts, reply)
     step.snapshot.restore()

@@ -105,9 +105,7 @@ def describe_error(error: Exception) -> str:
 
 
 def trim_traceback(error: Exception | None) -> Exception | None:
-    """Trims an error's traceback to begin at the hook that raised, hiding Lightning and the
-    loop.
-    """
+    """Trims a traceback to begin at the hook that raised, hiding Lightning and the loop."""
     if error is None:
         return None
     entry = error.__traceback__
