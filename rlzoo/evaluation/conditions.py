@@ -27,9 +27,9 @@ Conditions = Mapping[str, Any]
 
 # Each suite's folder stores its conditions in this file.
 CONDITIONS = "_about.json"
-# The conditions describe the reward under this key. Rescoring replaces the entry.
+# The key of the reward's record in `_about.json`. Rescoring replaces this entry.
 REWARD = "reward_record"
-# The conditions describe the model, engine, environment and end tokens under this key.
+# The key in `_about.json` of the record of the model, engine, environment and end tokens.
 GENERATION = "generation_record"
 # Matches the `_target_` of reasoning-gym data. The class's module differs between rlzoo versions.
 TASK_SOURCE = r"rlzoo\.[\w.]+\.ReasoningGymPrompts"

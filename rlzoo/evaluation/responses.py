@@ -113,7 +113,7 @@ class StoredResponses(NamedTuple):
     counts: dict[str, int]  # the number of responses to each question id
     # For each question id, a hash of the prompt's input key and the reference answer.
     digests: dict[str, str]
-    rows: dict[str, str]  # for each question id, its row in the data set as JSON
+    rows: dict[str, str]  # maps each question id to its data row as JSON
     lengths: list[int]  # the number of tokens of each response
     next_file: int  # the number for the name of the next file
 

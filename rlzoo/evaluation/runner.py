@@ -260,7 +260,7 @@ def reward_of_run(run: StoredRun) -> DictConfig | None:
 def choose_reward(
     cfg: DictConfig, suites: Mapping[str, PreparedSuite], trained: DictConfig | None
 ) -> None:
-    """Falls back on the training run's reward if the configured one lacks reference answers.
+    """Uses the training run's reward if the configured one needs missing reference answers.
 
     Raises:
         UserError: reference answers are missing, and the run has no reward that works without them.

@@ -336,7 +336,7 @@ def run_labels(runs: Sequence[Run]) -> list[str]:
 
 
 def setting_labels(runs: Sequence[Run]) -> list[str]:
-    """Labels runs by the first few settings that suffice to tell different settings apart."""
+    """Labels runs by their first few differing settings, as many as make the labels distinct."""
     columns = []
     for key, values in differing_settings(runs).items():
         name = key.removesuffix("._target_").rpartition(".")[2]

@@ -34,7 +34,7 @@ class Group(NamedTuple):
     size: int
     num_generated: int  # includes responses that the policy generated for `extend_rollouts`
     correct_advantage: float  # sum of the advantages of correct responses, 0 if unknown
-    wrong_advantage: float  # the same sum for all other responses
+    wrong_advantage: float  # summed advantages of the responses that are not correct
 
 
 def read_columns(path: Path, *names: str) -> pyarrow.Table:
