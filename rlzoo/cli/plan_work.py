@@ -27,9 +27,7 @@ QUESTIONS = {
 
 
 class Work(NamedTuple):
-    """The steps, responses and validations of a run until its first limit, at one response
-    length.
-    """
+    """The steps, responses and validations of a run, at one assumed response length."""
 
     mean: float  # The assumed mean length of a response, in tokens.
     steps: int  # The number of rollout steps.

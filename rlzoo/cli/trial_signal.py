@@ -63,9 +63,7 @@ def basis_of(algo: PolicyAlgorithm) -> Basis:
 
 
 class Signal(NamedTuple):
-    """Statistics of the responses under one prompt template, shown as a row of the trial's
-    table.
-    """
+    """Statistics of the responses under one prompt template: a row of the trial's table."""
 
     responses: int
     prompts: int

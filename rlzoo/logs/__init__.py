@@ -1,4 +1,5 @@
-"""What a run counts and shows: costs and their limits, metrics, loggers and progress.
+"""A run's bookkeeping and output: costs and their limits, metrics, loggers and progress.
 
-Begin with `ledger.py`. `metrics.yaml` and `files.yaml` declare all that a run writes.
+To read this package, begin with `ledger.py`, which counts the costs. `metrics.yaml` and
+`files.yaml` declare every metric and file that a run writes.
 """

@@ -1,7 +1,7 @@
-"""Episodes that end without a result: by an exception, at a limit, or in a failure.
+"""Counts episodes that end without a result: by an exception, at a limit, or in a failure.
 
-Their rewards say nothing about the task, so terminal, trial and report state this fact first, and
-leave out the advice that assumes otherwise.
+The rewards of such episodes say nothing about the task. So the terminal output, `trial=true` and
+the report mention them first, and omit advice that assumes working episodes.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-if TYPE_CHECKING:  # the report imports this module, and no torch
+# Imported only for type checking, because the report uses this module and must not load torch.
+if TYPE_CHECKING:
     from rlzoo.types import Episode
 
-MOST = 0.5  # share of the episodes above which they explain a run
-AT_LIMIT = "the limit "  # see `abort_cause`
+# If more than this share of the episodes end early, that is reported as the run's main problem.
+MOST = 0.5
+# `abort_cause` puts this prefix before the name of the limit that ended an episode.
+AT_LIMIT = "the limit "
 TITLES = {
     "exception": "end in an exception",
     "limit": "end at a limit",
@@ -29,12 +32,14 @@ Kind = Literal["exception", "limit", "failure"]
 
 
 class EarlyEnds(NamedTuple):
-    """The episodes of a rollout step that ended without a result, and their most common cause."""
+    """How many episodes of a rollout step ended without a result, and the most common cause."""
 
     num_episodes: int
     num_early: int
     kind: Kind
-    cause: str  # of one episode; others with the same type of exception count with it
+    # The cause of one example episode. `num_with_cause` also counts the episodes with the same type
+    # of exception but another message.
+    cause: str
     num_with_cause: int
 
     @property
@@ -78,20 +83,20 @@ class EarlyEnds(NamedTuple):
 
 
 def abort_cause(episode: Episode | None) -> str | None:
-    """The limit or the error that ended an episode; None if it had a result, or failed."""
+    """Returns the limit or error that aborted an episode; None if it had a result or failed."""
     if episode is None or not episode.is_aborted:
         return None
     return f"{AT_LIMIT}{episode.limit}" if episode.limit else episode.error
 
 
 def early_ends(episodes: Sequence[Episode | None]) -> EarlyEnds | None:
-    """None if every episode had a result."""
+    """Summarizes the episodes that ended without a result; returns None if there are none."""
     failures = [None if episode is None else episode.failed for episode in episodes]
     return count_early_ends(failures, [*map(abort_cause, episodes)])
 
 
 def main_fact(episodes: Sequence[Episode | None]) -> str | None:
-    """The sentences about episodes of which most had no result; None for others."""
+    """Returns a message with cause and fix if most episodes had no result, or else None."""
     ends = early_ends(episodes)
     return str(ends) if ends is not None and ends.are_most else None
 
@@ -99,7 +104,10 @@ def main_fact(episodes: Sequence[Episode | None]) -> str | None:
 def count_early_ends(
     failures: Sequence[str | None], aborts: Sequence[str | None]
 ) -> EarlyEnds | None:
-    """`early_ends` from the columns `environment_error` and `aborted_by` of a rollout file."""
+    """Summarizes early ends like `early_ends`, from each episode's failure and abort cause.
+
+    A rollout file stores these in the columns `environment_error` and `aborted_by`.
+    """
     counts: Counter[tuple[Kind, str]] = Counter()
     examples: dict[tuple[Kind, str], str] = {}
     for failure, abort in zip(failures, aborts, strict=True):

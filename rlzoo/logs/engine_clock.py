@@ -1,13 +1,14 @@
-"""The seconds in which the inference engine works, as opposed to waiting for tools or requests."""
+"""Measures how long the inference engine generates, as opposed to waiting for tools or requests."""
 
 import time
 
 
 class EngineClock:
-    """A stopwatch. The thread that generates sets it, and any thread may read it."""
+    """A stopwatch that the generating thread starts and stops, and that any thread may read."""
 
     def __init__(self) -> None:
-        self._state: tuple[float, float | None] = (0.0, None)  # seconds, and since when it runs
+        # Holds the seconds counted so far, and the time of the last start (None while stopped).
+        self._state: tuple[float, float | None] = (0.0, None)
 
     @property
     def seconds(self) -> float:

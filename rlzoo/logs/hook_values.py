@@ -1,7 +1,8 @@
-"""Sorts what `self.log` gets in Lightning's own hooks into the rows of the rollout steps.
+"""Assigns the values that `self.log` gets in Lightning's hooks to the right metrics row.
 
-Lightning gives loggers such a value again after every later update of its epoch, and after the row
-of the step has been written. So it only checks and keeps these values, and the loop logs them.
+There is one row per rollout step. Lightning would send such a value to the loggers again after
+every later update of the epoch, and only after the step's row has been written. So Lightning only
+validates and stores these values, and rlzoo's loop logs them.
 """
 
 import inspect
@@ -23,13 +24,14 @@ OPTIONS = tuple(inspect.signature(LightningModule.log).parameters)[3:]
 
 
 class HookValues:
-    """Keeps the latest value of each name until its row takes it.
+    """Holds the latest logged value of each name until it is written to a metrics row.
 
     Args:
-        add_to_epoch: takes a number with `on_epoch`, by its column.
+        add_to_epoch: is called with the column name and the value of each number that is logged
+            with `on_epoch`.
 
     Attributes:
-        is_after_update: whether the loop's `on_train_batch_end` of the latest update has begun.
+        is_after_update: whether the loop's `on_train_batch_end` has begun for the latest update.
         epoch_names: the columns that are reduced over the updates of an epoch.
     """
 
@@ -48,7 +50,10 @@ class HookValues:
         value: Any,
         options: dict[str, Any],
     ) -> None:
-        """Takes a call of `self.log`; collective with `sync_dist`, as in Lightning."""
+        """Records a call of `self.log`.
+
+        With `sync_dist`, all ranks must call it, as in Lightning.
+        """
         if module.trainer.sanity_checking:
             return
         hook = str(module._current_fx_name)
@@ -79,17 +84,20 @@ class HookValues:
             self.add_to_epoch(column, as_call(name, value, options))
 
     def compute_epoch_metrics(self) -> None:
-        """Computes the metrics of torchmetrics before Lightning resets them; collective."""
+        """Computes the epoch's torchmetrics values before Lightning resets the metrics.
+
+        All ranks must call it.
+        """
         for name, metric in self._epoch_metrics.items():
             self._late[name] = as_scalar(name, metric.compute())
         self._epoch_metrics.clear()
 
     def take_early(self) -> dict[str, float]:
-        """Returns the values for the row that is being made."""
+        """Returns and clears the values for the metrics row that is being built."""
         return take_floats(self._early)
 
     def take_late(self) -> dict[str, float]:
-        """Returns the values of hooks that may follow the row that they belong to."""
+        """Returns and clears the values of hooks that may run after their row was written."""
         return take_floats(self._late)
 
 
@@ -107,7 +115,7 @@ def as_call(name: str, value: Any, options: dict[str, Any]) -> Logged:
 
 
 def over_ranks(call: Logged) -> Tensor | float:
-    """Returns the value of this rank, or with `sync_dist` that of all ranks."""
+    """Returns this rank's logged value, or with `sync_dist` the value reduced over all ranks."""
     if not call.sync_dist:
         return call.value
     return reduce_ranks(all_gather(replace(call, value=float(call.value)))).value

@@ -1,4 +1,4 @@
-"""The cost of a run: responses, tokens, updates and seconds, and the most memory that it took."""
+"""Tracks the cost of a run: responses, tokens, updates, seconds and peak memory."""
 
 import sys
 import time
@@ -15,28 +15,35 @@ from rlzoo.logs.limits import Spent
 from rlzoo.logs.machine import process_peak, reset_process_peak
 from rlzoo.utils.ranks import rank_status
 
-PAID = ("train", "pilot", "added")  # streams whose responses count towards the limits
-# The phase of advantages and the trainer's log-probs. Its name is that of a stored column; rewards
-# are computed in "verifying".
+# A stream is the purpose for which a response is generated. The responses of these streams count
+# towards `limits`; those of validation do not.
+PAID = ("train", "pilot", "added")
+# The phase in which the trainer computes advantages and log-probs. It is called "scoring" because
+# stored columns use that name. Rewards are computed in the phase "verifying".
 LOGPROB_PHASE = "scoring"
-WAITING = ("sampling", "verifying", "gathering", "waiting")  # phases in which the trainer is idle
-TOKEN_USES = ("credit", "no_credit", "filtered")  # see `Ledger.record_token_usage`
+# The trainer is idle during these phases.
+WAITING = ("sampling", "verifying", "gathering", "waiting")
+# The ways in which a training token can be used; see `Ledger.record_token_usage`.
+TOKEN_USES = ("credit", "no_credit", "filtered")
 
 
 class Ledger:
-    """Counts responses and tokens by stream, updates, and seconds by phase.
+    """Counts a run's responses and tokens by purpose, its updates, and its seconds by phase.
 
-    Phases may nest. A second counts for the innermost phase only, so the phases and "other" sum to
-    the total. Training, pilots and validation have phases of their own: "sampling/train",
+    The purpose of a response, such as "train", "pilot" or "val", is called its stream. Phases may
+    nest. Time counts only for the innermost phase, so the phases and "other" sum to the total.
+    Training, pilots and validation have separate phases, such as "sampling/train" and
     "verifying/val".
 
     Attributes:
-        counts: responses and tokens by stream; tokens by use; tokens of forward and backward passes
-            by phase, prompts included; updates and skipped updates.
-        phases: seconds by phase; `spent` adds the phase in progress and "other".
-        peaks: records the memory of each phase; None records nothing.
-        idle_seconds: in which this process has waited for responses while its engine had none to
-            generate, since the process began; not those of validations.
+        counts: the counters for responses and tokens by stream, for training tokens by use, for the
+            tokens of forward and backward passes by phase (prompts included), and for applied and
+            skipped updates.
+        phases: the seconds recorded for each phase. `spent` also includes the phase in progress and
+            "other".
+        peaks: records the peak memory of each phase; None turns that off.
+        idle_seconds: how long this process has waited for responses while its engine had nothing to
+            generate. It counts from the start of the process, and excludes validation.
     """
 
     def __init__(self) -> None:
@@ -45,8 +52,9 @@ class Ledger:
         self.peaks: Peaks | None = None
         self.engine_clock = EngineClock()
         self.idle_seconds = 0.0
-        self._engine_mark = 0.0  # the engine's clock at `_mark`
-        self._earlier = 0.0  # seconds before the resume
+        # The reading of `engine_clock` at the time `_mark`.
+        self._engine_mark = 0.0
+        self._earlier = 0.0  # seconds that the run spent before it was resumed
         self._stack: list[str] = []
         self._start = self._mark = time.perf_counter()
 
@@ -58,11 +66,13 @@ class Ledger:
         """Counts generated responses.
 
         Args:
-            stream: "train", "pilot" or "val"; "ahead" for responses of later rollout steps;
-                "stored" for those that train again; "added" and "given" for those that
-                `extend_rollouts` has generated, and has taken from elsewhere.
-            lengths: generated tokens of each response.
-            read: tokens that the policy read from tools, or as a prefix.
+            stream: the purpose of the responses. It is "train", "pilot" or "val"; "ahead" for
+                responses of later rollout steps; "stored" for earlier responses that are trained on
+                again; "added" for responses that `extend_rollouts` generated; or "given" for those
+                that it took from elsewhere.
+            lengths: the number of generated tokens in each response.
+            read: the number of tokens that the policy read from tools or as a prefix, and did not
+                generate.
         """
         self.counts[f"responses/{stream}"] += len(lengths)
         self.counts[f"tokens/{stream}"] += sum(lengths)
@@ -70,13 +80,16 @@ class Ledger:
             self.counts[f"read_tokens/{stream}"] += read
 
     def record_decoding(self, stream: str, lengths: list[int]) -> None:
-        """Counts the sequential decoding steps of responses that were generated together, with
-        these numbers of new tokens; not those of a validation."""
+        """Counts the sequential decoding steps of responses that were generated together.
+
+        `lengths` holds each response's number of new tokens. The streams "val" and "given" are not
+        counted.
+        """
         if stream not in ("val", "given"):
             self.counts["decoding_steps"] += max(lengths, default=0)
 
     def move_responses(self, stream: str, to: str, lengths: list[int]) -> None:
-        """Counts responses of one stream for another instead."""
+        """Moves already counted responses and their tokens from one stream to another."""
         self.counts[f"responses/{stream}"] -= len(lengths)
         self.counts[f"tokens/{stream}"] -= sum(lengths)
         self.record_responses(to, lengths)
@@ -84,19 +97,26 @@ class Ledger:
     def record_token_usage(
         self, lengths: list[int], trains: list[bool], has_advantage: list[bool]
     ) -> None:
-        """Counts the training tokens of a rollout step by use: trained on with an advantage
-        ("credit"), trained on with advantage 0 ("no_credit"), or not trained on ("filtered").
+        """Counts the tokens of a rollout step's training responses by how they were used.
+
+        A token is trained on with an advantage ("credit"), trained on with an advantage of 0
+        ("no_credit"), or not trained on ("filtered").
 
         Args:
-            lengths, trains, has_advantage: of each response.
+            lengths, trains, has_advantage: one value per response: its number of tokens, whether it
+                is trained on, and whether its advantage is nonzero.
         """
         for length, trained, is_nonzero in zip(lengths, trains, has_advantage, strict=True):
             use = "credit" if is_nonzero else "no_credit" if trained else "filtered"
             self.counts[f"fate/{use}"] += length
 
     def token_usage(self) -> dict[str, float]:
-        """Shares of all generated tokens: training tokens by `TOKEN_USES`, those of partial
-        rollouts and queued steps that have not trained yet, discarded ones, pilots, validation."""
+        """Returns the share of all generated tokens that went to each use.
+
+        The uses are `TOKEN_USES` for training tokens, partial rollouts and queued steps that have
+        not been trained on yet, tokens that were discarded or that `extend_rollouts` did not
+        return, pilots, and validation.
+        """
         tokens = {name: self.counts[f"fate/{name}"] for name in TOKEN_USES}
         for name in ("unfinished", "not_returned"):
             if count := self.counts[f"fate/{name}"]:
@@ -107,7 +127,7 @@ class Ledger:
         return {name: count / max(1, sum(tokens.values())) for name, count in tokens.items()}
 
     def record_passes(self, phase: str, tokens: int, backward: bool = False) -> None:
-        """Counts tokens of forward passes, and of backward passes, through the trainer's models."""
+        """Counts the tokens of the trainer's forward passes, and optionally backward passes."""
         self.counts[f"forward/{phase}"] += tokens
         if backward:
             self.counts[f"backward/{phase}"] += tokens
@@ -118,7 +138,7 @@ class Ledger:
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Counts the seconds of the block for a phase."""
+        """Attributes the time spent in the `with` block to the phase `name`."""
         self._record_time()
         self._stack.append(name)
         try:
@@ -148,7 +168,7 @@ class Ledger:
 
     @property
     def own_responses(self) -> int:
-        """`responses` without those of `extend_rollouts`."""
+        """The number of `responses`, excluding those that `extend_rollouts` generated."""
         return self.responses - self.counts["responses/added"]
 
     @property
@@ -161,7 +181,7 @@ class Ledger:
 
     @property
     def has_trained(self) -> bool:
-        """Whether any token has been trained on, also with an advantage of 0."""
+        """Whether any token has been trained on, even if its advantage was 0."""
         return self.counts["fate/credit"] + self.counts["fate/no_credit"] > 0
 
     @property
@@ -169,25 +189,28 @@ class Ledger:
         return self._earlier + time.perf_counter() - self._start
 
     def spent(self) -> dict[str, float]:
-        """Seconds so far by phase, and the rest as "other"; they sum to `seconds`."""
+        """Returns the seconds so far by phase, with the remainder of `seconds` as "other"."""
         self._record_time()
         seconds = self._earlier + self._mark - self._start
         return dict(sorted(self.phases.items())) | {"other": seconds - sum(self.phases.values())}
 
     def totals(self, steps: int) -> Spent:
-        """What counts towards the limits, after so many rollout steps."""
+        """Returns the totals that count towards the limits, given the number of steps done."""
         pilots = self.counts["responses/pilot"]
         added = self.counts["responses/added"]
         return Spent(steps, self.responses, pilots, self.tokens, self.updates, self.seconds, added)
 
     def time_share(self, phase: str) -> float:
-        """Share of the time so far that went into a phase, or all phases of a stream ("pilot")."""
+        """Returns the share of the run's time that went to a phase or to a stream.
+
+        A stream such as "pilot" includes all of its phases.
+        """
         spent = self.spent()
         seconds = sum(s for name, s in spent.items() if phase in (name, name.partition("/")[2]))
         return seconds / max(sum(spent.values()), 1e-9)
 
     def row(self) -> dict[str, float | int]:
-        """Cumulative totals by column; columns with seconds start with `time/`."""
+        """Returns the cumulative totals by column. Columns in seconds start with `time/`."""
         spent = self.spent()
         counts = dict(sorted(self.counts.items()))
         times = {f"time/{name}": value for name, value in spent.items()}
@@ -196,7 +219,7 @@ class Ledger:
         return totals | counts | times | {"time/seconds": sum(spent.values())}
 
     def exceeded(self, limits: Limits) -> str | None:
-        """The first limit that is reached, as `limits.NAME=VALUE`; None if there is none."""
+        """Returns the first limit that has been reached as `limits.NAME=VALUE`, or None."""
         for name, limit in vars(limits).items():
             if limit is not None and getattr(self, name.removeprefix("max_")) >= limit:
                 return f"limits.{name}={limit}"
@@ -212,7 +235,8 @@ class Ledger:
         self._earlier = state["seconds"]
 
 
-FORECAST_PHASES = {  # names in the memory forecast, by phase of the ledger
+# Maps each timed phase to the name of the corresponding phase in the memory estimate.
+FORECAST_PHASES = {
     "training": "training",
     LOGPROB_PHASE: "training",
     "teacher": "training",
@@ -225,13 +249,13 @@ FORECAST_PHASES = {  # names in the memory forecast, by phase of the ledger
 
 
 class Peaks:
-    """Peak memory by phase: bytes of tensors on a GPU, or resident memory of this process.
+    """The peak memory of each phase: tensor bytes on a GPU, or else the process's resident bytes.
 
     Args:
         gpu: whether the process trains on a GPU.
 
     Attributes:
-        bytes: by phase, named as in `FORECAST_PHASES`.
+        bytes: the peak of each phase, under the names that `FORECAST_PHASES` maps to.
     """
 
     def __init__(self, gpu: bool) -> None:
@@ -239,7 +263,7 @@ class Peaks:
         self.bytes: dict[str, float] = {}
 
     def record(self, phase: str) -> None:
-        """Records the peak since the last call for a phase of the ledger."""
+        """Attributes the peak memory since the last call to `phase`, and resets the peak."""
         name = FORECAST_PHASES.get(phase.partition("/")[0])
         if name is not None:
             peak = gpu_peak() if self.gpu else process_peak()
@@ -251,16 +275,18 @@ class Peaks:
 
 
 def gpu_peak() -> float:
-    """Peak bytes that PyTorch allocated, without those that a sleeping vLLM has unmapped.
+    """Returns the peak bytes that PyTorch has allocated on the GPU, without sleeping vLLM's.
 
-    PyTorch still counts these.
+    vLLM unmaps its memory while it sleeps, but PyTorch still counts that memory as allocated.
     """
     unmapped = vllm_bytes(asleep=True)
     return float(torch.cuda.max_memory_allocated() - unmapped)
 
 
 def vllm_bytes(asleep: bool) -> int:
-    """Bytes of vLLM's weights and cache that a sleep has unmapped, or those that are on the GPU."""
+    """Returns the bytes of vLLM's weights and KV cache that are unmapped (`asleep`) or on the
+    GPU.
+    """
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
     allocations = [] if allocator is None else allocator.pointer_to_data.values()

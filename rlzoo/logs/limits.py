@@ -1,4 +1,4 @@
-"""When a run ends, and how many rollout steps it makes until then."""
+"""Defines the limits that end a run, and predicts its number of rollout steps from them."""
 
 import math
 from bisect import bisect_left
@@ -16,60 +16,71 @@ MAX_STEPS = 10**12
 @checked
 @dataclass(frozen=True)
 class Limits:
-    """Stop conditions, checked before each rollout step; None never stops."""
+    """The limits that end a run. They are checked before each rollout step; None means no limit."""
 
-    max_responses: AtLeast1 | None = None  # of training, including filtered ones, and of pilots
-    max_tokens: AtLeast1 | None = None  # generated tokens of these responses
+    # Counts training responses, including those that are filtered out, and pilot responses.
+    max_responses: AtLeast1 | None = None
+    # Counts the generated tokens of the responses that `max_responses` counts.
+    max_tokens: AtLeast1 | None = None
     max_seconds: Positive | None = None  # wall time, summed over resumes
     max_updates: AtLeast1 | None = None  # optimizer steps
-    max_own_responses: AtLeast1 | None = None  # as `max_responses`, without those that are added
+    # Like `max_responses`, but does not count the responses that `extend_rollouts` adds.
+    max_own_responses: AtLeast1 | None = None
 
 
 class AddedResponses(NamedTuple):
-    """What an algorithm's `extend_rollouts` generates for each response of a rollout step."""
+    """How many extra responses `extend_rollouts` generates per response, and how long they are."""
 
     number: float = 0.0
-    length: float = 1.0  # the new tokens of one, as a share of those of a whole response
+    # The number of new tokens in an added response, as a share of a whole response's length.
+    length: float = 1.0
     trains: bool = True
 
 
 class StepCosts(NamedTuple):
-    """What a run spends in each rollout step."""
+    """The responses, updates and tokens that a run spends in each rollout step."""
 
     responses: int
     updates: int
-    pilots: int = 0  # responses at the start of each epoch
+    # The number of pilot responses that the sampler generates at the start of each epoch.
+    pilots: int = 0
     steps_per_epoch: int = 1
-    tokens: float = 0  # of a mean response; 0 if unknown
-    reused: int = 0  # of the pilots, which are among the responses of the epoch's steps
-    added: int = 0  # responses that `extend_rollouts` generates beside `responses`
+    # The mean length of a response, in tokens; 0 if it is unknown.
+    tokens: float = 0
+    # How many of `pilots` are reused for training, and so are part of the steps' `responses`.
+    reused: int = 0
+    # The number of responses that `extend_rollouts` generates in addition to `responses`.
+    added: int = 0
 
     @property
     def mean_responses(self) -> float:
-        """The own responses of a rollout step, with its share of the pilots."""
+        """The mean responses per step, with its share of the pilots but without `added`."""
         return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
 
     def with_added(self, added: AddedResponses) -> "StepCosts":
-        """The costs with added responses, which count towards the mean length too."""
+        """Returns the costs with added responses, which also change the mean length."""
         number = round(added.number * self.responses)
         share = number / (self.mean_responses + number)
         return self._replace(added=number, tokens=self.tokens * (1 - share * (1 - added.length)))
 
 
 class Spent(NamedTuple):
-    """What a run has spent so far."""
+    """The rollout steps, responses, tokens, updates and seconds that a run has spent so far."""
 
     steps: int = 0
     responses: int = 0
-    pilots: int = 0  # of these responses
+    pilots: int = 0  # how many of `responses` were pilots
     tokens: int = 0
     updates: int = 0
     seconds: float = 0.0
-    added: int = 0  # of the responses
+    added: int = 0  # how many of `responses` came from `extend_rollouts`
 
 
 def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
-    """What `sampler.reuse` means in a run. Both may be objects, or their settings."""
+    """Returns whether a run trains on its pilot responses, resolving `sampler.reuse=auto`.
+
+    `sampler` and `data` may be the sampler and the data module, or their settings.
+    """
     reuse = getattr(sampler, "reuse", False)
     if reuse == "auto":
         is_unbiased = getattr(sampler, "weighting", None) == "unbiased"
@@ -78,11 +89,13 @@ def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
 
 
 def step_costs(sampler: object, data: Any, updates: int, prompts: int) -> StepCosts:
-    """The costs by the settings, with an epoch of so many prompts. A budget that is smaller than
-    the number of pilots adds to them.
+    """Computes the costs of a rollout step from the settings, for an epoch of `prompts` prompts.
+
+    At most `responses_per_prompt` pilots of a prompt are reused for training. Any further pilots
+    add to the costs.
 
     Args:
-        sampler, data: objects, or their settings.
+        sampler, data: the sampler and the data module, or their settings.
     """
     pilots = getattr(sampler, "pilots", None) or 0
     reused = min(pilots, data.responses_per_prompt) if pilot_reuse(sampler, data) is True else 0
@@ -98,8 +111,12 @@ def step_costs(sampler: object, data: Any, updates: int, prompts: int) -> StepCo
 def run_length(
     limits: Limits, costs: StepCosts, max_epochs: int | None = None, done: Spent | None = None
 ) -> tuple[int, str] | None:
-    """The rollout steps of a run until its first limit, and that limit as `key=value`; None if no
-    limit ends it. Seconds are not predictable. `costs` are those of the steps after `done`."""
+    """Predicts after how many rollout steps a run reaches its first limit.
+
+    Returns that number and the limit as `key=value`, or None if no limit ends the run.
+    `max_seconds` is ignored, since time cannot be predicted here. `costs` applies to the steps
+    after `done`.
+    """
     done = done or Spent()
     epochs_begun = math.ceil(done.steps / costs.steps_per_epoch)
 
@@ -118,7 +135,8 @@ def run_length(
     def updates(steps: int) -> int:
         return done.updates + (steps - done.steps) * costs.updates
 
-    spent: dict[str, tuple[int | None, Callable[[int], float]]] = {  # by a number of steps
+    # Each limit maps to its value, and to a function for the amount spent after a number of steps.
+    spent: dict[str, tuple[int | None, Callable[[int], float]]] = {
         "limits.max_responses": (limits.max_responses, responses),
         "limits.max_tokens": (limits.max_tokens, tokens),
         "limits.max_updates": (limits.max_updates, updates),
@@ -134,7 +152,9 @@ def run_length(
 
 
 def check_epoch(prompts: int, responses_per_prompt: int, responses_per_step: int) -> None:
-    """Raises a UserError unless an epoch of so many prompts is a whole number of rollout steps."""
+    """Raises a UserError unless an epoch of `prompts` prompts is a whole number of rollout
+    steps.
+    """
     total = prompts * responses_per_prompt
     if total % responses_per_step:
         raise UserError(

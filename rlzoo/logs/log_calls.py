@@ -1,4 +1,4 @@
-"""A call of `self.log`, and the reduction of several calls to one value."""
+"""Represents a call of `self.log`, and reduces several calls to one value."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,9 +14,10 @@ REDUCTIONS = ("mean", "sum", "min", "max")
 
 @dataclass
 class Logged:
-    """A call of `self.log`, with Lightning's names of its options."""
+    """The value and options of one `self.log` call. The fields have Lightning's argument names."""
 
-    value: Tensor | float  # a tensor stays on its device until the step ends
+    # A logged tensor stays on its device until the rollout step ends.
+    value: Tensor | float
     prog_bar: bool
     logger: bool
     on_step: bool
@@ -48,7 +49,7 @@ def as_scalar(name: str, value: Any) -> Tensor | float:
 
 
 def reduce_calls(calls: Sequence[Logged]) -> Logged:
-    """One call in place of several; `batch_size` weights a mean."""
+    """Reduces several `self.log` calls to one. A mean is weighted by `batch_size`."""
     values = [float(call.value) for call in calls]
     size = sum(call.batch_size for call in calls)
     reduction = calls[0].reduce_fx
@@ -62,8 +63,11 @@ def reduce_calls(calls: Sequence[Logged]) -> Logged:
 
 
 def reduce_ranks(calls: Sequence[Logged]) -> Logged:
-    """Reduces over ranks. A sum needs `sync_dist`, as in Lightning: every rank computes the same
-    advantages, which must not count once for each."""
+    """Reduces the logged values of all ranks to one.
+
+    As in Lightning, values are summed over ranks only with `sync_dist`. Every rank computes the
+    same advantages, so a sum over ranks would count them several times.
+    """
     first = calls[0]
     if first.reduce_fx == "sum" and not first.sync_dist:
         return first

@@ -1,7 +1,7 @@
-"""What the system offers a process: memory, cores, and ways to watch and limit processes.
+"""Queries the memory and cores available to this process, and watches and limits processes.
 
-The differences between Linux and macOS are here. Memory and cores are those of the machine, the
-container or the SLURM job.
+This module hides the differences between Linux and macOS. Memory and cores respect the limits of a
+container or a SLURM job.
 """
 
 import ctypes
@@ -19,11 +19,12 @@ from pathlib import Path
 
 import psutil
 
-IS_LINUX = sys.platform == "linux"  # mypy only understands the comparison itself
+# Some functions repeat this comparison, because mypy does not narrow the platform by a constant.
+IS_LINUX = sys.platform == "linux"
 GROUPS = Path("/sys/fs/cgroup")
 MEMBERSHIP = Path("/proc/self/cgroup")
-PR_SET_PDEATHSIG = 1  # linux/prctl.h
-WATCH_SECONDS = 0.05  # between two checks of a watchdog
+PR_SET_PDEATHSIG = 1  # from linux/prctl.h
+WATCH_SECONDS = 0.05  # the interval at which `watch_process` checks a process
 
 
 # --- memory and cores -----------------------------------------------------------------------------
@@ -37,7 +38,11 @@ def machine_bytes() -> int:
 
 
 def available_cores() -> int:
-    """At least 1. `docker run --cpus` limits the time on all cores instead of their number."""
+    """Returns the number of CPU cores that this process may use, which is at least 1.
+
+    A CPU quota counts too, since `docker run --cpus` limits the CPU time and not the number of
+    cores.
+    """
     cores = psutil.cpu_count() or 1
     if sys.platform == "linux":
         cores = len(os.sched_getaffinity(0))
@@ -50,9 +55,10 @@ def available_cores() -> int:
 
 
 def groups(controller: str) -> Iterator[Path]:
-    """Folders of the control groups (v1 or v2) that this process is in, from the inside out.
+    """Yields the folders of this process's control groups (v1 or v2), the innermost first.
 
-    In a container some may not exist: `MEMBERSHIP` can have their names on the host.
+    In a container, some of the folders may not exist, because `MEMBERSHIP` can list their paths on
+    the host.
     """
     if not MEMBERSHIP.exists():
         return
@@ -65,28 +71,37 @@ def groups(controller: str) -> Iterator[Path]:
 
 
 def read_numbers(file: Path) -> list[int]:
-    """The numbers in a file; none if it does not exist or sets no limit ("max", "-1")."""
+    """Returns the numbers in a cgroup file; none if it is missing or sets no limit ("max",
+    "-1").
+    """
     words = file.read_text().split() if file.is_file() else []
     return [int(word) for word in words] if all(map(str.isdecimal, words)) else []
 
 
 @contextmanager
 def restored_affinity() -> Iterator[None]:
-    """Gives all threads, at the end, the cores that this one had. Only Linux binds threads."""
+    """Resets the CPU affinity of all threads after the block, to the caller's affinity before it.
+
+    It does nothing on other systems than Linux, which do not bind threads to cores.
+    """
     if sys.platform == "linux":
         cores = os.sched_getaffinity(0)
         try:
             yield
         finally:
             for thread in os.listdir("/proc/self/task"):
-                with suppress(ProcessLookupError):  # it has ended
+                # The thread may have ended since it was listed.
+                with suppress(ProcessLookupError):
                     os.sched_setaffinity(int(thread), cores)
     else:
         yield
 
 
 def process_peak() -> float:
-    """Peak resident bytes since the last reset; the current ones where the kernel has no peak."""
+    """Returns this process's peak resident memory since the last reset, in bytes.
+
+    If the kernel does not track a peak, it returns the current resident memory.
+    """
     with suppress(OSError):
         if match := re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text()):
             return 1024.0 * int(match[1])
@@ -94,7 +109,8 @@ def process_peak() -> float:
 
 
 def reset_process_peak() -> None:
-    with suppress(OSError):  # the kernel has no peak, or forbids this
+    # The kernel may not track a peak, or may forbid resetting it.
+    with suppress(OSError):
         Path("/proc/self/clear_refs").write_text("5")
 
 
@@ -102,7 +118,7 @@ def reset_process_peak() -> None:
 
 
 def process_namespace() -> str:
-    """Equal for processes whose process ids mean the same; "" where that is not known."""
+    """Returns an id that is equal for processes that share process ids, or "" if it is unknown."""
     if not IS_LINUX:
         return f"{socket.gethostname()} {psutil.boot_time():.0f}"
     with suppress(OSError):
@@ -112,9 +128,14 @@ def process_namespace() -> str:
 
 
 def start_time(pid: int) -> str | None:
-    """Tells a process from a later one with its id; None if it has ended."""
+    """Returns a process's start time, or None if the process has ended.
+
+    The start time distinguishes the process from a later one that reuses its id.
+    """
     with suppress(OSError, psutil.Error):
-        if IS_LINUX:  # ticks since the boot; psutil's time changes there when the clock is set
+        # On Linux, the time is read as ticks since boot, because psutil's start time changes there
+        # when the system clock is set.
+        if IS_LINUX:
             state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             return None if state == "Z" else fields[18]
         process = psutil.Process(pid)
@@ -123,9 +144,12 @@ def start_time(pid: int) -> str | None:
 
 
 def open_process(pid: int) -> int | None:
-    """A file descriptor that becomes readable when the process ends; None if it has ended, or if
-    the system has no such descriptors."""
-    if sys.platform == "linux" and hasattr(os, "pidfd_open"):  # portable builds of Python lack it
+    """Returns a file descriptor that becomes readable when the process ends.
+
+    Returns None if the process has already ended, or if the system has no such descriptors.
+    """
+    # Portable builds of Python lack `os.pidfd_open`, even on Linux.
+    if sys.platform == "linux" and hasattr(os, "pidfd_open"):
         with suppress(OSError):
             return os.pidfd_open(pid)
     return None
@@ -135,15 +159,17 @@ def open_process(pid: int) -> int | None:
 
 
 def limit_process(parent: int, extra_bytes: int) -> None:
-    """Lets this forked process grow by `extra_bytes`, and ends it with its parent.
+    """Limits this forked process to `extra_bytes` of more memory, and ends it with its parent.
 
-    On Linux a larger allocation fails. Elsewhere a watchdog kills the process once it has grown
-    more. The watchdog is a process, because one long operation on numbers blocks all threads.
+    On Linux, an allocation beyond the limit fails. Elsewhere, a watchdog kills the process once it
+    exceeds the limit. The watchdog is a process and not a thread, because one long arithmetic
+    operation blocks all Python threads.
     """
     process = psutil.Process()
     if IS_LINUX:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:  # it ended before the request, so no signal will come
+        # If the parent ended before the prctl call, no signal will ever arrive.
+        if os.getppid() != parent:
             os._exit(1)
         _, hard = resource.getrlimit(resource.RLIMIT_AS)
         limit = process.memory_info().vms + extra_bytes
@@ -156,16 +182,24 @@ def limit_process(parent: int, extra_bytes: int) -> None:
 
 
 def watch_process(process: psutil.Process, parent: int, extra_bytes: int) -> None:
-    """The watchdog of `limit_process`, which is a child of the process."""
+    """Kills `process` when it uses too much memory or its parent ends.
+
+    This is the watchdog of `limit_process`. It runs as a child of the watched process.
+    """
     try:
-        for descriptor in os.listdir("/dev/fd"):  # or its pipes would outlast the process
-            with suppress(OSError):  # that of the listing
+        # Closes the inherited descriptors, or the watched process's pipes would stay open after it
+        # ends.
+        for descriptor in os.listdir("/dev/fd"):
+            # The descriptor that was used to list /dev/fd is already closed.
+            with suppress(OSError):
                 os.close(int(descriptor))
-        # The pages of the parent count for a forked process as it uses them.
+        # The limit starts from the parent's resident memory, because inherited pages count towards
+        # a forked process as it uses them.
         limit = psutil.Process(parent).memory_info().rss + extra_bytes
         while os.getppid() == process.pid:
             if process.ppid() != parent or process.memory_info().rss > limit:
                 break
             time.sleep(WATCH_SECONDS)
     finally:
-        process.kill()  # also after an error here, so that it never runs without limits
+        # The process is also killed if the watchdog fails, so that it never runs without limits.
+        process.kill()

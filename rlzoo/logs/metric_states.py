@@ -1,7 +1,8 @@
-"""Saves, restores and merges the state of a metric of torchmetrics.
+"""Saves, restores and merges the state of a torchmetrics metric.
 
-A metric's own synchronization needs every rank to compute it, and always adds all ranks up. In a
-rollout step, a rank may have no microbatch, and all ranks update on the same rollouts.
+The synchronization of torchmetrics is not used. It requires every rank to compute the metric, but a
+rank may have no microbatch in a rollout step. It also always sums over all ranks, but all ranks may
+update the metric with the same rollouts.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,14 +17,16 @@ from rlzoo.utils.private_names import set_private
 
 class PartState(NamedTuple):
     num_updates: int
-    values: dict[str, Any]  # tensors or lists of them, by the names given to `add_state`
+    # The metric's state tensors, or lists of tensors, by the names given to `add_state`.
+    values: dict[str, Any]
 
 
-MetricState = list[PartState]  # in the order of `parts`
+# The states of a metric and of the metrics that it wraps, in the order of `parts`.
+MetricState = list[PartState]
 
 
 def parts(metric: Metric) -> list[Metric]:
-    """The metric and those that it wraps."""
+    """Returns the metric itself and all metrics that it wraps."""
     return [module for module in metric.modules() if isinstance(module, Metric)]
 
 
@@ -48,7 +51,7 @@ def load_state(metric: Metric, state: MetricState) -> None:
 
 
 def merge_values(values: Sequence[Any], reduce: Callable[[Any], Any] | None) -> Any:
-    """Reduces the values of one state by its `dist_reduce_fx`."""
+    """Merges several values of one metric state, using the state's `dist_reduce_fx`."""
     if isinstance(values[0], list):
         return [item for items in values for item in items]
     stacked = torch.stack([*values])
@@ -69,7 +72,7 @@ def merge_states(metric: Metric, states: Sequence[MetricState]) -> MetricState:
 
 
 def compute_and_reset(metric: Metric, states: Sequence[MetricState]) -> Any:
-    """The metric's value over all of these states, without a collective."""
+    """Computes a metric over the merged `states` and resets it, without communication."""
     load_state(metric, merge_states(metric, states))
     originals = [part.distributed_available_fn for part in parts(metric)]
     for part in parts(metric):

@@ -13,7 +13,7 @@ NARROW_PLACEHOLDERS = {"K": r"\d+", "PART": "[^/]+", "SUITE": "[^/]+", "TASK": r
 
 
 class Curve(NamedTuple):
-    """Where and how a column is drawn."""
+    """The chart in which a metric column is plotted, with its label and position there."""
 
     panel: str
     label: str
@@ -22,11 +22,11 @@ class Curve(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """Columns with one explanation: a row of a table in docs/reference/metrics.md."""
+    """A group of columns with one explanation: a row of a table in docs/reference/metrics.md."""
 
     names: Sequence[str]
     meaning: str
-    curves: Mapping[str, Curve]  # by the name of the column
+    curves: Mapping[str, Curve]  # how each column is plotted, by the column's name
 
 
 class Panel(NamedTuple):
@@ -34,17 +34,19 @@ class Panel(NamedTuple):
 
     title: str
     unit: str
-    columns: Mapping[str, str]  # label by regular expression; {} is its group, the k of avg@k
+    # Maps a regular expression for column names to the curve's label. A {} in the label is replaced
+    # by the matched group, such as the k of avg@k.
+    columns: Mapping[str, str]
     scale: float = 1.0
 
 
 class MetricTable(NamedTuple):
     """The contents of metrics.yaml."""
 
-    sections: Mapping[str, Sequence[Metric]]  # by heading
-    notes: Mapping[str, str]  # on a whole section, by its heading
+    sections: Mapping[str, Sequence[Metric]]  # the metrics under each heading
+    notes: Mapping[str, str]  # a remark on a whole section, by its heading
     panels: Sequence[Panel]
-    built_in: re.Pattern[str]  # matches the names of all columns
+    built_in: re.Pattern[str]  # matches the name of every column that rlzoo writes
 
 
 @functools.cache
@@ -65,7 +67,7 @@ def read_metric(row: Mapping[str, Any]) -> Metric:
 
 
 def read_panels(panels: Mapping[str, Any], metrics: Sequence[Metric]) -> list[Panel]:
-    """The panels, each with the curves that the metrics put into it."""
+    """Builds the charts, each with the curves that the metrics assign to it."""
     curves = [item for metric in metrics for item in metric.curves.items()]
     columns: dict[str, dict[str, str]] = {title: {} for title in panels}
     for name, curve in sorted(curves, key=lambda item: item[1].position):
@@ -75,10 +77,10 @@ def read_panels(panels: Mapping[str, Any], metrics: Sequence[Metric]) -> list[Pa
 
 
 def name_pattern(name: str) -> str:
-    """The regular expression for a name of the table, with a group for each placeholder."""
+    """Converts a name in metrics.yaml to a regular expression, with a group per placeholder."""
     return PLACEHOLDER.sub(lambda word: f"({NARROW_PLACEHOLDERS.get(word[0], '.+')})", name)
 
 
 def is_built_in(column: str) -> bool:
-    """Whether a column of metrics.csv is rlzoo's, and not one that a user has logged."""
+    """Returns whether a column of metrics.csv is written by rlzoo, and not by the user's code."""
     return metric_table().built_in.fullmatch(column) is not None

@@ -1,4 +1,4 @@
-"""How far a run is: its rollout steps in all and the time left, from what its steps have cost."""
+"""Estimates a run's total rollout steps and remaining time from the cost of its steps so far."""
 
 import math
 from dataclasses import replace
@@ -8,7 +8,7 @@ from rlzoo.logs.limits import Limits, Spent, StepCosts, run_length
 
 
 class RunProgress(NamedTuple):
-    """The rollout steps that are done, and estimates of the end; None if there is no estimate."""
+    """The number of finished rollout steps, and the estimated total and time left (or None)."""
 
     step: int = 0
     total_steps: int | None = None
@@ -16,12 +16,14 @@ class RunProgress(NamedTuple):
 
 
 class Pace:
-    """Assumes that the remaining steps cost what those since `start` did on average.
+    """Predicts the end of a run, assuming that its steps keep their mean cost since `start`.
 
     Args:
-        costs: of a step by the settings, with the period of the pilots as an epoch.
-        start: before the first step of this process, since a resume may change sizes and hardware.
-        last_step: with which the epochs or the data end, if they do.
+        costs: the costs of one step according to the settings. Its `steps_per_epoch` is the number
+            of steps between two rounds of pilots.
+        start: the totals before this process's first step. Earlier steps are ignored, since a
+            resume may change sizes and hardware.
+        last_step: the step at which the epochs or the data run out, if they do.
     """
 
     def __init__(
@@ -40,7 +42,8 @@ class Pace:
             step_seconds = (now.seconds - self.start.seconds) / steps
             self.measure(now)
         ends = [] if self.last_step is None else [self.last_step]
-        # Skipped updates do not count, so a step may make only a fraction of an update on average.
+        # Once steps have been measured, `max_updates` is handled below with the measured rate.
+        # Skipped updates do not count, so a step may average only a fraction of an update.
         limits = replace(self.limits, max_updates=None) if steps else self.limits
         if length := run_length(limits, self.costs, done=self.measured_until):
             ends.append(length[0])
@@ -57,7 +60,9 @@ class Pace:
         spent = Spent._make(x - before for x, before in zip(now, self.start, strict=True))
         self.costs = self.costs._replace(tokens=spent.tokens / max(1, spent.responses))
         if self.costs.pilots and now.steps % self.costs.steps_per_epoch:
-            return  # budgets divide a fixed sum unevenly over the steps until the next pilots
+            # Between two rounds of pilots, the sampler spreads a fixed total of responses unevenly
+            # over the steps. So the mean per step is updated only at the end of that period.
+            return
         self.measured_until = now
         self.costs = self.costs._replace(
             responses=round((spent.responses - spent.pilots - spent.added) / spent.steps),

@@ -1,4 +1,4 @@
-"""Charts of the columns of metrics.csv, for the report, its pictures and TensorBoard."""
+"""Selects the charts of metrics.csv for the report, its figures and TensorBoard."""
 
 import math
 import re
@@ -7,31 +7,35 @@ from collections.abc import Iterable, Mapping, Sequence
 from rlzoo.logs.loggers import AVG, VAL_REWARD
 from rlzoo.logs.metric_table import Panel, is_built_in, metric_table
 
-COSTS = {  # columns that can be the x-axis of a chart, and their labels
+# The columns that can be the x-axis of a chart, with their axis labels.
+COSTS = {
     "responses": "responses generated",
     "tokens": "tokens generated",
     "updates": "updates",
     "time/seconds": "seconds",
     "rollout_step": "rollout steps",
 }
-COST_COLUMNS = {column.removeprefix("time/"): column for column in COSTS}  # by option value
+# Maps the name by which an option chooses the x-axis, such as "seconds", to its column.
+COST_COLUMNS = {column.removeprefix("time/"): column for column in COSTS}
 
 
-Metrics = Mapping[str, Iterable[float | None]]  # values by column; None or NaN in empty cells
+# The values of each column of metrics.csv. An empty cell is None or NaN.
+Metrics = Mapping[str, Iterable[float | None]]
 
-NUM_LEADING = 3  # panels before those of a user's columns
-# Other `time/` columns
+# This many built-in charts are shown before the charts of the user's own metrics.
+NUM_LEADING = 3
+# These `time/` columns are not the duration of a phase.
 NOT_PHASES = ("seconds", "tokens_per_second", "training_tflops", "mfu", "idle_share")
 
 
 def phase_columns(names: Iterable[str]) -> dict[str, str]:
-    """The columns with the seconds of a phase, and the name of the phase."""
+    """Returns the columns that hold the seconds of a phase, each with the name of its phase."""
     phases = (name.removeprefix("time/") for name in names if name.startswith("time/"))
     return {f"time/{phase}": phase for phase in phases if phase not in NOT_PHASES}
 
 
 def phase_group(phase: str) -> str:
-    """The activity that a phase of the ledger, such as "sampling/val", belongs to."""
+    """Returns the broad activity to which a timed phase, such as "sampling/val", belongs."""
     name, _, stream = phase.partition("/")
     if name == "gathering":
         return "waiting for other ranks"
@@ -43,16 +47,17 @@ def phase_group(phase: str) -> str:
 
 
 def tensorboard_layout() -> dict[str, dict[str, list[object]]]:
-    """The panels in the format of TensorBoard's custom scalars."""
+    """Returns the charts in the layout format of TensorBoard's custom scalars."""
     panels = metric_table().panels
     return {"rlzoo": {panel.title: ["Multiline", [*panel.columns]] for panel in panels}}
 
 
 def filled_panels(runs: Sequence[Metrics]) -> list[Panel]:
-    """The panels that have something to show, with the columns that exist in place of patterns.
+    """Returns the charts that have data, with their patterns replaced by the matching columns.
 
-    The reward is left out if it equals the accuracy, and so are panels of a single value, such as
-    the budgets of `sampler=uniform`. Each column that a user has logged gets a panel.
+    The reward chart is left out if the reward equals the accuracy. So is a chart whose values are
+    all equal, such as the budgets of `sampler=uniform`. Each column that the user has logged gets
+    its own chart.
 
     Args:
         runs: the columns of each run.
@@ -88,5 +93,5 @@ def reward_is_accuracy(run: Metrics) -> bool:
 
 
 def finite(values: Iterable[float | None]) -> list[float]:
-    """Six digits of the values, without empty cells."""
+    """Returns the finite values, rounded to six significant digits."""
     return [float(f"{x:.6g}") for x in values if x is not None and math.isfinite(x)]

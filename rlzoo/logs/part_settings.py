@@ -1,4 +1,4 @@
-"""Finds the parts of a run's rewards in its settings, by the names of their columns."""
+"""Finds the settings of each part of a run's reward, by the part's name in the metrics."""
 
 import re
 from collections.abc import Mapping
@@ -7,18 +7,21 @@ from typing import Any, NamedTuple
 from rlzoo.types.sources import source_keys
 from rlzoo.utils.values import unescape
 
-# The beginnings of the settings of a source's own reward, and of a part of any reward
+# SOURCE_KEY matches the start of a key in the reward of one data source. PART_KEY matches the start
+# of a key in a part of any reward.
 SOURCE_KEY = re.compile(r"reward_by_source\.(?P<source>[^.]+)(?=\.)")
 PART_KEY = re.compile(rf"(?:reward|{SOURCE_KEY.pattern})\.parts\.(?P<part>[^.]+)")
 
 
 class PartSetting(NamedTuple):
-    key: str  # of its node
+    key: str  # the dotted key under which the part is configured
     weight: float
 
 
 def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
-    """The parts by their names in metrics and rollout files: `PART`, or `SOURCE.PART`.
+    """Returns the reward's parts by their names in metrics and rollout files.
+
+    A name is `PART`, or `SOURCE.PART` for the reward of one data source.
 
     Args:
         config: the settings by dotted key.
@@ -30,12 +33,16 @@ def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
             match[0], config.get(f"{match[0]}.weight", 1.0)
         )
         for match in matches
-        if match and match[0] not in config  # else the part was set to null
+        # If the part's key is itself a leaf of the settings, the part was set to null.
+        if match and match[0] not in config
     }
 
 
 def source_prefixes(config: Mapping[str, Any]) -> dict[str, str]:
-    """What the columns of a source's own reward begin with, by the source's key in the settings."""
+    """Returns the prefix of the metric columns of each data source that has its own reward.
+
+    The result is keyed by the source's key in the settings.
+    """
     keys = (match["source"] for key in config if (match := SOURCE_KEY.match(key)))
     names = {key: unescape(str(config.get(f"data.sources.{key}.name", key))) for key in keys}
     labels = source_keys(names.values())

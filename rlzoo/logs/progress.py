@@ -26,15 +26,21 @@ from rlzoo.logs.loggers import AVG, validated_ks
 from rlzoo.logs.pace import RunProgress
 from rlzoo.utils.ranks import rank_status
 
-HEADER_EVERY = 20  # lines, so that the header stays on the screen
-MAX_PARTS = 4  # of the reward, in the table
+# The table's header is repeated after this many lines, so that it stays on the screen.
+HEADER_EVERY = 20
+# The table shows at most this many parts of the reward.
+MAX_PARTS = 4
 PART_COLUMN = re.compile(r"(?:val/)?reward/(?!failed$)([^/]+)")
-NOTEBOOK_SECONDS = 0.5  # between two updates
-HEARTBEAT_SECONDS = 60  # without a terminal, between two lines at most
-DURATION = "duration"  # the format of `format_duration`
-BUDGETS = "budgets"  # the format of the smallest and the largest budget, such as 5-16
-LABEL_WIDTH = 12  # in the table at the start of a run
-# Title: column of metrics.csv or field of RunProgress, width, format. A line fits 80 columns.
+NOTEBOOK_SECONDS = 0.5  # the interval at which a notebook's progress line is updated
+# Without a terminal, a progress line is printed after this many seconds without output.
+HEARTBEAT_SECONDS = 60
+# A column with this format is written by `format_duration`.
+DURATION = "duration"
+# A column with this format shows the smallest and the largest budget, such as 5-16.
+BUDGETS = "budgets"
+LABEL_WIDTH = 12  # the width of the labels in the table at the start of a run
+# Maps each title in the table of steps to its source (a column of metrics.csv or a field of
+# RunProgress), its width and its format. A line fits into 80 characters.
 TABLE = {
     "step": ("rollout_step", 5, "{:.0f}"),
     "of": ("total_steps", 4, "{:.0f}"),
@@ -52,7 +58,7 @@ TABLE = {
 
 
 def format_duration(seconds: float) -> str:
-    """Such as "40 s", "12 min" or "3.5 h"."""
+    """Formats seconds as "40 s", "12 min" or "3.5 h"."""
     if seconds < 100:
         return f"{seconds:.0f} s"
     if seconds < 6000:
@@ -65,13 +71,16 @@ def format_count(count: int, noun: str) -> str:
 
 
 def format_rows(rows: Mapping[str, str]) -> str:
-    """Rows of the table at the start of a run, from their labels and texts."""
+    """Formats the table at the start of a run, from a mapping of labels to texts."""
     return "\n".join(label.ljust(LABEL_WIDTH) + text for label, text in rows.items())
 
 
 def table_columns(k: int, has_verdicts: bool, has_budgets: bool) -> dict[str, tuple[str, int, str]]:
-    """The columns of TABLE, with accuracies or, if no response is called correct, the reward in
-    validation."""
+    """Returns the columns of TABLE that a run shows.
+
+    These include the accuracies, or the validation reward instead if the reward does not judge
+    responses as correct or wrong.
+    """
     left_out = ["validation"] if has_verdicts else ["correct", "avg@{k}"]
     if not has_budgets:
         left_out.append("budgets")
@@ -83,7 +92,7 @@ def table_columns(k: int, has_verdicts: bool, has_budgets: bool) -> dict[str, tu
 
 
 def step_header(k: int, has_verdicts: bool = True, has_budgets: bool = False) -> str:
-    """The titles of the table of a run that validates with k responses per prompt."""
+    """Returns the header of the table of steps, for validation with k responses per prompt."""
     columns = table_columns(k, has_verdicts, has_budgets).items()
     return " ".join(title.rjust(width) for title, (_, width, _) in columns)
 
@@ -91,7 +100,7 @@ def step_header(k: int, has_verdicts: bool = True, has_budgets: bool = False) ->
 def step_line(
     metrics: Mapping[str, float], k: int, has_verdicts: bool = True, has_budgets: bool = False
 ) -> str:
-    """One rollout step under `step_header`."""
+    """Returns the table line of one rollout step, aligned with `step_header`."""
     cells = [
         format_cell(metrics, column, style).rjust(max(width, len(title)))
         for title, (column, width, style) in table_columns(k, has_verdicts, has_budgets).items()
@@ -100,7 +109,7 @@ def step_line(
 
 
 def format_cell(metrics: Mapping[str, float], column: str, style: str) -> str:
-    """Empty for a missing or NaN metric."""
+    """Formats one cell of the table. A missing or NaN metric gives an empty string."""
     value = metrics.get(column, math.nan)
     if math.isnan(value):
         return ""
@@ -113,19 +122,19 @@ def format_cell(metrics: Mapping[str, float], column: str, style: str) -> str:
 
 
 def logged_parts(columns: Iterable[str]) -> list[str]:
-    """The parts of the reward that have one of the columns, of training or of validation."""
+    """Returns the names of the reward's parts that have a training or validation column."""
     matches = (PART_COLUMN.fullmatch(column) for column in columns)
     return [match[1] for match in matches if match]
 
 
 def append_parts(line: str, width: int, cells: Mapping[str, str]) -> str:
-    """A line of the table, which has some width, with a cell for each part of the reward."""
+    """Pads a table line to `width`, and appends a cell for each part of the reward."""
     texts = (text.rjust(max(7, len(part) + 1)) for part, text in cells.items())
     return " ".join([line.ljust(width), *texts]).rstrip()
 
 
 def describe_progress(progress: RunProgress) -> str:
-    """Such as "step 4 of 6, about 2 min left"."""
+    """Formats the progress as a text such as "step 4 of 6, about 2 min left"."""
     step, total_steps, seconds_left = progress
     total = f" of {total_steps:,}" if total_steps else ""
     left = f", about {format_duration(seconds_left)} left" if seconds_left else ""
@@ -134,8 +143,11 @@ def describe_progress(progress: RunProgress) -> str:
 
 @contextmanager
 def before_debugger(function: Callable[[], None]) -> Iterator[None]:
-    """Calls a function when pdb or a debugger like it starts. A `sys.breakpointhook` would miss
-    `set_trace()`, and make the debugger stop in the hook's frame."""
+    """Calls `function` whenever pdb or a similar debugger starts within the block.
+
+    `sys.breakpointhook` is not used, because it would miss `set_trace()` and make the debugger stop
+    in the hook's frame.
+    """
     debugger: Any = bdb.Bdb
     initialize = debugger.__init__
 
@@ -154,9 +166,9 @@ class ProgressBars:
     """Live bars for nested phases, with lines printed above them.
 
     On a terminal, each running phase has a bar with its count, rate and time, which disappears when
-    the phase ends. A notebook has one line above the output instead, which changes. Otherwise only
-    lines are printed, without control codes: at least one a minute, with the count of the current
-    phase.
+    the phase ends. A notebook instead has one line above the output, which is updated in place.
+    Elsewhere, only plain lines without control codes are printed. At least once a minute, such a
+    line gives the count of the current phase.
 
     Args:
         enabled: False on ranks other than 0, which then print nothing.
@@ -165,13 +177,15 @@ class ProgressBars:
 
     def __init__(self, enabled: bool = True, console: Console | None = None) -> None:
         self.enabled = enabled
-        self.k = 8  # of avg@k in the table; set by the run
+        self.k = 8  # the k of the table's avg@k column; the run sets it
         self.has_verdicts = True  # whether the table has accuracies
-        self.has_budgets = False  # whether it has the budgets of the prompts
+        self.has_budgets = False  # whether the table shows the prompts' budgets
         self._console = console or Console()
-        self._notebook_line: Any = None  # IPython's handle of the line that changes
+        # IPython's display handle for the progress line that is updated in place.
+        self._notebook_line: Any = None
         if self._console.is_jupyter:
-            # Rich would print each line as an HTML block, and bars with codes for a terminal.
+            # In Jupyter mode, Rich would print each line as an HTML block, and bars with terminal
+            # control codes.
             self._console = Console(force_jupyter=False, force_terminal=False)
             if enabled:
                 import IPython.display
@@ -183,8 +197,8 @@ class ProgressBars:
         self._has_debugger = False
         self._depth = 0
         self._steps = 0
-        self._header = ""  # the last one, without the parts of the reward
-        self._parts: list[str] = []  # of the reward, in the table
+        self._header = ""  # the last header, without the columns for reward parts
+        self._parts: list[str] = []  # the parts of the reward that the table shows
         self._last_line = time.monotonic()
         self._progress = Progress(
             TextColumn("{task.description}"),
@@ -201,8 +215,8 @@ class ProgressBars:
         """Shows a bar while the block runs.
 
         Args:
-            name: such as "sampling"; a phase within a phase is indented.
-            total: number of units.
+            name: the label of the bar, such as "sampling". A nested phase is indented.
+            total: the number of units that the phase will process.
             unit: what is counted, in the plural, such as "responses".
 
         Yields:
@@ -236,7 +250,7 @@ class ProgressBars:
             self._showing.enter_context(before_debugger(self._hide_bars))
 
     def _hide_bars(self) -> None:
-        """For the rest of the run, since they would overwrite a debugger's input line."""
+        """Hides the bars for the rest of the run, as they would overwrite a debugger's prompt."""
         self._has_debugger = True
         self._showing.close()
 
@@ -244,7 +258,7 @@ class ProgressBars:
         """Prints the progress of the innermost phase when no line was printed for a minute."""
         while not ended.wait(max(0.0, self._last_line + HEARTBEAT_SECONDS - time.monotonic())):
             if time.monotonic() < self._last_line + HEARTBEAT_SECONDS:
-                continue  # another line was printed meanwhile
+                continue  # Another line was printed during the wait.
             self.print_line(self._current_phase())
 
     def _update_notebook(self, ended: Event) -> None:
@@ -253,7 +267,7 @@ class ProgressBars:
         self._notebook_line.update({"text/plain": ""}, raw=True)
 
     def _current_phase(self) -> str:
-        """Name, count and time of the innermost phase."""
+        """Returns a line with the name, count and elapsed time of the innermost phase."""
         for task in self._progress.tasks[-1:]:
             count = f"{task.completed:,.0f} of {task.total:,.0f} {task.fields['unit']}"
             return f"{task.description.strip()}: {count}, {task.elapsed:.0f} s"
@@ -281,10 +295,10 @@ class ProgressBars:
         self.print_line(append_parts(line, len(header), cells))
 
     def print_responses(self, table: Mapping[str, Sequence[Any]], count: int) -> None:
-        """Prints some responses of a rollout step.
+        """Prints up to `count` evenly spaced responses of a rollout step.
 
         Args:
-            table: see `rlzoo.data.rollout_files.readable`.
+            table: the responses by column, as `rlzoo.data.rollout_files.readable` returns them.
         """
         rows = [dict(zip(table, row, strict=True)) for row in zip(*table.values(), strict=True)]
         for row in rows[:: max(1, len(rows) // count)][:count]:
@@ -293,22 +307,26 @@ class ProgressBars:
             self.print_line(f"{row['response']}\n({verdict}reward {row['reward']:.3g})")
 
     def print_paragraph(self, text: str) -> None:
-        """Prints prose. A terminal would break its lines within words, numbers and paths."""
+        """Prints a paragraph, wrapped at spaces if the output is a terminal.
+
+        The terminal itself would break lines within words, numbers and paths.
+        """
         if self._console.is_terminal:
             width = self._console.width
             text = textwrap.fill(text, width, break_long_words=False, break_on_hyphens=False)
         self.print_line(text)
 
     def print_line(self, text: str, style: str = "") -> None:
-        """Prints text above the bars, without markup and line breaks of rich."""
+        """Prints text above the bars, without Rich's markup parsing or line wrapping."""
         self._last_line = time.monotonic()
         if self.enabled:
-            # A Text, because print(style=...) would also colour the live bars below it.
+            # The style goes into a Text, because print(style=...) would also colour the live bars
+            # below.
             self._console.print(Text(text, style=style), soft_wrap=True)
 
 
 class _RateColumn(ProgressColumn):
-    """Units per second since the phase began."""
+    """A progress bar column that shows the units per second since the phase began."""
 
     def render(self, task: Task) -> Text:
         rate = task.completed / task.elapsed if task.elapsed else 0.0

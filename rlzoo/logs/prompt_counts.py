@@ -1,7 +1,8 @@
-"""Counts how often each prompt has trained, and compares that with uniform budgets.
+"""Counts how often each prompt was trained on, and compares that with uniform sampling.
 
-A prompt trains once in each rollout step in which the algorithm gets a response to it. The figures
-are computed from a histogram, whose entry k is the number of prompts that trained k times.
+A prompt counts once for each rollout step in which the algorithm gets a response to it. The
+statistics are computed from a histogram, whose entry k is the number of prompts that were trained
+on k times. The baseline is a uniform budget, which gives every prompt the same number of responses.
 """
 
 import math
@@ -17,18 +18,20 @@ from rlzoo.types.prompts import text_hash
 
 Histogram = NDArray[np.float64]
 
-NO_SOURCE = ""  # stands for the source in data that has none
+# The source name that is used if the data is not a mixture of several sources.
+NO_SOURCE = ""
 
 
 class DataShape(NamedTuple):
-    """What decides how often uniform budgets would train on each prompt.
+    """The sizes that determine how often uniform sampling would train on each prompt.
 
     Attributes:
         sizes: the number of training prompts of each source.
         shares: the share of each source in the prompts of a run. It is None if a callback, such as
             a curriculum, restricts the prompts.
-        prompts_per_allocation: the number of prompts that uniform budgets take from a pass at once.
-        responses_per_prompt: the uniform budget.
+        prompts_per_allocation: the number of prompts that uniform sampling takes at a time from a
+            pass over the data.
+        responses_per_prompt: the number of responses that each prompt gets with uniform sampling.
     """
 
     sizes: dict[str, int]
@@ -38,12 +41,13 @@ class DataShape(NamedTuple):
 
 
 class PromptCounts:
-    """The number of times that each prompt has trained. Every rank holds the same counts.
+    """Counts how often each prompt has been trained on. Every rank holds the same counts.
 
     Attributes:
-        times: the counts by source and hashed prompt id, of the prompts that have trained.
-        num_responses: the responses of the counted steps, whether they trained or not.
-        shape: describes the data, with the mean shares of all steps. It is None before the first.
+        times: the count of each prompt that has been trained on, by source and hashed prompt id.
+        num_responses: the number of responses in the counted steps, whether trained on or not.
+        shape: the sizes of the data, with each source's share averaged over all steps. It is None
+            before the first step.
         is_complete: False if the run resumed from a checkpoint without counts.
     """
 
@@ -113,14 +117,17 @@ class PromptCounts:
 def mean_shares(
     earlier: dict[str, float] | None, latest: dict[str, float] | None, weight: float
 ) -> dict[str, float] | None:
-    """Averages the shares of the sources, which a resume may change; `weight` is the latest's."""
+    """Updates the running mean of the sources' shares, giving `latest` the weight `weight`.
+
+    The shares can change when a run is resumed.
+    """
     if earlier is None or latest is None:
         return None
     return {name: share + weight * (latest[name] - share) for name, share in earlier.items()}
 
 
 def count_histogram(times: Mapping[int, int], num_prompts: int) -> Histogram:
-    """Returns the histogram of `num_prompts` prompts, of which those in `times` have trained."""
+    """Returns the histogram of training counts. Prompts that are not in `times` have count 0."""
     histogram = np.bincount(np.fromiter(times.values(), np.int64), minlength=1).astype(np.float64)
     histogram[0] = num_prompts - len(times)
     return histogram
@@ -135,12 +142,14 @@ def add_histograms(histograms: Iterable[Histogram]) -> Histogram:
 
 
 def histogram_figures(histogram: Histogram) -> dict[str, float]:
-    """Returns the share of the prompts that trained, and how concentrated the repeats were.
+    """Returns the share of prompts that were trained on, and how concentrated repeats were.
 
     `top_tenth_share` is the share of all trained groups that belong to the most repeated tenth of
-    the trained prompts. That tenth may end within a prompt, so equal counts always give 0.1.
+    the trained prompts. That tenth may include a fraction of a prompt, so equal counts always give
+    exactly 0.1.
     """
-    times = np.arange(len(histogram) - 1, 0, -1)  # in descending order, without 0
+    # The possible training counts, in descending order and without 0.
+    times = np.arange(len(histogram) - 1, 0, -1)
     num_prompts = histogram[times]
     at_least = num_prompts.cumsum()
     num_trained = num_prompts.sum()
@@ -148,14 +157,15 @@ def histogram_figures(histogram: Histogram) -> dict[str, float]:
     num_groups = times @ num_prompts
     return {
         "trained_share": float(num_trained / histogram.sum()),
-        # An expected histogram has fractions of prompts, which are rounded here.
+        # An expected histogram holds fractions of prompts. A count is reached if at least half a
+        # prompt reaches it.
         "max_times_trained": int(times[at_least >= 0.5].max(initial=0)),
         "top_tenth_share": float(times @ in_top_tenth / num_groups) if num_groups else 0.0,
     }
 
 
 def uniform_histograms(shape: DataShape, num_responses: int) -> dict[str, Histogram] | None:
-    """Returns each source's expected histogram if uniform budgets share out these responses."""
+    """Returns each source's expected histogram after uniform sampling of `num_responses`."""
     if shape.shares is None:
         return None
     num_groups = num_responses / shape.responses_per_prompt
@@ -169,8 +179,9 @@ def uniform_histograms(shape: DataShape, num_responses: int) -> dict[str, Histog
 def uniform_histogram(num_prompts: int, num_groups: float, at_once: float) -> Histogram:
     """Returns the expected histogram after `num_groups` prompts were taken in shuffled passes.
 
-    A pass leaves out the prompts that do not fill an allocation of `at_once` prompts. So the number
-    of whole passes that include a prompt is binomial, and the unfinished pass may add one.
+    A pass over the data takes `at_once` prompts at a time, and skips the remainder. So the number
+    of whole passes that include a given prompt is binomial, and the unfinished last pass may add
+    one.
     """
     per_pass: float = num_prompts
     if 1 < at_once < num_prompts:
@@ -191,7 +202,7 @@ def binomial_probabilities(num_trials: int, chance: float) -> Histogram:
 
 
 def describe_prompts(figures: Mapping[str, Any] | None) -> list[str]:
-    """Returns sentences on the result of `PromptCounts.figures`, for the terminal."""
+    """Returns the terminal lines that summarize the result of `PromptCounts.figures`."""
     if figures is None:
         return []
     counts = f"Of the {figures['total']:,} training prompts, {figures['trained']:,} trained"

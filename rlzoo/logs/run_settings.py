@@ -1,7 +1,8 @@
-"""Reads the settings that a run has stored. They are data, since people share runs.
+"""Reads the settings that a run has stored, as plain data that cannot execute code.
 
-Every command gets them through `stored_settings`. It imports nothing that they name; for that
-there is `rlzoo.config.stored.StoredRun`.
+People share run directories, so stored settings are not trusted. Every command reads them through
+`stored_settings`, which imports nothing that they name. To import and build the objects, use
+`rlzoo.config.stored.StoredRun`.
 """
 
 import functools
@@ -16,18 +17,20 @@ from rlzoo.compatibility import upgrade_config
 from rlzoo.errors import UserError, one_line
 from rlzoo.utils.values import ESCAPED
 
-START_KEYS = ("ckpt_path", "resume")  # say how a process starts, not how the run trains
-CALL_KEYS = ("_target_", "_args_", "_partial_")  # with which Hydra calls something for a mapping
+# These settings say how a process starts, not how the run trains.
+START_KEYS = ("ckpt_path", "resume")
+# These keys make Hydra call a function or class in place of returning a mapping.
+CALL_KEYS = ("_target_", "_args_", "_partial_")
 
 
 def stored_settings(content: Any, source: object) -> dict[str, Any]:
-    """Settings from a file or a checkpoint, with today's keys, and with `${...}` as mere text.
+    """Upgrades settings from a file or checkpoint to the current keys, and escapes `${...}`.
 
     Args:
-        source: the file, for the message.
+        source: the file that they come from, which the error message names.
 
     Raises:
-        UserError: they are damaged.
+        UserError: the settings are damaged.
     """
     if not isinstance(content, Mapping | None):
         raise damaged(source, "they are no mapping")
@@ -44,7 +47,7 @@ def damaged(source: object, reason: str) -> UserError:
 
 
 def escaped(value: Any) -> Any:
-    """A copy in which OmegaConf finds no reference, and so calls no resolver."""
+    """Returns a copy with every `${` escaped, so that OmegaConf calls no resolver."""
     if isinstance(value, Mapping):
         return {key: escaped(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
@@ -53,7 +56,7 @@ def escaped(value: Any) -> Any:
 
 
 def without_calls(value: Any) -> Any:
-    """A stored value that stays plain if it becomes an argument in a configuration."""
+    """Returns a stored value without Hydra's CALL_KEYS, so that Hydra cannot instantiate it."""
     if isinstance(value, Mapping):
         return {key: without_calls(item) for key, item in value.items() if key not in CALL_KEYS}
     if isinstance(value, list | tuple):
@@ -62,7 +65,7 @@ def without_calls(value: Any) -> Any:
 
 
 def read_settings(file: Path) -> dict[str, Any]:
-    """The `stored_settings` of a YAML file."""
+    """Reads a YAML file of settings and passes it through `stored_settings`."""
     try:
         content = parse_yaml(file.read_bytes())
     except (yaml.YAMLError, ValueError, RecursionError) as error:
@@ -72,20 +75,21 @@ def read_settings(file: Path) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=8)
 def parse_yaml(content: bytes) -> Any:
-    """Cached, since a start reads the settings of its model many times."""
+    """Parses YAML, with a cache because a run reads its model's settings many times at start."""
     return yaml.safe_load(content)
 
 
 def resume_files(run_dir: Path) -> list[Path]:
-    """The configuration file of each resume, in order."""
+    """Returns the `config.resume-N.yaml` file of each resume of a run, in order."""
     paths = (run_dir / f"config.resume-{number}.yaml" for number in itertools.count(1))
     return list(itertools.takewhile(Path.is_file, paths))
 
 
 def latest_settings(run_dir: Path) -> dict[str, Any]:
-    """The settings of a run's last resume, or `config.yaml` if it was never resumed.
+    """Returns the settings of a run's last resume, or `config.yaml` if it was never resumed.
 
-    `ckpt_path` and `resume` are those of the first start, so that the result can start a new run.
+    `ckpt_path` and `resume` keep their values from the first start, so that the result can start a
+    new run.
     """
     first = read_settings(run_dir / "config.yaml")
     resumes = resume_files(run_dir)

@@ -1,35 +1,39 @@
-"""The mean of scores, and what the first, the final and the best score of a run are."""
+"""Defines the mean of a set of scores, and a run's first, final and best validation score."""
 
 import math
 from collections.abc import Iterable
 from statistics import fmean
 from typing import Any, NamedTuple
 
-AGENT = "agent"  # the column of an agent's own reward, beside those of the parts; its weight is 1
+# The name of the column for an agent's own reward, which is stored beside the columns of the
+# reward's parts. Its weight is 1.
+AGENT = "agent"
 
 
 def is_agent_column(name: str) -> bool:
-    return name.rpartition(".")[2] == AGENT  # in a mixture, SOURCE.agent
+    # In a mixture of data sets, the column is named SOURCE.agent.
+    return name.rpartition(".")[2] == AGENT
 
 
 def scored_mean(scores: Any, unscored: Any) -> float:
-    """The mean over the responses or questions that have a score; NaN if none has.
+    """Returns the mean over the responses or questions that have a score, or NaN if none has.
 
     Args:
         scores: [N] float64, a tensor or an array.
-        unscored: [N] bool. For a reward, the unverifiable responses. For an accuracy, only those
-            that a failure of something else has left ungraded: a policy must not raise it with
-            answers that exceed the verifier's limits.
+        unscored: [N] bool, the entries to leave out. For a reward, these are the unverifiable
+            responses. For an accuracy, they are only the responses left ungraded by a failure that
+            the policy did not cause. Otherwise a policy could raise its accuracy with answers that
+            exceed the verifier's limits.
     """
     scored = scores[~unscored]
     return float(scored.mean()) if len(scored) else math.nan
 
 
 class ScoreHistory(NamedTuple):
-    """The validations of a run, in order.
+    """The rollout step and the score of each validation of a run, in order.
 
-    Rollout step 0 validates the untrained model. Its score is neither final nor best, since the run
-    has neither trained nor saved these weights.
+    The validation at step 0 measures the untrained model. It never counts as the final or the best
+    score, since the run neither trained nor saved those weights.
     """
 
     steps: list[int]
@@ -44,17 +48,20 @@ class ScoreHistory(NamedTuple):
         return [score for step, score in zip(self.steps, self.scores, strict=True) if step > 0]
 
     def final(self, count: int = 1) -> float:
-        """The last score, or the mean of up to `count` last ones; NaN if none follows training."""
+        """Returns the mean of the last `count` scores after step 0, or NaN if there is none."""
         return fmean(self.trained[-count:] or [math.nan])
 
     @property
     def best(self) -> float:
-        """The score of `best.ckpt` if this score chooses it; NaN if none follows training."""
+        """The highest score after step 0, or NaN if there is none.
+
+        If this metric selects `best.ckpt`, it is the score of that checkpoint.
+        """
         return max(self.trained, default=math.nan)
 
 
 def score_history(steps: Iterable[float | None], scores: Iterable[float | None]) -> ScoreHistory:
-    """The history in two columns of a table, without the rows that have no finite score."""
+    """Builds the history from a column of steps and one of scores, skipping non-finite scores."""
     history = ScoreHistory([], [])
     for step, score in zip(steps, scores, strict=False):
         if step is not None and score is not None and math.isfinite(score):

@@ -1,7 +1,8 @@
-"""`status.json`: how far a run is, and whether it still runs.
+"""Writes and reads `status.json`, which holds a run's progress and whether it is still running.
 
-A killed process cannot say so. On the run's machine a reader looks for the process, and elsewhere
-at the age of the file, which the run renews (`rlzoo.callbacks.status.StatusFile`).
+A killed process cannot update its status. So on the run's machine, a reader checks whether the
+process exists. Elsewhere it checks the age of the file, which a live run refreshes regularly
+(`rlzoo.callbacks.status.StatusFile`).
 """
 
 import json
@@ -21,8 +22,10 @@ from rlzoo.logs.progress import describe_progress
 from rlzoo.utils.own_files import reserve
 
 STATUS_FILE = "status.json"
-HEARTBEAT_SECONDS = 15.0  # between two renewals of the file
-SILENT_SECONDS = 180.0  # after which a run has died; NFS caches a file's time for up to a minute
+HEARTBEAT_SECONDS = 15.0  # the interval at which a live run refreshes the file
+# A run counts as dead if its file has not been refreshed for this long. NFS caches a file's
+# modification time for up to a minute.
+SILENT_SECONDS = 180.0
 
 
 @dataclass(frozen=True)
@@ -30,9 +33,9 @@ class RunStatus:
     """The state of a run, with the fields of its `RunProgress`.
 
     Attributes:
-        state: "stopped" by a signal or an error, "died" without notice, "unknown" if the run
-            directory does not tell.
-        reason: why it has stopped.
+        state: "stopped" means that a signal or an error ended the run, "died" that it vanished
+            without updating its status, and "unknown" that the run directory does not tell.
+        reason: why the run stopped.
     """
 
     state: Literal["running", "finished", "stopped", "died", "unknown"]
@@ -42,7 +45,7 @@ class RunStatus:
     reason: str | None = None
 
     def describe(self) -> str:
-        """Such as "Running: step 4 of 6, about 2 min left"."""
+        """Returns a sentence such as "Running: step 4 of 6, about 2 min left." """
         position = describe_progress(RunProgress(self.step, self.total_steps, self.seconds_left))
         if self.state == "finished":
             return f"Finished after step {self.step:,}."
@@ -55,14 +58,14 @@ class RunStatus:
 
 
 def write_status(run_dir: Path, status: RunStatus) -> None:
-    """Writes the status of the run in this process."""
+    """Writes `status.json`, together with the identity of this process."""
     pid = os.getpid()
     process = {"machine": machine_id(), "pid": pid, "started": start_time(pid)}
     write_json(reserve(run_dir, STATUS_FILE), asdict(status) | process)
 
 
 def read_status(run_dir: Path) -> RunStatus:
-    """The progress and the state of the run in a directory."""
+    """Returns the progress and the state of the run in a directory."""
     path = run_dir / STATUS_FILE
     try:
         text = path.read_text(encoding="utf-8-sig", errors="replace")
@@ -75,7 +78,7 @@ def read_status(run_dir: Path) -> RunStatus:
 
 
 def status_by_results(run_dir: Path) -> RunStatus:
-    """What metrics and summary tell of a run without a readable status."""
+    """Infers a run's status from metrics.csv and summary.json, if status.json is unreadable."""
     cells = (row.get("rollout_step", "") for row in read_rows(run_dir / "metrics.csv"))
     step = max((int(cell) for cell in cells if cell.isdecimal()), default=0)
     if (run_dir / "summary.json").is_file():
@@ -84,7 +87,11 @@ def status_by_results(run_dir: Path) -> RunStatus:
 
 
 def is_alive(saved: dict[str, Any], renewed: float) -> bool:
-    """Whether the process lives that wrote a status, and renewed it last at some time."""
+    """Returns whether the process that wrote a status is still alive.
+
+    `renewed` is the status file's modification time, which decides if the process is on another
+    machine.
+    """
     machine = machine_id()
     if machine is not None and saved.get("machine") == machine:
         return start_time(saved.get("pid", 0)) == str(saved.get("started"))
@@ -92,6 +99,6 @@ def is_alive(saved: dict[str, Any], renewed: float) -> bool:
 
 
 def machine_id() -> str | None:
-    """Equal for processes that see each other: those of one boot, container and user."""
+    """Returns an id shared by processes that can see each other: same boot, container and user."""
     namespace = process_namespace()
     return f"{namespace} {os.getuid()}" if namespace else None

@@ -1,4 +1,4 @@
-"""What an algorithm, a sampler or a callback logs in methods that Lightning does not know."""
+"""Collects `self.log` calls that algorithms, samplers and callbacks make in rlzoo's own hooks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from rlzoo.utils.ranks import all_gather
 
 
 class LoggedMetric(NamedTuple):
-    """A call of `self.log` with a metric of torchmetrics, whose value is computed later."""
+    """A call of `self.log` with a torchmetrics metric, whose value is computed later."""
 
     metric: Metric
     call: Logged
@@ -35,38 +35,45 @@ class LoggedMetric(NamedTuple):
 class StepMetrics:
     """Reduces the calls of `self.log` in a rollout step to one value for each name.
 
-    Lightning only accepts `self.log` in its own hooks, and there a later call replaces an earlier
-    one. But advantages are computed while Lightning waits for a batch, and a loss is computed for
-    each microbatch of each rank.
+    Lightning accepts `self.log` only in its own hooks, and there a later call replaces an earlier
+    one. That does not suit rlzoo, which computes advantages while Lightning waits for a batch, and
+    a loss for each microbatch of each rank.
 
     Args:
-        has_rows: whether the loggers have a row for each rollout step. The values of Lightning's
-            own hooks then join these rows too.
+        has_rows: whether the loggers write one row per rollout step. If so, the values logged in
+            Lightning's own hooks are added to these rows too.
     """
 
     def __init__(self, has_rows: bool = False) -> None:
         self.has_rows = has_rows
         self.hook_values = HookValues(self.add_call)
         self.calls: dict[str, list[Logged]] = defaultdict(list)
-        self.metrics: dict[str, LoggedMetric] = {}  # of this rollout step
-        self.epoch_metrics: dict[str, LoggedMetric] = {}  # with `on_epoch`
+        # The torchmetrics metrics that were logged in this rollout step.
+        self.metrics: dict[str, LoggedMetric] = {}
+        # The torchmetrics metrics that were logged with `on_epoch` in this epoch.
+        self.epoch_metrics: dict[str, LoggedMetric] = {}
         self.epoch_states: dict[str, list[MetricState]] = defaultdict(list)
-        # These are the numbers with `on_epoch`, reduced over the steps of the epoch so far.
+        # The plain numbers that were logged with `on_epoch`, reduced over the epoch's steps so far.
         self.epoch_calls: dict[str, Logged] = {}
         self.epoch = 0
         self.ends_epoch = False
-        self.is_active = False  # whether `self.log` comes here, and not to Lightning
+        # Whether `self.log` calls are routed to this object instead of to Lightning.
+        self.is_active = False
         self.is_in_microbatch = False
         self.is_validating = False
-        self.computed: list[Metric] = []  # in the hooks of a validation
+        # The metrics that were computed in validation hooks. They are reset when the validation
+        # ends.
+        self.computed: list[Metric] = []
 
     @contextmanager
     def recording(self, discard: bool = False, microbatch: bool = False) -> Iterator[None]:
-        """Takes the calls of `self.log` within the block.
+        """Routes the `self.log` calls within the block to this object.
 
         Args:
-            discard: undoes them, since the block computes something that is no part of the step.
-            microbatch: whether each rank has its own data in the block.
+            discard: whether to undo the calls at the end, for a computation that is not part of the
+                rollout step.
+            microbatch: whether the block processes a microbatch, so that each rank has different
+                data.
         """
         was_active = self.is_active
         was_in_microbatch = self.is_in_microbatch
@@ -83,8 +90,11 @@ class StepMetrics:
 
     @contextmanager
     def recording_validation(self) -> Iterator[None]:
-        """Takes the calls in hooks of a validation. As in Lightning, each validation has its own
-        value, and resets the metrics of torchmetrics that it has logged."""
+        """Routes the `self.log` calls of validation hooks to this object.
+
+        As in Lightning, each validation gives its own value, and the torchmetrics metrics that it
+        logged are reset afterwards.
+        """
         self.is_validating = True
         try:
             with self.recording():
@@ -108,8 +118,10 @@ class StepMetrics:
         batch_size: int | None = None,
         **unused: Any,
     ) -> None:
-        """Takes the arguments of `LightningModule.log`."""
-        if self.is_validating:  # the epoch of a validation is the row of this rollout step
+        """Records one logging call. The arguments are those of `LightningModule.log`."""
+        # In validation, `on_epoch` means over this validation, and that value belongs in the
+        # current step's row.
+        if self.is_validating:
             on_step = True
             on_epoch = False
             if isinstance(value, Metric):
@@ -135,7 +147,7 @@ class StepMetrics:
         self.calls[name].append(call)
 
     def mark(self) -> Callable[[], None]:
-        """A function that undoes the later calls, and the updates of the metrics that they log."""
+        """Returns a function that undoes all later `self.log` calls and their metric updates."""
         counts = {name: len(calls) for name, calls in self.calls.items()}
         metrics = dict(self.metrics)
         states = [(metric, save_state(metric)) for metric, _ in metrics.values()]
@@ -152,7 +164,10 @@ class StepMetrics:
         return undo
 
     def take(self) -> dict[str, Logged]:
-        """The value of each name over the calls of all ranks since the last time; collective."""
+        """Returns each name's value, reduced over all ranks' calls since the last `take`.
+
+        All ranks must call it.
+        """
         own = {name: reduce_calls(calls) for name, calls in self.calls.items()}
         own_states = {name: (call, save_state(x)) for name, (x, call) in self.metrics.items()}
         self.calls.clear()
@@ -162,7 +177,9 @@ class StepMetrics:
             for name, call in rank_calls.items():
                 by_name[name].append(call)
             for name, (call, state) in rank_states.items():
-                if call.sync_dist or name not in states:  # what ranks share counts once
+                # Without `sync_dist`, all ranks have the same data, so only the first rank's state
+                # is used.
+                if call.sync_dist or name not in states:
                     states[name].append(state)
                     if call.on_epoch:
                         self.epoch_states[name].append(state)
@@ -174,35 +191,41 @@ class StepMetrics:
         return values | self.take_metrics(states)
 
     def take_metrics(self, states: dict[str, list[MetricState]]) -> dict[str, Logged]:
-        """Computes the step's values of the metrics."""
+        """Computes this step's value of each torchmetrics metric, and clears the metrics."""
         self.epoch_metrics |= {name: x for name, x in self.metrics.items() if x.call.on_epoch}
         values = compute_metrics(self.metrics, states)
         self.metrics.clear()
         return values
 
     def begin_row(self, epoch: int, ends_epoch: bool) -> None:
-        """Notes that the updates of a rollout step are done, and whether its epoch has no more."""
+        """Records that a rollout step's updates are done, and whether the step ends its epoch."""
         if epoch != self.epoch:
             self.clear_epoch()
         self.epoch = epoch
         self.ends_epoch = ends_epoch
 
     def report(self, module: LightningModule) -> dict[str, float]:
-        """Ends a rollout step within a hook of Lightning, and returns the columns for its row;
-        collective. Lightning's callbacks and progress bar get the values too."""
+        """Returns the columns that `self.log` adds to the row of a finished rollout step.
+
+        All ranks must call it, from within a Lightning hook. Lightning's callbacks and progress bar
+        get the values too.
+        """
         values = {name: call for name, call in self.take().items() if call.on_step}
         columns = {name: float(call.value) for name, call in values.items() if call.logger}
         if self.ends_epoch:
             self.ends_epoch = False
-            # Lightning's hooks may still add to their values.
+            # Names that are logged in Lightning's hooks are left out, since those hooks may still
+            # add values in this epoch.
             unfinished = self.hook_values.epoch_names
             of_epoch = {
                 name: x for name, x in self.epoch_values().items() if name not in unfinished
             }
             values |= of_epoch
-            if self.has_rows:  # Otherwise Lightning logs them after `report_epoch`.
+            # Without rows, Lightning logs the epoch's values after `report_epoch`.
+            if self.has_rows:
                 columns |= {name: float(x.value) for name, x in of_epoch.items() if x.logger}
-        # `module.log` would refuse on_step at the end of an epoch.
+        # The values are given to the Trainer directly, because `module.log` would refuse `on_step`
+        # at the end of an epoch.
         for name, call in values.items():
             module.trainer.callback_metrics[name] = torch.tensor(float(call.value))
             if call.prog_bar:
@@ -212,14 +235,19 @@ class StepMetrics:
     # --- values over an epoch ---------------------------------------------------------------
 
     def epoch_values(self) -> dict[str, Logged]:
-        """Returns the values with `on_epoch` over the epoch so far, by column; collective."""
+        """Returns the `on_epoch` values of the epoch so far by column. All ranks must call it."""
         values = self.epoch_calls | compute_metrics(self.epoch_metrics, self.epoch_states)
         return {f"{name}_epoch" if call.on_step else name: call for name, call in values.items()}
 
     def report_epoch(self, module: LightningModule) -> None:
-        """Logs the values with `on_epoch` in Lightning's `on_train_epoch_end`; collective."""
+        """Logs the `on_epoch` values from Lightning's `on_train_epoch_end`.
+
+        All ranks must call it.
+        """
         if self.has_rows:
-            self.take()  # The algorithm's `on_train_batch_end` follows the last row.
+            # Collects what the algorithm's `on_train_batch_end` logged, since it runs after the
+            # last row is written.
+            self.take()
             self.hook_values.compute_epoch_metrics()
         for name, call in self.epoch_values().items():
             logger = None if call.logger else False
@@ -232,7 +260,7 @@ class StepMetrics:
         self.epoch_states.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what the epoch has collected, as plain values and tensors."""
+        """Returns the values collected in the current epoch, as plain values and tensors."""
         calls = {name: asdict(call) for name, call in self.epoch_calls.items()}
         states = {
             name: [[tuple(part) for part in state] for state in states]
@@ -250,11 +278,13 @@ class StepMetrics:
 def compute_metrics(
     metrics: dict[str, LoggedMetric], states: dict[str, list[MetricState]]
 ) -> dict[str, Logged]:
-    """The values of the metrics that any rank has logged; collective if there are any.
+    """Computes the torchmetrics metrics that any rank has logged.
+
+    All ranks must call it if `states` is not empty.
 
     Args:
-        metrics: those of this rank, which are reset.
-        states: of all ranks.
+        metrics: the metrics that this rank has logged. They are reset.
+        states: the states of each metric, gathered from all ranks.
     """
     if not states:
         return {}

@@ -1,8 +1,8 @@
-"""Weights & Biases, MLflow, and TensorBoard with the panels of the report.
+"""Loggers for Weights & Biases, MLflow and TensorBoard.
 
-A run that is resumed continues its run there: `run_dir/NAME.json` has the id and the last step that
-was sent. Lightning's WandbLogger and MLFlowLogger remember neither, so after a resume they start
-another run or send repeated steps again.
+A resumed run continues the same run in W&B or MLflow: `run_dir/NAME.json` stores its id and the
+last step that was sent. Lightning's WandbLogger and MLFlowLogger remember neither, so after a
+resume they start a new run or send repeated steps again.
 """
 
 import json
@@ -32,7 +32,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-Table = Mapping[str, list[Any]]  # values by column
+# A table, as a list of values for each column.
+Table = Mapping[str, list[Any]]
 
 
 def finite_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
@@ -41,7 +42,7 @@ def finite_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
 
 
 class TensorBoard(TensorBoardLogger):
-    """TensorBoard, which shows the panels of the report under "Custom scalars"."""
+    """A TensorBoard logger that also shows the charts of rlzoo's report under "Custom scalars"."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -68,12 +69,14 @@ class TensorBoard(TensorBoardLogger):
 
 @checked
 class Tracker(RunLogger):
-    """Base class: keeps the id of the run over resumes, and sends each step once.
+    """A base class for experiment trackers that continue one run across resumes.
+
+    It stores the id of the tracker's run, and sends each step only once.
 
     Args:
         run_dir: directory of the run.
-        title: name of the run; None is the last part of run_dir.
-        rollouts_every: rollout steps between two tables of responses; 0 sends none.
+        title: the name of the run in the tracker; None uses the last part of `run_dir`.
+        rollouts_every: a table of responses is sent every this many rollout steps; 0 sends none.
 
     Raises:
         UserError: the library is not installed.
@@ -96,11 +99,13 @@ class Tracker(RunLogger):
         self.state_file = self.run_dir / f"{self.library}.json"
         self.state: dict[str, Any] = {"last_step": -1, "last_table": -1}
         self._run: Any = None
-        self._has_settings = False  # whether config.yaml was sent; it is written after `start_run`
+        # Whether config.yaml has been sent. `start_run` cannot send it, since the file is written
+        # later.
+        self._has_settings = False
         self.warn_once = WarnOnce(log)
 
     def start_run(self, run_id: str | None) -> tuple[Any, str]:
-        """Starts a run, or continues the one with this id; returns a handle for it and its id."""
+        """Starts a tracker run, or continues the one with `run_id`. Returns its handle and id."""
         raise NotImplementedError
 
     def send_settings(self, run: Any, settings: dict[str, Any]) -> None:
@@ -119,7 +124,10 @@ class Tracker(RunLogger):
     @property
     @rank_zero_experiment
     def experiment(self) -> Any:
-        """The handle of the run. Lightning reads it before training, so errors come early."""
+        """The handle of the tracker's run, which is started on first access.
+
+        Lightning reads this property before training, so errors are reported early.
+        """
         if self._run is None:
             require_own(self.run_dir, [self.state_file.name], "run_dir")
             if self.state_file.exists():
@@ -134,8 +142,10 @@ class Tracker(RunLogger):
 
     @rank_zero_only
     def log_metrics(self, metrics: dict[str, Any], step: int | None = None) -> None:
-        """Sends the finite numbers of a row, unless its step was sent before the resume. The
-        extra validation of a resume is new, although it has the step of the checkpoint."""
+        """Sends the finite numbers of a row, unless its step was already sent before a resume.
+
+        The extra validation after a resume is always sent, although it has the checkpoint's step.
+        """
         run = self.experiment
         step = step or 0
         config = self.run_dir / "config.yaml"
@@ -155,7 +165,7 @@ class Tracker(RunLogger):
 
     @rank_zero_only
     def add_to_row(self, metrics: Mapping[str, Any], step: int) -> None:
-        """Sends further values of the last row, except those that were sent before the resume."""
+        """Sends more values for the last row, except those that were already sent."""
         run = self.experiment
         sent = self.state.get("last_columns", [])
         new = {name: x for name, x in finite_numbers(metrics).items() if name not in sent}
@@ -171,10 +181,11 @@ class Tracker(RunLogger):
             self._try(lambda: self.send_table(run, make_table(), step), last_table=step)
 
     def _try(self, send: Callable[[], None], **sent: Any) -> None:
-        """Only warns if sending fails: a server that is down must not end the run."""
+        """Calls `send`, and only warns if it fails, since a server outage must not end the run."""
         try:
             send()
-        except Exception as error:  # the libraries have exceptions of many types
+        except Exception as error:
+            # The tracking libraries raise exceptions of many types.
             self.warn_once(
                 f"logger={self.library} could not send a row ({type(error).__name__}: {error})."
                 " The run continues; metrics.csv has all rows.",
@@ -186,14 +197,18 @@ class Tracker(RunLogger):
 
 @checked
 class WandB(Tracker):
-    """Weights & Biases. Where an argument is None, the environment variable of wandb counts.
+    """Logs to Weights & Biases.
 
-    If the program has called `wandb.init`, as in a sweep, rows go to that run, and it stays open.
-    The settings are then under the key `rlzoo` of its configuration.
+    For an argument that is None, wandb's environment variable applies.
+
+    If the program has already called `wandb.init`, as in a sweep, rows go to that run, and this
+    logger does not finish it. rlzoo's settings are then stored under the key `rlzoo` of the run's
+    configuration.
 
     Args:
-        run_dir: its files are written to `run_dir/wandb`, or to WANDB_DIR.
-        project, entity: where the run is listed; None is `rlzoo`, and the default entity.
+        run_dir: wandb's files are written to `run_dir/wandb`, or to WANDB_DIR if that is set.
+        project, entity: the wandb project and entity of the run; None uses the project `rlzoo` and
+            the default entity.
         title, rollouts_every: see `Tracker`.
         mode: "offline" writes files that `wandb sync` uploads later; "online" needs `wandb login`.
             None is "offline".
@@ -214,8 +229,8 @@ class WandB(Tracker):
         self.project = project or os.environ.get("WANDB_PROJECT") or "rlzoo"
         self.entity = entity or os.environ.get("WANDB_ENTITY")
         self.mode = mode or os.environ.get("WANDB_MODE") or "offline"
-        self.owns_run = True  # False if the program started it
-        self.columns = set[str]()  # whose x-axis is defined
+        self.owns_run = True  # False if the user's program called `wandb.init`
+        self.columns = set[str]()  # the metrics whose x-axis has been defined in wandb
 
     def start_run(self, run_id: str | None) -> tuple[Any, str]:
         import wandb
@@ -240,8 +255,11 @@ class WandB(Tracker):
         run.config.update(settings if self.owns_run else {"rlzoo": settings}, allow_val_change=True)
 
     def send_metrics(self, run: Any, row: dict[str, float], step: int) -> None:
-        """Leaves wandb's step to wandb: the program may log too, and wandb drops a row whose step
-        it has passed."""
+        """Sends a row, with the number of responses as its x-axis.
+
+        wandb's own step counter is not set. The user's program may log too, and wandb drops a row
+        whose step it has already passed.
+        """
         for name in sorted(row.keys() - self.columns - {"responses"}):
             run.define_metric(name, step_metric="responses")
         self.columns |= row.keys()
@@ -261,7 +279,7 @@ class WandB(Tracker):
 
 
 def turn_off_mlflow_telemetry() -> None:
-    """Keeps MLflow from sending usage statistics to its makers, unless the user has chosen.
+    """Turns off MLflow's usage statistics, unless the user has set MLFLOW_DISABLE_TELEMETRY.
 
     MLflow reads the variable when it is imported, and again for each event.
     """
@@ -271,13 +289,18 @@ def turn_off_mlflow_telemetry() -> None:
 
 @checked
 class MLflow(Tracker):
-    """MLflow. A run that has none yet logs to that of MLFLOW_RUN_ID, if the variable is set.
+    """Logs to MLflow.
+
+    If MLFLOW_RUN_ID is set and the run directory has no MLflow run yet, rows go to the run with
+    that id.
 
     Args:
-        run_dir: where the database `mlflow.db` is, unless there is a server.
-        tracking_uri: of a server, such as http://localhost:5000; None is MLFLOW_TRACKING_URI, or
-            else the database.
-        experiment_name: None is MLFLOW_EXPERIMENT_NAME, or `rlzoo`.
+        run_dir: the directory of the local database `mlflow.db`, which is used if there is no
+            server.
+        tracking_uri: the address of a server, such as http://localhost:5000. None uses
+            MLFLOW_TRACKING_URI, or else the local database.
+        experiment_name: the MLflow experiment of the run. None uses MLFLOW_EXPERIMENT_NAME, or else
+            `rlzoo`.
         title, rollouts_every: see `Tracker`.
     """
 
@@ -308,7 +331,9 @@ class MLflow(Tracker):
             return client, run_id
         if experiment := client.get_experiment_by_name(self.experiment_name):
             experiment_id = experiment.experiment_id
-        else:  # tables of responses are files, which go to the run directory with the database
+        else:
+            # Tables of responses are artifact files. Without a server, they go to the run
+            # directory, like the database.
             folder = (self.run_dir / "mlartifacts").resolve().as_uri()
             location = None if self.server else folder
             experiment_id = client.create_experiment(self.experiment_name, location)
@@ -326,10 +351,10 @@ class MLflow(Tracker):
             ) from error
 
     def _local_uri(self) -> str:
-        """The URI of an SQLite database in the run directory.
+        """Returns the URI of a local SQLite database in the run directory.
 
-        A folder of files, which MLflow only opens with MLFLOW_ALLOW_FILE_STORE=true, is used if the
-        run started with one or SQLAlchemy is not installed.
+        If the run began with MLflow's file store, or if SQLAlchemy is not installed, the file store
+        is used instead. MLflow opens it only with MLFLOW_ALLOW_FILE_STORE=true.
         """
         folder = (self.run_dir / "mlruns").resolve()
         if folder.exists() or not (find_spec("sqlalchemy") and find_spec("alembic")):
@@ -339,14 +364,16 @@ class MLflow(Tracker):
         return f"sqlite:///{self.run_dir.resolve()}/mlflow.db"
 
     def send_settings(self, run: Any, settings: dict[str, Any]) -> None:
-        for key, value in leaves(settings):  # as tags, since a resume may change them
+        # The settings are sent as tags and not as parameters, since a resume may change them.
+        for key, value in leaves(settings):
             run.set_tag(self.run_id, key, str(value)[:5000])
 
     def send_metrics(self, run: Any, row: dict[str, float], step: int) -> None:
         from mlflow.entities import Metric
 
         now = int(1000 * time.time())
-        # MLflow names files by metric: `responses` cannot be a file and a folder.
+        # Slashes become dots, because MLflow names files after metrics, and `responses` cannot be
+        # both a file and a folder.
         names = [re.sub(r"[^\w. :-]", "_", name.replace("/", ".")) for name in row]
         values = zip(names, row.values(), strict=True)
         run.log_batch(self.run_id, metrics=[Metric(n, value, now, step) for n, value in values])

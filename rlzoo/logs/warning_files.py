@@ -1,7 +1,7 @@
 """Records the warnings of a run or an evaluation in `warnings.jsonl`, for a study to show them.
 
-The file has the warnings that rlzoo and the user's code log, and none of other libraries. Each rank
-writes a file of its own, as it does with its log.
+The file holds the warnings that rlzoo and the user's code log, but not those of other libraries.
+Each rank writes its own file, as with `log.txt`.
 """
 
 import json
@@ -18,9 +18,10 @@ from rlzoo.utils.cluster import is_first, log_name
 from rlzoo.utils.own_files import reserve
 
 WARNINGS = "warnings.jsonl"
-# One line of code may word its warning differently for every response.
+# At most this many distinct warnings are kept per line of code, since one line may word its warning
+# differently for every response.
 MAX_PER_LINE = 10
-# A number may have a unit, but the digits of a name such as `aime24` or `test-1` are no number.
+# Matches a number, even before a unit, but not the digits in a name such as `aime24` or `test-1`.
 NUMBER = re.compile(r"(?<![\w.])(?<!\w-)[-+]?\d+(,\d{3})*(\.\d+)?(e[-+]?\d+)?")
 PLURAL = re.compile(r"(# \w+)s\b")
 EXAMPLE = re.compile(r"""\(such as ('.*?'|".*?"|.*?)\)|\b(0x)?[0-9a-f]{12,}\b""")
@@ -32,8 +33,9 @@ class LoggedWarning(NamedTuple):
 
     Attributes:
         logger: the name of the logger that it was logged with.
-        kind: what it shares with the same warning in other words, if `extra={"kind": ...}` said so.
-        is_of_start: whether the checks before the first response logged it.
+        kind: a label from `extra={"kind": ...}` that marks differently worded warnings as the same
+            one; empty if there is none.
+        is_of_start: whether it was logged by the start-up checks, before the first response.
     """
 
     message: str
@@ -50,7 +52,10 @@ class LoggedWarning(NamedTuple):
 
 
 class WarningRecorder(logging.Handler):
-    """Keeps the first warning with each key, and appends it to a file once it has one."""
+    """A logging handler that keeps the first warning with each `LoggedWarning.key`.
+
+    Once `path` is set, it also appends each new warning to that file.
+    """
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
@@ -64,7 +69,7 @@ class WarningRecorder(logging.Handler):
         try:
             message = " ".join(record.getMessage().split())
         except (TypeError, ValueError):
-            # The other handlers report a message that does not fit its arguments.
+            # The format string does not match its arguments. The other handlers report that error.
             return
         kind = str(getattr(record, "kind", None) or "")
         warning = LoggedWarning(message, record.name, kind, is_of_start=self.path is None)
@@ -86,14 +91,18 @@ def active_recorder() -> WarningRecorder | None:
 
 @contextmanager
 def recording_warnings() -> Iterator[None]:
-    """Collects warnings for `save_warnings`, beginning with the unsaved ones of an outer block."""
+    """Collects the warnings logged within the block, so that `save_warnings` can write them.
+
+    Warnings that an enclosing block has collected but not saved are included.
+    """
     recorder = WarningRecorder()
     outer = active_recorder()
     if outer is not None and outer.path is None:
         recorder.warnings.update(outer.warnings)
     handlers: list[logging.Handler] = [recorder]
     if not logging.getLogger("rlzoo").hasHandlers():
-        # Python prints warnings by itself only as long as there is no handler at all.
+        # Python prints warnings by default only while there is no handler. The recorder is one, so
+        # a handler that prints is added too.
         handlers.append(logging.StreamHandler())
     root = logging.getLogger()
     for handler in handlers:
@@ -106,10 +115,10 @@ def recording_warnings() -> Iterator[None]:
 
 
 def save_warnings(folder: Path, earlier: Iterable[LoggedWarning] = ()) -> None:
-    """Writes this rank's warnings so far to a folder, where its further ones will follow.
+    """Writes this rank's warnings so far to a file in `folder`. Later warnings are appended.
 
     Args:
-        earlier: those of earlier starts that still hold.
+        earlier: the warnings from earlier starts of the run that still apply.
     """
     recorder = active_recorder()
     if recorder is None:
@@ -123,7 +132,7 @@ def save_warnings(folder: Path, earlier: Iterable[LoggedWarning] = ()) -> None:
 
 
 def write_warnings(folder: Path, warnings: Iterable[LoggedWarning]) -> None:
-    """Replaces the warnings of rank 0. An empty file says that there were none."""
+    """Overwrites the warnings file of rank 0. An empty file means that there were no warnings."""
     with atomic_write(reserve(folder, WARNINGS)) as path:
         path.write_text(to_lines(warnings), encoding="utf-8")
 
@@ -146,7 +155,9 @@ def read_warnings(folder: Path) -> list[LoggedWarning]:
 
 
 def parse_warning(fields: dict[str, object]) -> LoggedWarning:
-    """Returns the warning with these fields, or raises a TypeError."""
+    """Builds a warning from the fields of a JSON line, or raises a TypeError if they are
+    invalid.
+    """
     match fields:
         case {"message": str(message), "logger": str(logger), "kind": str(kind)}:
             return LoggedWarning(message, logger, kind, fields.get("is_of_start") is True)
@@ -154,7 +165,7 @@ def parse_warning(fields: dict[str, object]) -> LoggedWarning:
 
 
 def warnings_in_log(path: Path) -> list[LoggedWarning]:
-    """Returns rlzoo's warnings in the log of a version that wrote no `warnings.jsonl`."""
+    """Extracts rlzoo's warnings from `log.txt`, for old versions that wrote no `warnings.jsonl`."""
     if not path.is_file():
         return []
     _, *parts = LOG_ENTRY.split(path.read_text("utf-8", errors="replace"))

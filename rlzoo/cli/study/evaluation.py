@@ -1,6 +1,4 @@
-"""Implements a study's `eval:` key, which evaluates each run's final policy on held-out
-questions.
-"""
+"""A study's `eval:` key, which evaluates each run's final policy on held-out questions."""
 
 import json
 import re

@@ -50,9 +50,7 @@ DATA_SETTINGS = (
 
 
 class Overlap(NamedTuple):
-    """The overlap warnings of a run and of its evaluation, and the hashes of its training
-    questions.
-    """
+    """A run's and its evaluation's overlap warnings, and the hashes of its training questions."""
 
     of_training: list[LoggedWarning]
     of_evaluation: list[LoggedWarning]
@@ -107,9 +105,7 @@ def try_to_find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overl
 
 
 def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
-    """Loads training data and test suites as the run would, and finds questions that are in
-    both.
-    """
+    """Loads the training data and the suites as the run would, and finds their common questions."""
     check_settings(cfg)
     adapt_to_rewards(cfg)
     model = load_config(cfg.model.path, cfg.model.trust_remote_code)
