@@ -275,7 +275,7 @@ class Peaks:
 
 
 def gpu_peak() -> float:
-    """Returns the peak bytes that PyTorch has allocated on the GPU, without sleeping vLLM's.
+    """Returns PyTorch's peak GPU allocation in bytes, minus the memory of a sleeping vLLM.
 
     vLLM unmaps its memory while it sleeps, but PyTorch still counts that memory as allocated.
     """
@@ -284,9 +284,7 @@ def gpu_peak() -> float:
 
 
 def vllm_bytes(asleep: bool) -> int:
-    """Returns the bytes of vLLM's weights and KV cache that are unmapped (`asleep`) or on the
-    GPU.
-    """
+    """Returns the bytes of vLLM's weights and cache that are unmapped (`asleep`), or mapped."""
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
     allocations = [] if allocator is None else allocator.pointer_to_data.values()

@@ -152,9 +152,7 @@ def run_length(
 
 
 def check_epoch(prompts: int, responses_per_prompt: int, responses_per_step: int) -> None:
-    """Raises a UserError unless an epoch of `prompts` prompts is a whole number of rollout
-    steps.
-    """
+    """Raises a UserError unless an epoch is a whole number of rollout steps."""
     total = prompts * responses_per_prompt
     if total % responses_per_step:
         raise UserError(

@@ -71,9 +71,7 @@ def groups(controller: str) -> Iterator[Path]:
 
 
 def read_numbers(file: Path) -> list[int]:
-    """Returns the numbers in a cgroup file; none if it is missing or sets no limit ("max",
-    "-1").
-    """
+    """Returns the numbers in a cgroup file, or [] if it is missing or says "max" or "-1"."""
     words = file.read_text().split() if file.is_file() else []
     return [int(word) for word in words] if all(map(str.isdecimal, words)) else []
 

@@ -155,9 +155,7 @@ def read_warnings(folder: Path) -> list[LoggedWarning]:
 
 
 def parse_warning(fields: dict[str, object]) -> LoggedWarning:
-    """Builds a warning from the fields of a JSON line, or raises a TypeError if they are
-    invalid.
-    """
+    """Builds a warning from a JSON line's fields, or raises a TypeError if they are invalid."""
     match fields:
         case {"message": str(message), "logger": str(logger), "kind": str(kind)}:
             return LoggedWarning(message, logger, kind, fields.get("is_of_start") is True)
