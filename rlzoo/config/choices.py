@@ -64,8 +64,9 @@ def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
 
 
 def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) -> Any:
-    """Returns `reward`, or else "environment" if that gives rewards, or else None for the
-    default.
+    """Returns the reward to use, or None for the default.
+
+    Without a `reward` argument, the environment's reward is used if it has one.
     """
     if not reward:
         return "environment" if has_reward(environment) else None

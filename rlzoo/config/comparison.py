@@ -155,12 +155,12 @@ class SettingComparison:
         if is_moved and effect not in (Effect.NOTHING, Effect.EXECUTION):
             effect = Effect.CODE
         has_weights = all(record.digests.get(weights_key(key)) for record in (self.old, self.new))
-        # Both records have hashes of the weights, so those are compared and the path does not
+        # Both records have digests of the weights, so those are compared and the path does not
         # matter.
         if has_weights:
             effect = Effect.CONTENT
         elif key == "model.path" and old and new:
-            # Without hashes, a changed path may point to a different model.
+            # Without digests, a changed path may point to a different model.
             effect = Effect.CODE
         return Difference(key, none_if_missing(old), none_if_missing(new), effect, num_stated)
 
@@ -222,7 +222,10 @@ def value_text(value: Any) -> str:
 
 
 def digest_differences(old: Record, new: Record) -> Iterator[Difference]:
-    """Yields the differences between the hashes of files and weights in two records.
+    """Yields the differences between the digests of files and weights in two records.
+
+    A file that only one record has counts if both records have other files from its folder. It does
+    not count if a setting names it, because the run itself may write that file.
 
     A file that only one record has counts if both records have other files from its folder. It does
     not count if a setting names it, because the run itself may write that file.

@@ -176,9 +176,7 @@ def model_file_for(declared: Mapping[str, object]) -> str:
 
 
 def is_folder(pattern: str, group: str, text: str) -> bool:
-    """Returns whether a value names an existing folder, and is not an option of its config
-    group.
-    """
+    """Returns whether a value names an existing folder and not an option of its config group."""
     is_option = (conf_dir() / group / f"{text}.yaml").is_file()
     return pattern == PATH and bool(text) and not is_option and Path(text).is_dir()
 

@@ -150,14 +150,14 @@ def as_sum(reward: Mapping[str, Any], like: Mapping[str, Any]) -> Mapping[str, A
 
 
 def functions_in(attribute: Any, description: Any) -> Any:
-    """The function or functions in the attribute for an argument; else the given description."""
+    """Returns `attribute` if it holds one or more functions, and `description` otherwise."""
     if isinstance(attribute, Mapping):
         attribute = [*attribute.values()]
     return attribute if is_functions(attribute) else description
 
 
 def is_functions(value: Any) -> bool:
-    """Whether a value is a function, a class or a `partial`, or a list of them."""
+    """Returns whether a value is a function, a class or a `partial`, or a list of them."""
     items = value if isinstance(value, list | tuple) and value else [value]
     return all(is_routine(x) or inspect.isclass(x) or isinstance(x, partial) for x in items)
 
@@ -166,7 +166,8 @@ def default_arguments(target: Target) -> dict[str, Any]:
     try:
         is_class = isinstance(target, type)
         signature = constructor_signature(target) if is_class else inspect.signature(target)  # type: ignore[arg-type]
-    except (TypeError, ValueError):  # written in C
+    except (TypeError, ValueError):
+        # Callables written in C may have no signature.
         return {}
     parameters = signature.parameters.values()
     defaults = {x.name: x.default for x in parameters if x.default is not x.empty}
@@ -174,7 +175,10 @@ def default_arguments(target: Target) -> dict[str, Any]:
 
 
 def recorded_arguments(target: Target, arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """The arguments that are functions or plain values, the latter as a record may hold them."""
+    """Returns the arguments that can be recorded: functions and plain values.
+
+    If the target is not from one of `LIBRARIES`, values other than numbers are replaced by digests.
+    """
     functions = {name: value for name, value in arguments.items() if is_functions(value)}
     values = plain_items(arguments)
     if str(getattr(target, "__module__", "")).partition(".")[0] not in LIBRARIES:
@@ -183,14 +187,16 @@ def recorded_arguments(target: Target, arguments: Mapping[str, Any]) -> dict[str
 
 
 def plain_items(values: Mapping[str, Any]) -> dict[str, Any]:
-    """The items whose values a configuration can hold."""
+    """Returns only the items with plain values, which a configuration can store."""
     plain = {name: described(value) for name, value in values.items()}
     return {name: value for name, value in plain.items() if not is_described(value)}
 
 
 def numbers_or_digest(value: Any) -> Any:
-    """An argument of the user's code for a record: a text may be an API key, and a mapping a large
-    table."""
+    """Returns numbers unchanged, and replaces any other argument of user code with a digest.
+
+    A string may be an API key, and a mapping may be a large table.
+    """
     items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]
     if all(isinstance(item, int | float | None) for item in items):
         return value

@@ -1,4 +1,4 @@
-"""Digests of what settings name: the user's code, local files, and the model."""
+"""Computes digests of the things that settings refer to: user code, local files and the model."""
 
 import glob
 import hashlib
@@ -23,24 +23,27 @@ from rlzoo.models.weight_digests import WEIGHT_FILES, weight_digests
 
 MODEL_WEIGHTS = "model.weights"
 INITIAL_WEIGHTS = "init_from.weights"
-WEIGHTS_KEY = re.compile(r"(model|init_from|algo\.teacher(\..+)?)\.weights")  # of tensor digests
+# Matches the keys under which a record stores the digests of weight tensors.
+WEIGHTS_KEY = re.compile(r"(model|init_from|algo\.teacher(\..+)?)\.weights")
 MODEL_CONFIG = "model.config"
-# Keys of config.json that depend on who has saved it
+# These keys of config.json depend on how the model was saved, so its digest ignores them.
 VOLATILE = ("_name_or_path", "transformers_version", "torch_dtype", "dtype", "use_cache", DECLARED)
 DATA_KEY = re.compile(r"(data|eval|curate\.\w+\.suites)\b.*(path|sources)")
-SOURCE_KEY = re.compile(r"data\.sources\.[^.]+\.(choices\.)?data")  # a path or a name of conf/data
+# Matches the `data` key of a mixture's source, whose value is a path or a name in conf/data.
+SOURCE_KEY = re.compile(r"data\.sources\.[^.]+\.(choices\.)?data")
 FOLDER_KEY = re.compile(
     r"(.*\.)?(path|model|teacher(\.[^.]+)?|tokenizer|init_from|replay|rollouts)"
 )
-FOLDER_FILES = (*WEIGHT_FILES, ".json", ".jinja", ".model", ".parquet")  # of models and rollouts
+# The extensions of the files that are hashed in a folder with a model or with rollouts.
+FOLDER_FILES = (*WEIGHT_FILES, ".json", ".jinja", ".model", ".parquet")
 
 
 def model_digests(path: str, weights: str | None) -> dict[str, Any]:
-    """Digests of a model's weights and, unless it is on the hub, of its config.json.
+    """Returns digests of a model's weights and, if the model is local, of its config.json.
 
     Args:
-        path: a directory or hub name.
-        weights: the same, or a checkpoint; None leaves them out.
+        path: the model's directory or hub name.
+        weights: the directory, hub name or checkpoint with the weights. None skips the weights.
     """
     digests: dict[str, Any] = {}
     if weights is not None and (tensors := weight_digests(weights)):
@@ -55,17 +58,19 @@ def model_digests(path: str, weights: str | None) -> dict[str, Any]:
 
 
 def weights_key(setting: str) -> str:
-    """The key of the digests of the weights that a setting names."""
+    """Returns the key under which a record stores the weight digests for a setting."""
     owner = {"model.path": "model", "model.init_from": "init_from"}.get(setting, setting)
     return f"{owner}.weights"
 
 
 def code_digests(texts: Iterable[str], definitions: Sequence[Callable[..., Any]]) -> dict[str, Any]:
-    """A digest of the user's code that some classes and functions use, by the file of its module.
+    """Returns a digest of each user module's code that the given classes and functions use.
+
+    The keys are the modules' file names.
 
     Args:
-        texts: of settings; those that are import paths count.
-        definitions: further classes and functions.
+        texts: the string values of settings. Only import paths among them are followed.
+        definitions: additional classes and functions.
     """
     paths = [text for text in texts if re.fullmatch(IMPORT_PATH, text) and not isfile(text)]
     paths += [f"{getattr(x, '__module__', None)}.{x.__qualname__}" for x in definitions]
@@ -76,10 +81,12 @@ def code_digests(texts: Iterable[str], definitions: Sequence[Callable[..., Any]]
 
 
 def file_digests(settings: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """A digest of each local file that settings name, by its path. Callbacks may write theirs.
+    """Returns a digest of each local file that the settings name, keyed by its path.
+
+    Files in callback settings are skipped, because callbacks may write to them.
 
     Args:
-        settings: pairs of a dotted key and a text.
+        settings: pairs of a dotted key and its string value.
     """
     return {
         str(file): file_digest(file)
@@ -90,7 +97,7 @@ def file_digests(settings: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 
 def named_files(key: str, text: str) -> list[Path]:
-    """The local files that the text of a setting stands for; none for most settings."""
+    """Returns the local files that a setting's value refers to. Most settings refer to none."""
     path = expandvars(expanduser(text))
     if isfile(path):
         return [Path(path)]
@@ -106,14 +113,14 @@ def named_files(key: str, text: str) -> list[Path]:
 
 
 def names_data_files(key: str, text: str) -> bool:
-    """Whether the text of a setting may be a folder or a pattern of data files."""
+    """Returns whether a setting's value may be a folder or a glob pattern of data files."""
     if SOURCE_KEY.fullmatch(key):
         return text not in option_names("data")
     return bool(DATA_KEY.fullmatch(key))
 
 
 def data_files(folder: Path) -> list[Path]:
-    """The files of all splits of a folder, or of all its subsets."""
+    """Returns the files of all splits in a data folder, or else of all its subsets."""
     with suppress(UserError):
         return [file for files in folder_splits(folder, "", None).values() for file in files]
     return [file for file in folder.rglob("[!.]*.*") if file.is_file()]
@@ -124,9 +131,10 @@ def short_digest(content: bytes) -> str:
 
 
 def file_digest(file: Path) -> str:
-    """Of the content of a file, or of the weights in a file or a checkpoint's folder.
+    """Returns a digest of a file's content, or of the weights in a file or checkpoint folder.
 
-    A digest of weights begins with those that released versions stored, which ignore tensor names.
+    A digest of weights has three parts. The first two are the forms that earlier rlzoo versions
+    stored, which ignore tensor names.
     """
     has_weights = file.suffix in WEIGHT_FILES or file.is_dir()
     if has_weights and (tensors := weight_digests(str(file))):

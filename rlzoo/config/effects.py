@@ -1,7 +1,8 @@
-"""What a change of each setting means, and what resumes, studies and the others do about it.
+"""Classifies the effect of changing each setting, and how resumes and studies react to it.
 
-The signature that takes a setting declares its effect (`rlzoo.declarations.Effect`). `TABLE` has
-the settings without a signature of rlzoo, and the effects that a group's arguments have by default.
+A setting's effect is declared in the signature that takes it (`rlzoo.declarations.Effect`). `TABLE`
+covers the settings that no rlzoo signature takes, and gives the default effect for each group's
+arguments.
 """
 
 import inspect
@@ -15,12 +16,14 @@ from rlzoo.compatibility.records import listed_effects
 from rlzoo.declarations import Effect
 from rlzoo.utils.introspection import declared_by
 
-TABLE = {  # patterns of keys; each counts for the keys below it too
+# Key patterns by effect. A pattern also applies to all keys nested below it.
+TABLE = {
     Effect.NOTHING: ("*run_dir", "debug", "report", "reporter", "logger", "strategy.timeout"),
     Effect.EXECUTION: (
         *("ckpt_path", "resume", "trial", "plan", "limits", "sizes", "val_every", "eval"),
         *("callbacks", "trainer", "strategy._target_", "strategy.stage", "engine._target_"),
-        *("strategy.devices", "strategy.nodes"),  # strategy=auto repeats those of the trainer
+        # With strategy=auto, these two keys repeat the trainer's devices and nodes.
+        *("strategy.devices", "strategy.nodes"),
     ),
     Effect.CONTENT: ("data", "replay", "tokenizer", "model.path"),
     Effect.ROUNDING: (
@@ -30,7 +33,9 @@ TABLE = {  # patterns of keys; each counts for the keys below it too
     Effect.TRAINING: (
         *("trainer.accelerator", "trainer.precision", "trainer.gradient_clip_*"),
         *("sizes.max_response_tokens", "sizes.max_solution_tokens"),
-        "algo.scheduler.num_*",  # of transformers, whose schedules are not saved
+        # These are arguments of transformers' schedules, which a checkpoint's scheduler state does
+        # not store.
+        "algo.scheduler.num_*",
     ),
     Effect.SCORES: (
         *("reward", "reward_by_source", "environment"),
@@ -51,13 +56,16 @@ class Action(Enum):
 
 
 class Caller(IntEnum):
-    """The columns of `ACTIONS`."""
+    """The operations that compare two records. Each is a column of `ACTIONS`."""
 
-    EXACT = 0  # resume=exact
-    WEIGHTS = 1  # resume=weights
-    TRAINER = 2  # a resume in a program's Trainer, or from its checkpoint
-    EVALUATION = 3  # adds responses to stored ones
-    STORED_RESULT = 4  # a study or a curation, which uses a finished result again
+    EXACT = 0  # a resume with resume=exact
+    WEIGHTS = 1  # a resume with resume=weights
+    # A resume in a user's Trainer, or from a checkpoint that such a Trainer wrote.
+    TRAINER = 2
+    # An evaluation that adds responses to stored ones.
+    EVALUATION = 3
+    # A study or a curation that reuses a finished result.
+    STORED_RESULT = 4
 
 
 RESUMES = (Caller.EXACT, Caller.WEIGHTS, Caller.TRAINER)
@@ -77,13 +85,15 @@ ACTIONS = {
 
 
 def effect_of(key: str, declared: Mapping[str, Effect]) -> Effect:
-    """The effect of a setting: the innermost one along its dotted key, or else other training.
+    """Returns the effect of changing a setting, or `Effect.TRAINING` if none is declared.
 
-    Within a node that trains nothing, such as `eval`, signatures do not count: they say what an
-    argument means for training.
+    If several prefixes of the dotted key have an effect, the longest one wins.
+
+    Signatures are ignored inside a node that does not affect training, such as `eval`, because they
+    declare what an argument means for training.
 
     Args:
-        declared: the effects in signatures, by dotted key.
+        declared: the effects that signatures declare, by dotted key.
     """
     effect = Effect.TRAINING
     for prefix in key_prefixes(key):
@@ -95,7 +105,7 @@ def effect_of(key: str, declared: Mapping[str, Effect]) -> Effect:
 
 
 def key_prefixes(key: str) -> list[str]:
-    """The keys of the nodes above a key, outermost first, and the key itself."""
+    """Returns the prefixes of a dotted key, shortest first: `a`, `a.b` and `a.b.c` for `a.b.c`."""
     return [*accumulate(key.split("."), "{}.{}".format)]
 
 
@@ -107,11 +117,12 @@ def listed_effect(key: str) -> Effect | None:
 
 
 def declared_effects(target: Callable[..., Any], is_reward: bool = False) -> dict[str, Effect]:
-    """The effects that a function, or a class and its ancestors, declare by argument.
+    """Returns the effect declared for each argument of a function, or a class and its ancestors.
 
     Args:
-        is_reward: a subclass of a reward that names an argument again gives it a meaning of its
-            own: `max_tokens` is a spending limit of `Judge`, and may be a length in a subclass.
+        is_reward: whether the target is a reward. If a reward subclass names an argument again, the
+            inherited effect is dropped, because its meaning may differ. For example, `max_tokens`
+            is a spending limit in `Judge`, but may be a length in a subclass.
     """
     if not isinstance(target, type):
         declared = declared_by(target, Effect) if inspect.isfunction(target) else {}
@@ -128,7 +139,7 @@ def declared_effects(target: Callable[..., Any], is_reward: bool = False) -> dic
 
 
 def own_arguments(cls: type) -> list[str]:
-    """The arguments that a class itself names; of a dataclass, without the inherited fields."""
+    """Returns the arguments that a class names itself. Inherited dataclass fields are omitted."""
     if "__dataclass_fields__" in vars(cls):
         return [*inspect.get_annotations(cls)]
     return [*inspect.signature(vars(cls)["__init__"]).parameters]
@@ -139,18 +150,18 @@ def is_reward_key(key: str) -> bool:
 
 
 def is_sum(key: str, node: Mapping[str, Any]) -> bool:
-    """Whether a node is that of a `WeightedReward`."""
+    """Returns whether a node describes a `WeightedReward`, which is a sum of reward parts."""
     return is_reward_key(key) and isinstance(node.get("parts"), Mapping)
 
 
 def deciding_names(node: Mapping[str, Any]) -> list[str]:
-    """The parts of a sum that decide correctness."""
+    """Returns the names of the reward parts that decide whether a response is correct."""
     verdict = node.get("verdict", "accuracy")
     return [*verdict] if isinstance(verdict, list) else [verdict]
 
 
 def parts_without_verdict(node: Mapping[str, Any], key: str = "") -> Iterator[str]:
-    """The keys of the reward parts in some settings that do not decide correctness."""
+    """Yields the dotted keys of all reward parts under `node` that do not decide correctness."""
     if is_sum(key, node):
         deciding = deciding_names(node)
         yield from (f"{key}.parts.{name}" for name in node["parts"] if name not in deciding)

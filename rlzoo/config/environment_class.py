@@ -24,7 +24,7 @@ AGENT_PACKAGES = ("openai", "aiohttp")
 
 
 def import_path(path: str) -> Any:
-    """The function or class at an import path."""
+    """Imports and returns the function or class at an import path."""
     try:
         return target_of({"_target_": path})
     except UserError as error:
@@ -34,13 +34,13 @@ def import_path(path: str) -> Any:
 
 
 def tool_name(tool: Any) -> str:
-    """The name by which the policy calls a function, a `partial` or a callable object."""
+    """Returns the tool name under which the policy calls a function, `partial` or callable."""
     default = tool_name(tool.func) if isinstance(tool, partial) else type(tool).__name__
     return str(getattr(tool, "__name__", default))
 
 
 def check_environment_class(target: Any) -> None:
-    """Raises a UserError that names the methods of an environment if `target` cannot create one."""
+    """Raises a UserError that explains the interface if `target` cannot create an environment."""
     if isinstance(target, Mapping):
         raise UserError(
             "environment is a dictionary of several environments, which is not supported. Pass one"
@@ -54,7 +54,9 @@ def check_environment_class(target: Any) -> None:
 
 
 def check_agent(target: Any) -> None:
-    """Raises a UserError if `target` cannot run as an agent here."""
+    """Raises a UserError if `target` is not a valid agent, or the packages for agents are
+    missing.
+    """
     if missing := [name for name in AGENT_PACKAGES if find_spec(name) is None]:
         raise UserError(
             f"agent= needs the package {missing[0]}. Install it: {install_command('agents')}"
@@ -70,7 +72,7 @@ def check_agent(target: Any) -> None:
 
 
 def check_target(environment: Mapping[str, Any]) -> None:
-    """Checks `target` in the setting `environment`."""
+    """Checks that `environment.target` is a valid agent or environment class."""
     target = environment.get("target")
     if is_agent_node(environment):
         check_agent(target and import_path(target))
@@ -79,20 +81,24 @@ def check_target(environment: Mapping[str, Any]) -> None:
 
 
 def is_agent_node(environment: Mapping[str, Any] | None) -> bool:
-    """Whether the setting `environment` is that of an agent."""
+    """Returns whether the `environment` settings describe an agent."""
     if environment is None:
         return False
     return present_name(str(environment.get("_target_"))) == "rlzoo.environments.agents.Agent"
 
 
 def has_reward(environment: Any) -> bool:
-    """Whether an environment class gives a reward."""
+    """Returns whether an environment class provides its own reward."""
     is_game = inspect.isclass(environment) and is_for_gymnasium(environment)
     return is_game or callable(getattr(environment, "get_reward", None))
 
 
 def is_for_gymnasium(target: Any) -> bool:
-    """Whether a class has `step`, and a `reset` that takes no row or a `step` that is no tool."""
+    """Returns whether a class has Gymnasium's interface, and not rlzoo's interface with tools.
+
+    It must have `reset` and `step`. Unless it derives from Gymnasium's base class, either `reset`
+    must not accept a data row, or `step` must not be a valid tool.
+    """
     if not (hasattr(target, "reset") and inspect.isfunction(getattr(target, "step", None))):
         return False
     if any(base.__module__ in ("gymnasium.core", "gym.core") for base in target.__mro__):
@@ -103,6 +109,7 @@ def is_for_gymnasium(target: Any) -> bool:
         return True
     signature = inspect.signature(target.step)
     _, *arguments = signature.parameters.values()
-    is_described = "Args:" in (target.step.__doc__ or "")  # as a tool with arguments must be
+    # A tool with arguments must describe them in an `Args:` section.
+    is_described = "Args:" in (target.step.__doc__ or "")
     has_types = all(argument.annotation is not argument.empty for argument in arguments)
     return bool(arguments) and not (is_described and has_types)

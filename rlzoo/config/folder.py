@@ -1,4 +1,4 @@
-"""Finds conf/."""
+"""Locates the folder conf/, which holds the Hydra config files."""
 
 from pathlib import Path
 
@@ -6,15 +6,16 @@ from rlzoo.errors import UserError
 
 
 def conf_dir() -> Path:
-    """The folder that holds train.yaml and the config groups.
+    """Returns the folder that holds train.yaml and the config groups.
 
     It is rlzoo/conf in a wheel, and conf/ beside the package in a checkout or editable install.
 
     Raises:
-        UserError: it is missing.
+        UserError: the folder is missing.
     """
     package = Path(__file__).resolve().parents[1]
-    # In this order, because another package's `conf` may be beside an installed rlzoo.
+    # Look inside the package first, because the `conf` next to an installed rlzoo may belong to
+    # another package.
     folders = [package / "conf", package.parent / "conf"]
     for folder in folders:
         if (folder / "train.yaml").is_file():

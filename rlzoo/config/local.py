@@ -1,8 +1,8 @@
-"""Functions, classes and other objects that a program passed to `rlzoo.train`.
+"""Gives import paths to the functions, classes and objects that are passed to `rlzoo.train`.
 
-The configuration of a run names its parts by import path. An object that has none, such as a
-lambda or a function inside another one, gets a path in `rlzoo.config.local`. Whatever needs the
-objects owns them, by `owned_by`; this module only finds them for as long as they live.
+A run's configuration names its components by import path. An object without one, such as a lambda
+or a nested function, gets a path under `rlzoo.config.local`. The code that needs these objects
+keeps them alive with `owned_by`. This module only looks them up while they are alive.
 """
 
 import inspect
@@ -21,17 +21,18 @@ from rlzoo.utils.targets import is_routine
 
 @dataclass(frozen=True, eq=False)
 class Entry:
-    """An object with a path in this module.
+    """An object that has been given an import path in this module.
 
     Attributes:
-        is_instance: whether the path names a function that returns the object.
+        is_instance: whether the path resolves to a function that returns the object, instead of to
+            the object itself.
     """
 
     thing: Any
     is_instance: bool = False
 
     def target(self) -> Any:
-        """What importing the path gives."""
+        """Returns the value that importing this entry's path gives."""
         if not self.is_instance:
             return self.thing
 
@@ -42,16 +43,18 @@ class Entry:
         return build
 
     def weak_reference(self) -> Callable[[], "Entry | None"]:
-        """A function that returns an equal entry, or None once the object is freed.
+        """Returns a function that gives an equal entry, or None once the object is freed.
 
-        A function that captures no variable holds nothing of size, and stays for `rlzoo.load`.
+        A function without a closure holds almost no memory, so it is kept alive for `rlzoo.load`.
         """
         if inspect.isfunction(self.thing) and not self.thing.__closure__:
             return lambda: self
         make_reference: Any = weakref.WeakMethod if inspect.ismethod(self.thing) else weakref.ref
         try:
             reference = make_reference(self.thing)
-        except TypeError:  # an object with `__slots__` is found for as long as its owner lives
+        except TypeError:
+            # An object with `__slots__` cannot be weakly referenced. Refer to the entry instead,
+            # which lives as long as its owner.
             return weakref.ref(self)
         is_instance = self.is_instance
 
@@ -65,10 +68,12 @@ class Entry:
 # Maps the import path of an object to its entry.
 Entries = dict[str, Entry]
 
-# A list with the entries of the open `owned_by`, which empties it at its end. An event loop that
-# starts in the block keeps a copy of the context, and would keep the objects too.
+# Holds a list with the entries of the active `owned_by` block, which empties the list on exit.
+# Otherwise, an event loop that starts in the block would keep the objects alive through its copy of
+# the context.
 _owner: ContextVar[Sequence[Entries]] = ContextVar("rlzoo_local_objects", default=())
-_latest: dict[str, Callable[[], Entry | None]] = {}  # the last object that was given each path
+# For each path, a reference to the entry that was last registered under it.
+_latest: dict[str, Callable[[], Entry | None]] = {}
 
 
 def __getattr__(name: str) -> Any:
@@ -79,8 +84,10 @@ def __getattr__(name: str) -> Any:
 
 @contextmanager
 def owned_by(entries: Entries) -> Iterator[Entries]:
-    """Adds the objects that get a path in the block to `entries`. In the block, these come before
-    the objects that other runs have passed under the same names."""
+    """Stores in `entries` the objects that get an import path within the block.
+
+    Within the block, they take precedence over objects of the same name from other runs.
+    """
     owner = [entries]
     token = _owner.set(owner)
     try:
@@ -91,7 +98,10 @@ def owned_by(entries: Entries) -> Iterator[Entries]:
 
 
 def add_entry(name: str, entry: Entry) -> str:
-    """Returns the path of the entry. One without an owner stays until another takes its name."""
+    """Registers an entry and returns its import path.
+
+    Outside an `owned_by` block, the entry stays alive until another one takes its name.
+    """
     path = f"{__name__}.{name}"
     if owner := _owner.get():
         owner[0][path] = entry
@@ -116,20 +126,20 @@ def find_entry(path: str) -> Entry:
 
 
 def is_local(path: Any) -> bool:
-    """Whether a value is the import path of an object of this program."""
+    """Returns whether a value is an import path under `rlzoo.config.local`."""
     return isinstance(path, str) and path.startswith(f"{__name__}.")
 
 
 def object_at(path: str) -> Any:
-    """The object that has a path of `path_of` or of `node`."""
+    """Returns the object that `path_of` or `node` registered under `path`."""
     return find_entry(path).thing
 
 
 def path_of(thing: Any, name: str = "") -> str:
-    """The import path of a function or class; one under `rlzoo.config.local` if it has none.
+    """Returns the import path of a function or class, registering it here if it has none.
 
     Args:
-        name: for an object without a `__qualname__`.
+        name: the name to register it under, which an object without a `__qualname__` needs.
     """
     module = getattr(thing, "__module__", None) or ""
     qualified = getattr(thing, "__qualname__", "")
@@ -144,7 +154,7 @@ def path_of(thing: Any, name: str = "") -> str:
 
 
 def name_in_program(path: str) -> str | None:
-    """The name of an object that only this program has; None if others can import it."""
+    """Returns an object's name if only this program can import it, and None otherwise."""
     if not is_local(path):
         return path.removeprefix("__main__.") if path.startswith("__main__.") else None
     thing = object_at(path)
@@ -153,7 +163,7 @@ def name_in_program(path: str) -> str | None:
 
 
 def node(thing: Any, name: str) -> dict[str, Any]:
-    """A configuration node that builds a class, calls a function, or returns an instance."""
+    """Returns a config node that builds a class, calls a function, or returns an instance."""
     if inspect.isclass(thing) or is_routine(thing):
         return {"_target_": path_of(thing, name)}
     return {"_target_": add_entry(name, Entry(thing, is_instance=True))}

@@ -1,4 +1,4 @@
-"""The names of all settings, and the full name for a short one: `kl_coef` is `algo.kl_coef`."""
+"""Lists the names of all settings, and expands short names: `kl_coef` means `algo.kl_coef`."""
 
 import difflib
 import re
@@ -16,14 +16,19 @@ from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.errors import UserError
 from rlzoo.utils.values import Positive, leaves, value_at, value_text
 
-OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")  # of the top level
-PART = {"weight": float, "seconds": Positive, "by_group": bool}  # see rlzoo.rewards.calling.Part
-ALGORITHM_KEYS = {  # arguments that conf/ has elsewhere
+# Top-level keys that a configuration may lack.
+OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")
+# The keys that every part of a reward accepts, with their types. See rlzoo.rewards.calling.Part.
+PART = {"weight": float, "seconds": Positive, "by_group": bool}
+# Maps algorithm arguments to their keys in conf/, which are outside `algo`.
+ALGORITHM_KEYS = {
     "algo.lr": "lr",
     "algo.lora": "model.lora",
     "algo.quantization": "model.quantization",
 }
-MAIN_KEYS = {  # short names that mean the training, whatever suites and rewards have them too
+# These short names always mean the training setting, even if evaluation suites or rewards have a
+# key of the same name.
+MAIN_KEYS = {
     "responses_per_step": "datamodule.responses_per_step",
     "max_response_tokens": "datamodule.max_response_tokens",
     "max_responses": "limits.max_responses",
@@ -34,16 +39,23 @@ MAIN_KEYS = {  # short names that mean the training, whatever suites and rewards
     "user_prefix": "data.template.user_prefix",
     "user_suffix": "data.template.user_suffix",
 }
-VALIDATION_SIZES = ("data.val_prompts", "data.num_val")  # of files; of generated questions
-UNLISTED = (  # arguments that no file of conf/ has
-    "coef",  # of teachers
-    *("default_hp_metric", "log_graph", "prefix", "root_dir", "sub_dir"),  # of TensorBoard
+# The number of validation prompts is `val_prompts` for data files, and `num_val` for generated
+# questions.
+VALIDATION_SIZES = ("data.val_prompts", "data.num_val")
+# Valid arguments that do not appear in any file of conf/.
+UNLISTED = (
+    "coef",  # an argument of the teachers in distillation
+    # These are arguments of the TensorBoard logger.
+    *("default_hp_metric", "log_graph", "prefix", "root_dir", "sub_dir"),
 )
-MISSPELT = 0.88  # difflib's ratio from which a name is taken for a misspelt key
-ENGINES = ("engine", "engine.vllm", "engine.transformers")  # engine=auto has the last two
+# A name counts as a misspelling of a key if their difflib similarity is at least this high.
+MISSPELT = 0.88
+# The nodes that may hold engine settings. engine=auto uses the last two.
+ENGINES = ("engine", "engine.vllm", "engine.transformers")
 PADDING = "It is that of the tokenizer, which tokenizer=DIRECTORY replaces."
 END_TOKENS = "They are those of the model. Use stop=TEXT to end responses earlier."
-PASSED_BY_RUN = {  # arguments that the run itself passes to constructors, and what sets them
+# Constructor arguments that the run supplies itself, each with advice on what to set instead.
+PASSED_BY_RUN = {
     "datamodule.data": "Use data=NAME or data=FILE.",
     "datamodule.source": "Use data=NAME or data=FILE.",
     "datamodule.tokenizer": "Use tokenizer=DIRECTORY.",
@@ -76,7 +88,10 @@ PASSED_BY_RUN = {  # arguments that the run itself passes to constructors, and w
 
 
 def all_keys(config: DictConfig) -> Iterator[str]:
-    """Every dotted key of `config`, nodes included; interpolations are not followed."""
+    """Yields every dotted key of `config`, including inner nodes.
+
+    Interpolations are not followed.
+    """
 
     def walk(node: object, prefix: str) -> Iterator[str]:
         if isinstance(node, dict):
@@ -88,12 +103,15 @@ def all_keys(config: DictConfig) -> Iterator[str]:
 
 
 def to_container(cfg: DictConfig, *, resolve: bool) -> dict[str, Any]:
-    """A configuration as dicts and lists, with interpolations resolved or as text."""
+    """Converts a configuration to dicts and lists, with interpolations resolved or left as text."""
     return cast(dict[str, Any], OmegaConf.to_container(cfg, resolve=resolve))
 
 
 def main_key(name: str, keys: Collection[str]) -> str | None:
-    """The key of `MAIN_KEYS`; for either of `VALIDATION_SIZES`, the one that the data has."""
+    """Returns the full key for a short name in `MAIN_KEYS` or `VALIDATION_SIZES`, or None.
+
+    Both names in `VALIDATION_SIZES` map to the one that the run's data has.
+    """
     if name in VALIDATION_SIZES or f"data.{name}" in VALIDATION_SIZES:
         sizes = [key for key in VALIDATION_SIZES if key in keys]
         return sizes[0] if len(sizes) == 1 else None
@@ -101,13 +119,13 @@ def main_key(name: str, keys: Collection[str]) -> str | None:
 
 
 def full_name(cfg: DictConfig, name: str) -> str | None:
-    """The dotted key that a name stands for; None if there is none.
+    """Returns the full dotted key for a possibly short name, or None if there is no match.
 
-    A name may leave out the group (`kl_coef`), or what lies between group and key
-    (`reward.model` for `reward.parts.classifier.model`).
+    A name may omit the group (`kl_coef`), or the levels between group and key (`reward.model` for
+    `reward.parts.classifier.model`).
 
     Raises:
-        UserError: there are several, or the name asks for the revision of the model.
+        UserError: the name is ambiguous, or it tries to set the model's revision.
     """
     keys = list(all_keys(cfg))
     parent, _, last = name.rpartition(".")
@@ -116,7 +134,8 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         if key in keys and name not in keys and f"{name}.".startswith(f"{argument}."):
             return key + name.removeprefix(argument)
     is_part = node is not None and parent.rpartition(".")[0].endswith(".parts")
-    is_general = last == "_target_" or (is_part and last in PART)  # whatever the target is
+    # These keys are valid for any `_target_`.
+    is_general = last == "_target_" or (is_part and last in PART)
     if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or is_general or takes(node, last):
         return name
     if (main := main_key(name, keys)) in keys:
@@ -128,12 +147,14 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         if key.endswith(f".{name}" if node is None else f".{last}")
         and (node is None or key.startswith(f"{parent}."))
     ]
-    matches = [key for key in matches if not key.startswith("sizes.")] or matches  # defaults
+    # Keys under `sizes` only hold defaults, so prefer any other match.
+    matches = [key for key in matches if not key.startswith("sizes.")] or matches
     matches = [key for key in matches if not follows_another(str(values.get(key)))] or matches
     if not matches and not parent:
         groups = [group for group in ("algo", "sampler") if takes(cfg.get(group), last)]
         matches = [f"{group}.{name}" for group in groups]
-    if not matches and parent:  # lora.r, where model.lora is null
+    # The name may be a new key of a node that is null, such as `lora.r` while `model.lora` is null.
+    if not matches and parent:
         outer = parent if parent in keys else full_name(cfg, parent)
         if outer in values and values[outer] is None and outer not in OPTIONAL_KEYS:
             return f"{outer}.{last}"
@@ -145,17 +166,18 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
 
 
 def passed_by_run(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """The values in `settings` that the run would replace by its own, by key."""
+    """Returns the values in `settings` that the run would overwrite with its own, by key."""
     values = {key: value_at(settings, key) for key in PASSED_BY_RUN}
     return {
         key: value
         for key, value in values.items()
-        if value is not None and not (key.startswith("trainer.") and value is False)  # as in conf/
+        # False is allowed for the trainer's flags, because conf/ sets it.
+        if value is not None and not (key.startswith("trainer.") and value is False)
     }
 
 
 def refuse_passed_by_run(cfg: DictConfig) -> None:
-    """Raises a UserError for arguments that the run itself passes to their constructors."""
+    """Raises a UserError if the settings set an argument that the run supplies itself."""
     lines = [
         f"{key}={value_text(value)} is no setting: the run passes it. {PASSED_BY_RUN[key]}"
         for key, value in passed_by_run(to_container(cfg, resolve=False)).items()
@@ -165,12 +187,15 @@ def refuse_passed_by_run(cfg: DictConfig) -> None:
 
 
 def follows_another(text: str) -> bool:
-    """Whether the value of a key, as text, is that of other keys than a default in `sizes`."""
+    """Returns whether an unresolved value refers to another setting.
+
+    Placeholders and references to the defaults in `sizes` do not count.
+    """
     return "${" in text.removeprefix("${sizes.") and parse_placeholder(text) is None
 
 
 def class_keys(cfg: DictConfig) -> Iterator[str]:
-    """Arguments of a user's classes of algorithm and sampler, as keys."""
+    """Yields the dotted keys for the arguments of a user's algorithm class and sampler class."""
     for group in ("algo", "sampler"):
         node = cfg.get(group)
         path = str(node.get("_target_", "rlzoo.")) if isinstance(node, DictConfig) else "rlzoo."
@@ -179,18 +204,19 @@ def class_keys(cfg: DictConfig) -> Iterator[str]:
 
 
 def takes(node: Any, name: str) -> bool:
-    """Whether the class of a node has an argument that its configuration does not list."""
+    """Returns whether a node's class accepts the argument `name`, even if the node omits it."""
     if not isinstance(node, DictConfig) or "_target_" not in node:
         return False
     return not is_misspelt(node, name) and name in signature_of(node).arguments
 
 
 def is_misspelt(node: DictConfig, name: str) -> bool:
-    """Whether the class of a node is known to have no such argument without importing it, which
-    takes ten seconds.
+    """Returns whether a node's class clearly has no argument `name`, without importing the class.
 
-    `argument_names` has every argument of rlzoo's classes, but only some of functions and
-    libraries.
+    The import would take ten seconds.
+
+    `argument_names` lists every argument of rlzoo's classes. It lists only some arguments of
+    functions and of other libraries, so for those the name must also resemble an existing key.
     """
     path = str(node._target_)
     if not is_listed(path) or name in argument_names():
@@ -202,7 +228,7 @@ def is_misspelt(node: DictConfig, name: str) -> bool:
 
 @cache
 def argument_names() -> frozenset[str]:
-    """The names of all keys in conf/, and of the arguments that have none."""
+    """Returns the names of all keys in conf/, and of the known arguments that have no key there."""
     texts = (file.read_text("utf-8") for file in conf_dir().rglob("*.yaml"))
     keys = {key for text in texts for key in re.findall(r"(\w+):", text)}
     keys |= {name for path in class_files() for name in source_arguments(path)}

@@ -1,4 +1,4 @@
-"""Settings of TRL and verl, and what does the same in rlzoo.
+"""Translates the settings of TRL and verl to their rlzoo equivalents.
 
 `python -m rlzoo.config.other_libraries` prints them as tables.
 """
@@ -15,7 +15,8 @@ import yaml
 from rlzoo.config.composition import UnknownKeys
 from rlzoo.config.names import OPTIONAL_KEYS
 
-VERL = (  # first parts of keys that rlzoo does not have
+# Prefixes of verl's keys, which no rlzoo key starts with.
+VERL = (
     "actor_rollout_ref.",
     "algorithm.",
     "async_training.",
@@ -29,20 +30,23 @@ VERL = (  # first parts of keys that rlzoo does not have
     "trainer.v1.",
     "skip.",
 )
-KEY = re.compile(r"[\w.]+(?==)|^[\w.]+$")  # in an override
-MIN_SIMILARITY = 0.9  # of a misspelt name; TRL has pairs such as num_generations(_eval)
+# Matches the keys in a string of overrides.
+KEY = re.compile(r"[\w.]+(?==)|^[\w.]+$")
+# The similarity from which a name counts as misspelt. It is high because TRL has similar names,
+# such as num_generations and num_generations_eval.
+MIN_SIMILARITY = 0.9
 
 
 @cache
 def settings() -> dict[str, list[dict[str, Any]]]:
-    """The rows of other_libraries.yaml, by heading."""
+    """Returns the rows of other_libraries.yaml, grouped by heading."""
     text = Path(__file__).with_suffix(".yaml").read_text("utf-8")
     return yaml.safe_load(text)  # type: ignore[no-any-return]
 
 
 @cache
 def names() -> dict[str, dict[str, Any]]:
-    """The row of each setting of TRL and verl."""
+    """Maps the name of each TRL or verl setting to its row in other_libraries.yaml."""
     rows = [row for group in settings().values() for row in group]
     return {
         name: row for row in rows for key in ("trl", "verl") for name in row.get(key, "").split()
@@ -50,8 +54,9 @@ def names() -> dict[str, dict[str, Any]]:
 
 
 def explain(error: UnknownKeys) -> str:
-    """The message of an error, with our names for the settings of TRL and verl."""
-    if not error.keys:  # of a command that does not train
+    """Returns the message for unknown keys, with rlzoo's equivalents for TRL and verl settings."""
+    # Only training commands fill `keys`, and other commands get no translation.
+    if not error.keys:
         return str(error)
     lines = []
     for override, message in error.messages.items():
@@ -61,15 +66,18 @@ def explain(error: UnknownKeys) -> str:
 
 
 def translate(key: str, value: str, keys: Collection[str], or_similar: bool = False) -> str | None:
-    """Names the setting for one of TRL or verl, with its value; None if it is of neither.
+    """Returns a message with the rlzoo equivalent of a TRL or verl setting and its value.
+
+    Returns None if `key` belongs to neither library.
 
     Args:
-        keys: those of the run's configuration. Some settings need another choice of their group.
-        or_similar: whether `key` may be misspelt.
+        keys: the keys of the run's configuration. Some settings exist only with another option of
+            their config group.
+        or_similar: whether to also match `key` as a misspelling of a known name.
     """
     name = key.removeprefix("actor_rollout_ref.")
     if name not in names() and "." not in name and name not in OPTIONAL_KEYS:
-        # It may be the last part of a key of verl, or misspelt.
+        # The name may be the last component of a verl key, or it may be misspelt.
         full = [other for other in names() if other.endswith(f".{name}")]
         close = difflib.get_close_matches(name, names(), 1, MIN_SIMILARITY) if or_similar else []
         name = key = [*full, *close, key][0]
@@ -90,7 +98,7 @@ def translate(key: str, value: str, keys: Collection[str], or_similar: bool = Fa
 
 
 def translated(row: dict[str, Any], value: str) -> str | None:
-    """The overrides that have the effect of a value; None if it has none that is certain."""
+    """Returns the rlzoo overrides equivalent to `value`, or None if there is no sure equivalent."""
     chosen = row.get("values", {}).get(value.strip("'\"").lower())
     if chosen is not None:
         return str(chosen) if "=" in str(chosen) else f"{row['to'].partition('=')[0]}={chosen}"
@@ -98,23 +106,23 @@ def translated(row: dict[str, Any], value: str) -> str | None:
 
 
 def full_key(key: str, keys: Collection[str]) -> str:
-    """The key of this configuration, such as engine.vllm.max_num_seqs of `engine=auto`."""
+    """Returns where `key` is in this configuration: engine.vllm.max_num_seqs with `engine=auto`."""
     group, _, last = key.partition(".")
     nested = (k for k in keys if k.startswith(f"{group}.") and k.endswith(f".{last}"))
     return key if key in keys or not last else next(nested, key)
 
 
 def equivalents(row: dict[str, Any]) -> str:
-    """What the values of a setting are called here, where the names differ."""
+    """Lists rlzoo's names for the values of a setting, where they differ from TRL's or verl's."""
     pairs = row.get("values", {}).items()
     return ", ".join(f"`{here}` for `{there}`" for there, here in pairs if str(here) != there)
 
 
 def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
-    """What a program sets for a setting of TRL that it gave to an algorithm; None if unknown.
+    """Returns advice for a TRL setting that was passed to an algorithm, or None if it is unknown.
 
     Args:
-        arguments: those that the algorithm takes.
+        arguments: the names of the arguments that the algorithm accepts.
     """
     rows = (row for group in settings().values() for row in group)
     has_name = (x for x in rows if name in f"{x.get('trl', '')} {x.get('trl_trainer', '')}".split())
@@ -132,7 +140,7 @@ def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
 
 
 def python_setting(key: str) -> str | None:
-    """The argument for a key of the algorithm or the data module; None for other keys."""
+    """Returns the Python argument for an `algo` or `datamodule` key, and None for other keys."""
     match key.split("."):
         case ["algo", name, *_]:
             return f"{name}="
@@ -142,7 +150,7 @@ def python_setting(key: str) -> str | None:
 
 
 def tables() -> Iterator[str]:
-    """The lines of a table for each heading, as docs/reference/translations.md has them."""
+    """Yields the lines of the tables in docs/reference/translations.md, one table per heading."""
     for heading, rows in settings().items():
         yield from (f"## {heading}", "", "| TRL | verl | rlzoo | note |", "|---|---|---|---|")
         for row in rows:

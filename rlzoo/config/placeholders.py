@@ -1,10 +1,11 @@
-"""Placeholders of conf/ for settings that depend on the model, the data and the length of a run.
+"""OmegaConf resolvers for settings that depend on the model, the data or the run's length.
 
-`${num_validated:256}` in conf/data is at most 256, and so few that a validation generates no more
-responses than the whole run trains on. `rlzoo.config.assembly.sizes` replaces `${at_most:1024}` and
-`${passes:3}` when it knows the data and the model, and `rlzoo.config.assembly.learning_rate`
-replaces `${default_lr:RATE}`, whose argument stands for the rate that the model declares, unless it
-is null.
+`${num_validated:256}` in conf/data is at most 256. It is lowered so that one validation generates
+no more responses than the whole run trains on.
+
+`rlzoo.config.assembly.sizes` replaces `${at_most:1024}` and `${passes:3}` once the data and the
+model are known. `rlzoo.config.assembly.learning_rate` replaces `${default_lr:RATE}`. Unless RATE is
+null, it is used as if the model had declared that rate.
 """
 
 from collections.abc import Mapping
@@ -31,37 +32,41 @@ PLACEHOLDERS = (
 
 
 class Placeholder(NamedTuple):
-    """`${name:argument}`, which the assembly replaces by a value."""
+    """A parsed `${name:argument}`, which `rlzoo.config.assembly` later replaces with a value."""
 
     name: str
     argument: str
 
 
 def parse_placeholder(value: object) -> Placeholder | None:
-    """The placeholder that a value is as it is written; None for any other value."""
+    """Parses an unresolved config value as a placeholder, or returns None if it is not one."""
     if not (isinstance(value, str) and value.startswith("${") and value.endswith("}")):
         return None
     name, _, argument = value[2:-1].partition(":")
-    if name == "declared":  # its fallback may be one
+    # The fallback in `${declared:NAME,FALLBACK}` may itself be a placeholder.
+    if name == "declared":
         return parse_placeholder(argument.partition(",")[2])
     return Placeholder(name, argument) if name in PLACEHOLDERS and argument else None
 
 
 def placeholder_arguments(node: DictConfig | None, name: str) -> dict[str, str]:
-    """The argument of each placeholder of this name among the values of a node, by key."""
+    """Maps each key of `node` whose value is `${name:argument}` to that argument."""
     placeholders = {key: parse_placeholder(text) for key, text in written_values(node).items()}
     return {key: x.argument for key, x in placeholders.items() if x and x.name == name}
 
 
 def written_values(node: DictConfig | None) -> dict[str, Any]:
-    """The values of a node as they are written, with `${...}`."""
+    """Returns a node's values unresolved, with their `${...}` references as text."""
     values: Any = {} if node is None else OmegaConf.to_container(node, resolve=False)
     return dict(values)
 
 
 def num_validated(most: int, *, _root_: DictConfig) -> int:
-    """The value of `${num_validated:MOST}`; MOST without a limit. A run of less than an hour, as
-    one that measures the speed, has a share of it, and at least 8."""
+    """Resolves `${num_validated:MOST}`, the number of validation prompts.
+
+    It is MOST if the run has no limit. A run that is limited to less than an hour, such as a speed
+    test, gets a proportional share, but at least 8.
+    """
 
     def number(key: str) -> int | None:
         value = OmegaConf.select(_root_, key)
@@ -70,7 +75,8 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
     step = number("datamodule.responses_per_step")
     k = number("datamodule.val_responses")
     if step is None or k is None:
-        return most  # supervised training, or a value that is reported later
+        # Either training is supervised, or a value is invalid, which is reported later.
+        return most
     seconds = OmegaConf.select(_root_, "limits.max_seconds")
     if isinstance(seconds, int | float):
         most = min(most, max(8, int(most * seconds / 3600)))
@@ -85,7 +91,7 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
 
 
 def is_supervised(cfg: DictConfig) -> bool:
-    """Whether a run trains on written solutions, and generates no responses."""
+    """Returns whether a run trains on written solutions and generates no responses."""
     return "responses_per_step" not in cfg.datamodule
 
 
@@ -97,15 +103,16 @@ def expected_length(
     sampler: object = None,
     sampled: float = 1.0,
 ) -> tuple[StepCosts, tuple[int, str] | None]:
-    """The costs of a run that generates responses, and its `run_length`.
+    """Estimates the costs of a rollout step, and from them the `run_length` of an RL run.
 
     Args:
-        tokens: of a mean response.
-        updates: the algorithm's `updates_per_step`; None reads the settings, which lack the
+        tokens: the mean number of tokens in a response.
+        updates: the algorithm's `updates_per_step`. None reads it from the settings, which lack the
             defaults of a user's class.
-        added: by the algorithm's `extend_rollouts`.
-        sampler: the run's sampler; None reads its settings.
-        sampled: the responses of a rollout step, as a multiple of `responses_per_step`.
+        added: the responses that the algorithm's `extend_rollouts` adds.
+        sampler: the run's sampler. None uses the sampler's settings.
+        sampled: the number of responses sampled in a rollout step, as a multiple of
+            `responses_per_step`.
     """
     data = cfg.datamodule
     updates = updates or cfg.algo.updates * cfg.algo.passes
@@ -116,7 +123,7 @@ def expected_length(
 
 
 def register() -> None:
-    """Registers all resolvers of conf/."""
+    """Registers all OmegaConf resolvers that the files in conf/ use."""
     if not OmegaConf.has_resolver("num_validated"):
         OmegaConf.register_new_resolver("num_validated", num_validated)
         OmegaConf.register_new_resolver("declared", declared_value)
@@ -128,29 +135,33 @@ def register() -> None:
         OmegaConf.register_new_resolver("unless_trained", lambda value: value)
         OmegaConf.register_new_resolver("run_name", lambda *_: run_name(), use_cache=True)
         OmegaConf.register_new_resolver("job_name", job_name)
-    # Hydra makes the directory of a sweep before `rlzoo.config.schema` expands ~ and variables.
+    # This resolver expands ~ and environment variables early, because Hydra creates a sweep's
+    # directory before `rlzoo.config.schema` expands them.
     OmegaConf.register_new_resolver("path", lambda path: expandvars(expanduser(path)), replace=True)
 
 
 def automatic_sizes(cfg: DictConfig) -> list[str]:
-    """The keys of `datamodule` that nobody has set."""
+    """Returns the `datamodule` size keys that still have their `${at_most:...}` default."""
     bounded = placeholder_arguments(cfg.get("sizes"), "at_most")
     return [name for name in default_sizes(cfg.datamodule) if name in bounded]
 
 
 def written_passes(node: DictConfig | None) -> str | None:
-    """N, if `limits` or `sizes` has `max_responses: ${passes:N}`."""
+    """Returns N if the node (`limits` or `sizes`) has `max_responses: ${passes:N}`, else None."""
     return placeholder_arguments(node, "passes").get("max_responses")
 
 
 def has_automatic_limit(cfg: DictConfig) -> bool:
-    """Whether `limits.max_responses` is the model's default, or a number of passes."""
+    """Returns whether `limits.max_responses` is the model's default or a number of data passes."""
     return "max_responses" in default_sizes(cfg.limits) or written_passes(cfg.limits) is not None
 
 
 def automatic_passes(cfg: DictConfig) -> int:
-    """Passes over the data after which a run ends; 0 if they do not end it. Those in `limits`
-    always do; those in `sizes` are a default, which any other limit replaces."""
+    """Returns after how many passes over the data the run ends, or 0 if passes do not end it.
+
+    `${passes:N}` in `limits` always applies. In `sizes` it is only a default, which any other limit
+    replaces.
+    """
     if passes := written_passes(cfg.limits):
         if is_supervised(cfg) or cfg.get("replay"):
             raise UserError(
@@ -177,30 +188,30 @@ def parse_passes(group: str, passes: str) -> int:
 
 
 def default_sizes(node: DictConfig) -> list[str]:
-    """The keys of a node that refer to their default in `sizes`."""
+    """Returns the keys of a node that still refer to their default in `sizes`."""
     return [name for name, text in written_values(node).items() if text == f"${{sizes.{name}}}"]
 
 
 def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
-    """The value of `${declared:NAME}`: a default of the model at `model.path`."""
+    """Resolves `${declared:NAME}` to the default NAME of the model at `model.path`."""
     value = getattr(model_defaults(model_path(_root_)), name)
     return fallback if value is None else value
 
 
 def model_path(cfg: DictConfig) -> str | None:
-    """`model.path`; None if it is missing or invalid, which the check of all settings reports."""
+    """Returns `model.path`, or None if it is missing or invalid, which validation reports later."""
     path = OmegaConf.select(cfg, "model.path")
     return path if isinstance(path, str) else None
 
 
 def declared_lr(cfg: DictConfig, declared: Mapping[str, Any]) -> LearningRate | None:
-    """The argument of `lr: ${default_lr:RATE}`, or else the rate among a model's defaults."""
+    """Returns RATE from `lr: ${default_lr:RATE}`, or else the rate that the model declares."""
     argument = placeholder_arguments(cfg, "default_lr").get("lr", "null")
     return declared.get("lr") if argument == "null" else float(argument)
 
 
 def provisional_lr(declared: LearningRate | None, *, _root_: DictConfig) -> LearningRate:
-    """The value of `${default_lr:RATE}` until the model's size and the algorithm are known."""
+    """Resolves `${default_lr:RATE}` provisionally, until the model size and algorithm are known."""
     if declared is None:
         declared = declared_defaults(model_path(_root_)).get("lr")
     has_lora = OmegaConf.select(_root_, "model.lora") is not None

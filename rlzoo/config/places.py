@@ -1,4 +1,7 @@
-"""The places in stored settings that may name a class or a function, and what each asks for."""
+"""Defines where a saved run's settings may name a class or function, and what it must be.
+
+Each such place, such as a reward or a tool, requires a certain interface.
+"""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -8,24 +11,33 @@ from typing import Any, NamedTuple
 from rlzoo.config.environment_class import is_for_gymnasium
 from rlzoo.utils.targets import ancestors, is_routine
 
-REWARD_PARAMETERS = (  # a reward has all of one of these
+# A function counts as a reward if it has all the parameters of one of these sets.
+REWARD_PARAMETERS = (
     {"prompts", "texts"},
-    *({name} for name in ("completions", "completion_ids", "environments")),  # TRL
-    *({name} for name in ("solution_str", "solution_strs", "model_output", "predict_str")),  # verl
-    {"queries", "labels"},  # OpenRLHF
+    # TRL's reward functions
+    *({name} for name in ("completions", "completion_ids", "environments")),
+    # These parameters identify verl's reward functions.
+    *({name} for name in ("solution_str", "solution_strs", "model_output", "predict_str")),
+    {"queries", "labels"},  # OpenRLHF's reward functions
 )
 
 
 class Place(NamedTuple):
-    """What a stored name may stand for, unless it is in one of the user's own modules."""
+    """A kind of component that saved settings may name, with the requirements for it.
 
-    noun: str  # for messages
+    Classes and functions in the user's own modules are exempt from these requirements.
+    """
+
+    # What error messages call this kind of component.
+    noun: str
     has_interface: Callable[[Any], bool]
-    packages: tuple[str, ...]  # that hold rlzoo's own components of this kind
-    excluded: tuple[str, ...] = ()  # packages within these that hold none
+    # The packages that contain rlzoo's own components of this kind.
+    packages: tuple[str, ...]
+    # The subpackages of `packages` that contain no such components.
+    excluded: tuple[str, ...] = ()
 
     def has_module(self, module: str) -> bool:
-        """Whether a module of rlzoo may define a component for this place."""
+        """Returns whether an rlzoo module may define a component of this kind."""
         return is_within(module, self.packages) and not is_within(module, self.excluded)
 
 
@@ -34,7 +46,7 @@ def is_within(module: str, packages: tuple[str, ...]) -> bool:
 
 
 def is_reward(target: Any) -> bool:
-    """Whether a function or class is a reward or makes one, by the names of its parameters."""
+    """Returns whether a function or class is, or creates, a reward, judged by parameter names."""
     if "WeightedReward" in ancestors(target):
         return True
     function = target if is_routine(target) else target.__call__
@@ -45,7 +57,7 @@ def is_reward(target: Any) -> bool:
 
 
 def parameter_names(code: CodeType) -> Iterator[set[str]]:
-    """Those of a function, and of each function that is defined in it."""
+    """Yields the set of parameter names of a function, and of each function nested in it."""
     yield set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -71,20 +83,22 @@ def is_environment(target: Any) -> bool:
 
 
 def is_tool(target: Any) -> bool:
-    """Whether a function can be described to the policy."""
+    """Returns whether a function is a valid tool: transformers can build its JSON schema."""
     from transformers.utils.chat_template_utils import get_json_schema
 
     if inspect.isclass(target):
         return False
     try:
         get_json_schema(target if is_routine(target) else target.__call__)
-    except Exception:  # of several kinds, and whatever evaluating an annotation raises
+    except Exception:
+        # `get_json_schema` raises several kinds of errors, and evaluating an annotation can raise
+        # anything.
         return False
     return True
 
 
 def is_environment_class(target: Any) -> bool:
-    """Whether a class is a game, or has public methods which all are tools."""
+    """Returns whether a class has Gymnasium's interface, or public methods that are all tools."""
     if not inspect.isclass(target):
         return False
     methods = dict(inspect.getmembers(target, inspect.isfunction))
@@ -113,10 +127,13 @@ TOOL = Place("tool", is_tool, EXAMPLES)
 
 
 def place_of(key: str) -> Place:
-    """The place of the `_target_` in the mapping at a dotted key. Rewards may be nested in any
-    component, as arguments."""
+    """Returns the kind of component that the `_target_` at a dotted key must be.
+
+    The default is a reward, because rewards may be nested in any component as arguments.
+    """
     if key == "environment":
         return ENVIRONMENT
-    if key.startswith("reward"):  # its parts may have any names
+    # This is checked first, because a reward's parts may have any name, including "data".
+    if key.startswith("reward"):
         return REWARD
     return {"template": TEMPLATE, "data": SOURCE}.get(key.rpartition(".")[2], REWARD)

@@ -1,4 +1,4 @@
-"""Values of a program as the plain ones that a configuration can hold."""
+"""Converts Python values to the plain values that a configuration can store."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,15 +8,15 @@ from rlzoo.utils.values import plain_value
 
 
 def plain_setting(name: str, value: Any) -> Any:
-    """A value that consists of dicts, lists, texts, numbers, booleans and None.
+    """Converts a value to dicts, lists, strings, numbers, booleans and None.
 
-    Sweeps pass numbers of numpy, pandas and torch.
+    This is needed because sweeps pass numpy, pandas and torch numbers.
 
     Args:
-        name: of the setting, for the message.
+        name: the setting's name, for the error message.
 
     Raises:
-        UserError: it is an object of another kind.
+        UserError: the value is an object that cannot be converted.
     """
     if isinstance(value, Mapping):
         return {key: plain_setting(f"{name}.{key}", item) for key, item in value.items()}

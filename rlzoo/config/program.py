@@ -1,4 +1,4 @@
-"""The settings that a program passes to `rlzoo.train` or `RolloutDataModule`."""
+"""Applies the settings that Python code passes to `rlzoo.train` or `RolloutDataModule`."""
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,29 +27,34 @@ from rlzoo.errors import UserError
 from rlzoo.utils.cluster import run_name
 from rlzoo.utils.values import leaves
 
-_used_names: list[str] = []  # by the runs of this program
-_keywords: list[list[str]] = []  # the names of the settings of each open `configured_by`
+# The directory names that the runs of this program have used.
+_used_names: list[str] = []
+# A stack with the setting names of each active `configured_by` block.
+_keywords: list[list[str]] = []
 
 
 @contextmanager
 def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iterator[DictConfig]:
-    """The configuration of a run, while Hydra's state describes it.
+    """Yields a run's configuration, and sets Hydra's global state to that run within the block.
 
     Args:
         overrides: as on the command line.
-        settings: by key: `lr`, `limits.max_responses` or just `max_responses`. A value is a choice
-            of a config group, a number, text or list, or a mapping: with `_target_` it replaces
-            the node, without it it sets the keys in it.
+        settings: values by key, such as `lr`, `limits.max_responses` or just `max_responses`. A
+            value may be an option of a config group, a number, a string, a list or a mapping. A
+            mapping with `_target_` replaces the node, and one without sets the keys that it
+            contains.
 
     Raises:
-        UserError: a key does not exist, or is the end of several.
+        UserError: a key does not exist, or a short name is ambiguous.
     """
     settings = without_prefixes(settings)
     choices, values = split_settings(settings)
-    program = GlobalHydra.instance().hydra  # of a program that uses Hydra itself
+    # The user's program may use Hydra itself, so its state is saved and restored afterwards.
+    program = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
     name = os.environ.get("RLZOO_RUN_NAME")
-    os.environ["RLZOO_RUN_NAME"] = name or next_name()  # the configuration is composed repeatedly
+    # Fix the run's name now, because the configuration is composed several times.
+    os.environ["RLZOO_RUN_NAME"] = name or next_name()
     try:
         with hydra_config([*choices, *expand_rewards(overrides)]) as cfg:
             hydra = HydraConfig.instance()
@@ -71,18 +76,20 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
 
 
 def names_given() -> list[str]:
-    """The names, which may be short, that the command line or `rlzoo.train` sets."""
+    """Returns the setting names, short or full, given on the command line or to `rlzoo.train`."""
     names = [override.lstrip("+~").partition("=")[0] for override in overrides_given()]
     return [*names, *keywords_given()]
 
 
 def keywords_given() -> list[str]:
-    """The names of the keywords of `rlzoo.train` that are no choice of a config group."""
+    """Returns the keyword names passed to `rlzoo.train`, except those that select a group
+    option.
+    """
     return [*_keywords[-1]] if _keywords else []
 
 
 def without_prefixes(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Drops the `+` with which the command line adds a key, since a keyword needs none.
+    """Strips a leading `+` from setting names. Only the command line needs it to add a key.
 
     Raises:
         UserError: a name begins with `~`, which removes a key on the command line.
@@ -97,8 +104,7 @@ def without_prefixes(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, Any]]:
-    """Overrides for the settings that choose a file of a config group, and the other settings by
-    their dotted names."""
+    """Splits settings into overrides that select config files, and other values by dotted name."""
     values = dict(leaves(settings, whole="_target_")) if settings else {}
     if "template" in values:
         values["data.template"] = values.pop("template")
@@ -110,8 +116,10 @@ def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, An
 def join_new_mappings(
     cfg: DictConfig, values: dict[str, Any], settings: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Undoes `split_settings` for a mapping that is a new key of a node, such as the argument of a
-    user's class."""
+    """Rejoins a mapping that `split_settings` flattened, if it is a new key of a node.
+
+    An example is a dict that is passed as an argument to a user's class.
+    """
     for name, value in settings.items():
         if isinstance(value, Mapping) and "." in name and full_name(cfg, name) is None:
             parts = dict(leaves({name: value}, whole="_target_"))
@@ -121,8 +129,11 @@ def join_new_mappings(
 
 
 def next_name() -> str:
-    """The name of a run's directory. Launchers give all runs of a program one name: later ones get
-    a number, which is the same on all ranks."""
+    """Returns the directory name for this program's next run.
+
+    Under a launcher, all runs of a program would get the same name. So later runs get a number,
+    which is the same on all ranks.
+    """
     name = run_name()
     _used_names.append(name)
     count = _used_names.count(name)
@@ -130,14 +141,15 @@ def next_name() -> str:
 
 
 def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
-    """Sets keys by their full names, or by their last parts if those are unique.
+    """Sets values in `cfg` by their full keys, or by short names that are unambiguous.
 
     Raises:
-        UserError: there are no such keys, a configuration cannot hold a value, or the run
-            itself passes it.
+        UserError: a key does not exist, a value cannot be stored in a configuration, or the run
+            supplies that argument itself.
     """
     settings = {name: plain_setting(name, value) for name, value in settings.items()}
-    classes = set()  # first: other settings may be their arguments
+    # Set the classes first, because other settings may be their arguments.
+    classes = set()
     for name, value in settings.items():
         is_class = name.endswith("._target_") or (isinstance(value, dict) and "_target_" in value)
         if is_class and (key := full_name(cfg, name)):
@@ -145,7 +157,9 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
             classes.add(name)
     problems = {}
     keys = list(all_keys(cfg))
-    nodes = {*keys, *settings}  # a reward of a list may be followed by its weight
+    # Nodes that these settings add count as existing, so that a reward from a list can also be
+    # given a weight.
+    nodes = {*keys, *settings}
     names = {name: full_name(cfg, name) for name in settings if name not in classes}
     for name, key in names.items():
         value = settings[name]
@@ -153,7 +167,7 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
             override = OverridesParser.create().parse_override(f"{name}={text(value)}")
             problems[str(override.input_line)] = unknown_key_message(override, "train", keys)
             continue
-        # An unknown key of a node is reported when its class is known.
+        # An unknown key within an existing node is reported later, once the node's class is known.
         set_value(cfg, key or name, value)
     if problems:
         raise UserError(explain(UnknownKeys(problems, keys)))
@@ -161,7 +175,10 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
 
 
 def parent_node(name: str) -> str:
-    """The node that must exist for a new key. The `options` of an engine take any mappings."""
+    """Returns the node that must already exist before the key `name` can be added.
+
+    An engine's `options` accept mappings of any depth.
+    """
     owner, options, _ = name.partition(".options.")
     return f"{owner}.options" if options else name.rpartition(".")[0]
 

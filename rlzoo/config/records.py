@@ -1,4 +1,7 @@
-"""The record of what a result depends on. Runs, studies, evaluations and curations store one."""
+"""A record of everything that a result depends on: settings, code, files and the model.
+
+Runs, studies, evaluations and curations each store one.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
@@ -23,15 +26,19 @@ from rlzoo.utils.values import leaves
 
 @dataclass(frozen=True)
 class Record:
-    """Plain values that a checkpoint or a JSON file can hold.
+    """What a result depends on, as plain values that a checkpoint or a JSON file can store.
 
     Attributes:
-        settings: nested as on the command line. A node has every argument, defaults included.
-        effects: the values of the `Effect`s that signatures declare, by dotted key.
-        implied: the keys whose values no setting states: defaults, and objects of a program.
-        digests: of the user's modules and of files by their paths, and of the model.
-        version: of the rlzoo that wrote the record; empty if it was converted from an earlier form.
-        config: what `rlzoo run --config` takes to repeat the run; None if that cannot build it.
+        settings: the nested settings, under the same keys as on the command line. Each node lists
+            every argument, including defaults.
+        effects: the `Effect` value that a signature declares for each setting, by dotted key.
+        implied: the keys that the user did not set explicitly: defaults, and objects passed from
+            Python.
+        digests: the digests of the model, and those of user modules and files by their paths.
+        version: the rlzoo version that wrote the record. It is empty if the record was converted
+            from an older format.
+        config: the configuration with which `rlzoo run --config` repeats the run, or None if that
+            command cannot build it.
     """
 
     settings: dict[str, Any] = field(default_factory=dict)
@@ -60,19 +67,24 @@ def make_record(
     run_dir: str | None = None,
     implied: Sequence[str] = (),
 ) -> Record:
-    """The record of some settings, with digests of the code and files that a caller cares about.
+    """Builds a record of `settings`, with digests of the code and files that matter to `caller`.
 
-    A resume compares no files, since its data module compares the prompts themselves.
+    For a resume, files get no digests, because the data module compares the prompts themselves.
 
     Args:
-        settings: resolved, under the keys of the command line. They may hold objects.
-        run_dir: what a setting names in this folder is an output.
-        implied: see `Record`, besides the keys that this function finds.
+        settings: the resolved settings, under the keys of the command line. They may contain
+            objects.
+        run_dir: the run's directory. A setting with a path inside it names an output, and is not
+            compared.
+        implied: keys to mark as implied (see `Record`), in addition to those that this function
+            finds.
     """
     describer = Describer()
     described = describer.describe("", without_policy(settings, settings.get("model")))
     effects = describer.effects
-    if "model" in described:  # a user's function gets the same keys
+    # A user's function that builds the policy gets the same keys as `load_policy`, so they have the
+    # same effects.
+    if "model" in described:
         effects = {
             f"model.{name}": x for name, x in declared_effects(load_policy).items()
         } | effects
@@ -96,7 +108,7 @@ def make_record(
 
 
 def without_policy(node: Any, model: Any) -> Any:
-    """Settings without the arguments `policy` that repeat the group `model`."""
+    """Returns the settings without any `policy` argument that merely repeats the `model` group."""
     if not isinstance(node, Mapping):
         return node
     return {
@@ -113,7 +125,7 @@ def keys_of_outputs(settings: Mapping[str, Any], run_dir: str | None) -> list[st
 
 
 def texts_in(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
-    """Each text in some settings, with its dotted key."""
+    """Yields each string in nested settings, with its dotted key."""
     if isinstance(value, str):
         yield key, value
     elif isinstance(value, list):

@@ -1,4 +1,4 @@
-"""The settings of a reward that is given by its name."""
+"""Builds the settings of a reward from its name."""
 
 from omegaconf import DictConfig, OmegaConf
 
@@ -7,9 +7,13 @@ from rlzoo.errors import UserError
 
 
 def reward_node(name: str) -> DictConfig:
-    """The configuration of a reward: of a file in conf/reward, such as "code"; of a function in
-    `rlzoo.rewards.parts`; of a function or class with a dotted name; or of a model (OWNER/NAME)."""
-    from rlzoo.rewards import parts  # imports torch
+    """Returns the config node for a reward name.
+
+    The name may be a file in conf/reward, such as "code"; a function in `rlzoo.rewards.parts`; the
+    import path of a function or class; or a model (OWNER/NAME).
+    """
+    # Imported lazily: this module loads torch.
+    from rlzoo.rewards import parts
 
     if hasattr(getattr(parts, name, None), "by_response"):
         name = f"rlzoo.rewards.parts.{name}"
@@ -19,7 +23,7 @@ def reward_node(name: str) -> DictConfig:
 
 
 def complete_node(name: str) -> DictConfig:
-    """The configuration of a reward by its name; a UserError if it lacks a value."""
+    """Returns the config node for a reward name, and raises a UserError if a value is missing."""
     node = reward_node(name)
     if missing := sorted(OmegaConf.missing_keys(node)):
         raise UserError(

@@ -1,5 +1,8 @@
-"""The settings of a run as the assembly gets them: a tree in which a value may refer to another,
-so that it follows when the assembly fits the other to the model or the data."""
+"""The type of a run's settings, and helpers that edit and freeze them.
+
+The settings are a tree in which a value may refer to another. So when one value is fitted to the
+model or the data, the values that refer to it change too.
+"""
 
 import copy
 from collections.abc import Mapping
@@ -11,7 +14,7 @@ Settings: TypeAlias = DictConfig
 
 
 def add_settings(node: Settings, values: Mapping[str, Any]) -> None:
-    """Sets keys of a node, also those that it does not have yet."""
+    """Sets keys of a node, including keys that it does not have yet."""
     with open_dict(node):
         node.update(values)
 
@@ -22,8 +25,10 @@ def remove_setting(node: Settings, name: str) -> None:
 
 
 def freeze(cfg: Settings) -> None:
-    """Makes a configuration read-only, with values in place of references: Hydra would write into
-    the nodes that another one refers to."""
+    """Resolves all references in a configuration, and makes it read-only.
+
+    With unresolved references, Hydra would write into the nodes that they refer to.
+    """
     OmegaConf.resolve(cfg)
     OmegaConf.set_readonly(cfg, True)
 
@@ -35,5 +40,5 @@ def editable_copy(cfg: Settings) -> Settings:
 
 
 def to_yaml(settings: Mapping[str, Any]) -> str:
-    """The text of a file for `--config`. Unlike PyYAML, it quotes text such as "1e5"."""
+    """Returns settings as YAML for `--config`. Unlike PyYAML, it quotes strings such as "1e5"."""
     return OmegaConf.to_yaml(settings)

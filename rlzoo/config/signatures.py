@@ -1,4 +1,4 @@
-"""Imports the classes and functions that `_target_` names, and tells which arguments they take."""
+"""Imports the classes and functions that `_target_` names, and lists their arguments."""
 
 import inspect
 import re
@@ -10,26 +10,33 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.utils.introspection import VARIADIC, annotations_of, constructor_signature, is_checked
 from rlzoo.utils.targets import target_of
 
-HYDRA = ("_target_", "_partial_", "_recursive_", "_convert_", "_args_")  # Hydra's own keys
-KNOWN_PACKAGES = ("rlzoo", "lightning", "torch", "transformers")  # whose classes conf/ names
+# Hydra's special keys, which are not arguments of the target.
+HYDRA = ("_target_", "_partial_", "_recursive_", "_convert_", "_args_")
+# The packages whose classes the files in conf/ refer to.
+KNOWN_PACKAGES = ("rlzoo", "lightning", "torch", "transformers")
 
 
 class Signature(NamedTuple):
-    """Arguments of a `_target_`."""
+    """The arguments that a `_target_` accepts."""
 
-    arguments: dict[str, Any]  # annotation by name; Any if there is none
-    open: bool  # whether it may take other names too
-    classes: tuple[str, ...] = ()  # dotted names of the class, and of its ancestors
+    # Maps each argument's name to its annotation, or to Any if it has none.
+    arguments: dict[str, Any]
+    # Whether the target may also accept other names, through `**kwargs`.
+    open: bool
+    # The import paths of the class and its ancestors.
+    classes: tuple[str, ...] = ()
 
 
 def is_known(path: str) -> bool:
-    """Whether an import path leads into rlzoo or a library that conf/ names."""
+    """Returns whether an import path is in rlzoo or in another library that conf/ refers to."""
     return path.partition(".")[0] in KNOWN_PACKAGES
 
 
 def is_listed(path: str) -> bool:
-    """Returns whether conf/ describes what a known import path names. A class in rlzoo's package
-    that no file of conf/ names is treated like a user's."""
+    """Returns whether conf/ describes the class or function at an import path.
+
+    A class in the rlzoo package that no file of conf/ names is treated like a user's class.
+    """
     name = path.rpartition(".")[2]
     is_new_class = path.startswith("rlzoo.") and name[:1].isupper() and name not in listed_classes()
     return is_known(path) and ".local." not in path and not is_new_class
@@ -47,7 +54,7 @@ def class_path(cls: type) -> str:
 
 
 def signature_of(node: Mapping[str, Any]) -> Signature:
-    """The arguments of a node's `_target_`, with those that it passes on as `**shared`.
+    """Returns the arguments of a node's `_target_`, including those it forwards as `**shared`.
 
     Raises:
         UserError: the target does not exist.
@@ -55,10 +62,12 @@ def signature_of(node: Mapping[str, Any]) -> Signature:
     target = target_of(node)
     if isinstance(target, type):
         return class_signature(target)
-    function = getattr(target, "instance", target)  # see `rlzoo.config.local.node`
+    # If the user passed an object, `rlzoo.config.local.node` has stored it in `instance`.
+    function = getattr(target, "instance", target)
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # built-in functions have none
+    except (TypeError, ValueError):
+        # Built-in functions may have no signature.
         return Signature({}, True)
     annotations = annotations_of(function) if inspect.isfunction(function) else {}
     names = [parameter.name for parameter in parameters if parameter.kind not in VARIADIC]
@@ -66,8 +75,11 @@ def signature_of(node: Mapping[str, Any]) -> Signature:
 
 
 def class_signature(cls: type) -> Signature:
-    """An argument has the first annotation that there is. rlzoo's constructors pass `**kwargs` to
-    their parents alone; those of others may pass them anywhere."""
+    """Returns the arguments of a class, each with the first annotation found along its MRO.
+
+    rlzoo's constructors pass `**kwargs` only to their parents. Other constructors may pass them
+    anywhere, so their classes count as accepting any name.
+    """
     owners = [base for base in cls.__mro__[:-1] if "__init__" in vars(base)]
     annotations: dict[str, Any] = {}
     is_open = False
@@ -87,6 +99,6 @@ def class_signature(cls: type) -> Signature:
 
 
 def takes_any(function: Callable[..., Any]) -> bool:
-    """Whether a function has `**kwargs`."""
+    """Returns whether a function has `**kwargs`."""
     parameters = inspect.signature(function).parameters.values()
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)

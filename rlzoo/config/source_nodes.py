@@ -1,11 +1,13 @@
-"""Finds the nodes of data and reward of each source in a configuration."""
+"""Finds the data node and the reward node of each data source in a configuration."""
 
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.utils.values import unescape
 
 MIXTURE = "rlzoo.data.mixture.Mixture"
-REWARDS = "reward_by_source"  # key of the top level; null for a source with the reward of the run
+# The top-level key that holds each source's reward. Null means that the source uses the run's
+# reward.
+REWARDS = "reward_by_source"
 
 
 def is_mixture(data: DictConfig | None) -> bool:
@@ -13,26 +15,26 @@ def is_mixture(data: DictConfig | None) -> bool:
 
 
 def data_nodes(cfg: DictConfig) -> dict[str | None, DictConfig]:
-    """The data of each source by its name; `data` itself under None if it is no mixture."""
+    """Maps each source's name to its data node. Without a mixture, maps None to `cfg.data`."""
     if not is_mixture(cfg.data):
         return {None: cfg.data}
     return {unescape(source.name): source.data for source in cfg.data.sources.values()}
 
 
 def reward_nodes(cfg: DictConfig) -> dict[str, DictConfig | None]:
-    """The reward of each source of a mixture by its name; None: that of the run."""
+    """Maps each source's name to its reward node, or to None if it uses the run's reward."""
     sources = cfg.data.sources if is_mixture(cfg.get("data")) else {}
     rewards = cfg.get(REWARDS) or {}
     return {unescape(source.name): rewards.get(key) for key, source in sources.items()}
 
 
 def reward_keys(cfg: DictConfig) -> list[str]:
-    """The dotted keys of the rewards that sources have of their own."""
+    """Returns the dotted keys of the rewards that belong to individual sources."""
     return [f"{REWARDS}.{key}" for key, node in (cfg.get(REWARDS) or {}).items() if node]
 
 
 def all_reward_parts(cfg: DictConfig) -> DictConfig | None:
-    """A node whose `parts` are those of all different rewards of a run."""
+    """Returns a node whose `parts` are the parts of all the distinct rewards in a run."""
     rewards = [cfg.reward]
     for node in reward_nodes(cfg).values():
         if node is not None and node not in rewards:

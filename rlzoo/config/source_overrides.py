@@ -1,4 +1,4 @@
-"""The sources of a mixture on the command line, as overrides that Hydra can apply."""
+"""Rewrites command-line settings for a mixture's sources into overrides that Hydra can apply."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,16 +11,18 @@ from rlzoo.config.texts import text
 from rlzoo.types.sources import Arguments, arguments_of, named_sources, source_keys
 from rlzoo.utils.values import ESCAPED, leaves
 
-# Key of a source for its `data=NAME`, `reward=NAME` and `template=NAME`. Under their own keys,
-# `reward.truncated=drop` would replace the name.
+# A source's `data=NAME`, `reward=NAME` and `template=NAME` are stored under this key. If the name
+# were stored under `reward`, a setting such as `reward.truncated=drop` would overwrite it.
 CHOICES = "choices"
 SOURCES = re.compile(r"(data(?==[\[{])|\+*data\.sources(\.(?P<key>[\w-]+))?)=.*", re.DOTALL)
 SETTING = re.compile(r"\+*(data\.sources\.[\w-]+)\.([\w.-]+)=(.*)", re.DOTALL)
 
 
 def expand_source_overrides(overrides: Sequence[str]) -> list[str]:
-    """Overrides in which `data=[A,B]` and `data.sources.NAME.KEY=VALUE` add keys to `data=mixture`.
-    `rlzoo.config.sources` turns these keys into nodes."""
+    """Rewrites `data=[A,B]` and `data.sources.NAME.KEY=VALUE` as new keys of `data=mixture`.
+
+    `rlzoo.config.sources` later turns these keys into nodes.
+    """
     expanded = [as_new_key(line) for override in overrides for line in source_lines(override)]
     has_sources = any(line.startswith("++data.sources.") for line in expanded)
     has_data = any(re.match(r"\+?data=", line) for line in expanded)
@@ -28,7 +30,10 @@ def expand_source_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def source_lines(override: str) -> list[str]:
-    """An override for each setting of the sources that an override has; any other as it is."""
+    """Splits an override that lists sources into one override per setting.
+
+    Keeps any other as is.
+    """
     match = SOURCES.fullmatch(override)
     value = match and parsed_value(override)
     if not match or value is None or (match[1] == "data" and not are_sources(value)):
@@ -48,7 +53,10 @@ def setting_lines(key: str, arguments: Arguments) -> Iterator[str]:
 
 
 def parsed_value(override: str) -> Any:
-    """The value of an override; None for a sweep, and for what Hydra will report as invalid."""
+    """Returns the parsed value of an override, or None for a sweep or a syntax error.
+
+    Hydra reports the syntax error later.
+    """
     try:
         parsed = OverridesParser.create().parse_override(override)
     except HydraException:
@@ -57,7 +65,7 @@ def parsed_value(override: str) -> Any:
 
 
 def are_sources(data: Any) -> bool:
-    """Whether the value of `data` lists sources, and is no mapping of its own settings."""
+    """Returns whether the value of `data` lists sources, and not the settings of one data set."""
     if not isinstance(data, Mapping):
         return isinstance(data, list)
     return bool(data) and all(
@@ -78,7 +86,7 @@ def as_new_key(override: str) -> str:
 
 
 def with_sources_listed(settings: dict[str, Any]) -> dict[str, Any]:
-    """The settings of a YAML file with its sources as a list, in which a name may be any text."""
+    """Converts the sources in a YAML file's settings to a list, so that names can be any string."""
     data: Any = settings.get("data")
     others = dict(settings)
     if isinstance(data, Mapping) and isinstance(data.get("sources"), Mapping | list):

@@ -1,8 +1,8 @@
-"""Turns the sources of `data=mixture` into nodes, composed from conf/ like a single data set.
+"""Expands each source of `data=mixture` into config nodes, composed like a single data set.
 
-A source is given by names and short settings: `{data: gsm8k, weight: 0.7, reward: math}`. In the
-result, `data.sources.KEY` has its name, its weight and a node of conf/data, and
-`reward_by_source.KEY` has its reward.
+Users give a source as names and short settings: `{data: gsm8k, weight: 0.7, reward: math}`.
+Afterwards, `data.sources.KEY` holds the source's name, its weight and a node from conf/data, and
+`reward_by_source.KEY` holds its reward.
 """
 
 import os
@@ -32,36 +32,45 @@ from rlzoo.types.sources import (
 from rlzoo.utils.values import ESCAPED, leaves, unescape
 
 SOURCE = "rlzoo.types.sources.Source"
-UNSET = "own"  # value of a key of `data.shared` that leaves the setting to each source
-ONE_EACH = ("val_path", "test_path")  # keys of `data.shared` with a value for each source
-NODE_KEYS = {"_target_", "name", "weight", "data"}  # of a source that is expanded
-RUN_WIDE = {  # keys that the run also sets for a source that has its own template or reward
+# A key of `data.shared` with this value is not shared, so each source keeps its own setting.
+UNSET = "own"
+# These keys of `data.shared` take a list with one value per source.
+ONE_EACH = ("val_path", "test_path")
+# A source that has been expanded has exactly these keys.
+NODE_KEYS = {"_target_", "name", "weight", "data"}
+# The run's values for these keys also apply to a source that has its own template or reward.
+RUN_WIDE = {
     "template": ("arguments", "date"),
     "reward": ("truncated", "on_verifier_trouble", "max_unverifiable"),
 }
 
-Node = dict[str, Any]  # with references as text
+# A config node as a dict, with its `${...}` references left as text.
+Node = dict[str, Any]
 
 
 class Inherited(NamedTuple):
-    """What the run gives its sources."""
+    """The settings that the sources of a mixture inherit from the run."""
 
-    reward: Node | None  # None if the program has built it
-    reward_changes: Node  # keys of the reward that differ from their defaults
-    template_changes: Node  # the same of the template
+    # The run's reward node, or None if the user passed the reward as an object.
+    reward: Node | None
+    # The run's reward settings that differ from their defaults.
+    reward_changes: Node
+    # The run's template settings that differ from their defaults.
+    template_changes: Node
     default_reward: Node
-    run_keys: list[str]  # all of its keys but those of data and reward
+    # All of the run's keys, except those of the data and the reward.
+    run_keys: list[str]
     has_environment: bool
 
 
 def expand_sources(
     cfg: DictConfig, given: Mapping[str, Arguments] | None = None, folder: Path = Path()
 ) -> None:
-    """Replaces the sources of a mixture by their nodes; does nothing if they are nodes already.
+    """Replaces a mixture's sources with full nodes, in place. Skips sources that are expanded.
 
     Args:
-        given: sources that a program has passed, by name.
-        folder: gets their rows.
+        given: the sources that were passed from Python, by name.
+        folder: where to save the rows that these sources hold in memory.
 
     Raises:
         UserError: a name, a weight or a setting of a source is invalid.
@@ -102,8 +111,9 @@ def expand_sources(
 
 
 def collect_sources(configured: Any, given: Mapping[str, Arguments]) -> dict[str, Arguments]:
-    """The arguments of each source by its key, with a `name`."""
-    if isinstance(configured, list):  # of a file in conf/experiment
+    """Returns the arguments of each source by its key, with the source's `name` added."""
+    # A file in conf/experiment may give the sources as a list.
+    if isinstance(configured, list):
         given = named_sources(configured) | dict(given)
         configured = {}
     sources = {
@@ -120,7 +130,7 @@ def collect_sources(configured: Any, given: Mapping[str, Arguments]) -> dict[str
 
 
 def apply_weights(sources: Mapping[str, Arguments], weights: Any) -> None:
-    """Gives each source a checked `weight`: its own, or that of `data.weights`."""
+    """Sets and validates each source's `weight`, which comes from the source or `data.weights`."""
     by_name = {unescape(source["name"]): source for source in sources.values()}
     for name, source in by_name.items():
         if other := next((key for key in OTHER_NAMES if key in source), None):
@@ -141,7 +151,7 @@ def apply_weights(sources: Mapping[str, Arguments], weights: Any) -> None:
 
 
 def shared_values(shared: Mapping[str, Any], position: int, count: int) -> dict[str, Any]:
-    """The settings of `data.shared` for the source at a position, of `count` sources."""
+    """Returns the `data.shared` settings for the source at `position` among `count` sources."""
     values = dict(shared)
     for name in values.keys() & ONE_EACH:
         if not isinstance(values[name], list) or len(values[name]) != count:
@@ -179,11 +189,13 @@ def compose_source(
     saved_reward: Node | None,
     folder: Path,
 ) -> tuple[Node, Node | None]:
-    """The nodes of a source's data and of its reward, which is None if it is that of the run.
+    """Returns a source's data node and reward node.
+
+    The latter is None if it uses the run's reward.
 
     Args:
-        shared: settings for every source that has them.
-        saved_reward: of a source from the config.yaml of a run.
+        shared: settings that apply to every source whose data has that key.
+        saved_reward: this source's reward node, if the settings come from a run's config.yaml.
     """
     choices, settings = split_choices(source)
     may_repeat = inherited.has_environment and not skips_bad_rows(settings, shared)
@@ -191,7 +203,8 @@ def compose_source(
     composed = to_container(compose_in_program(overrides, "components"), resolve=False)
     data = composed["data"]
     reward = composed["reward"]
-    if "reward" in choices or reward != inherited.default_reward:  # data=code brings its reward
+    # Some data options, such as data=code, select a reward of their own.
+    if "reward" in choices or reward != inherited.default_reward:
         reward |= only(inherited.reward_changes, RUN_WIDE["reward"])
     else:
         reward = saved_reward or inherited.reward
@@ -208,13 +221,15 @@ def compose_source(
 
 
 def skips_bad_rows(settings: Mapping[str, Any], shared: Mapping[str, Any]) -> bool:
-    """Whether a source has `on_bad_row=skip`, which also leaves out its repeated rows."""
+    """Returns whether a source has `on_bad_row=skip`, which also drops its duplicate rows."""
     value = settings.get("on_bad_row") or settings.get("data.on_bad_row")
     return bool((value or shared.get("on_bad_row")) == "skip")
 
 
 def refuse_run_setting(name: str, source: DictConfig, run_keys: list[str]) -> None:
-    """Raises a UserError if a name, which may be a short one, is a setting of the run alone."""
+    """Raises a UserError if a source sets a key, short or full, that applies only to the whole
+    run.
+    """
     key = full_name(source, name)
     group = (key or name).partition(".")[0]
     if group in ("data", "reward"):
@@ -230,7 +245,7 @@ def only(node: Mapping[str, Any], keys: Any) -> Node:
 
 
 def split_choices(source: Arguments) -> tuple[dict[str, Any], dict[str, Any]]:
-    """What a source has as data, reward and template, and its other settings by dotted names."""
+    """Splits a source into its data, reward and template choices, and its other dotted settings."""
     settings = {name: x for name, x in source.items() if name not in ("_target_", "name", "weight")}
     choices: dict[str, Any] = {
         group: settings.pop(group)
@@ -238,7 +253,8 @@ def split_choices(source: Arguments) -> tuple[dict[str, Any], dict[str, Any]]:
         if group in settings and not isinstance(settings[group], dict)
     }
     choices |= settings.pop(CHOICES, {})
-    if "data" in choices and "_target_" in settings.get("data", ()):  # replaces a saved node
+    # A new choice of data replaces the data node from a saved config.
+    if "data" in choices and "_target_" in settings.get("data", ()):
         del settings["data"]
     if "template" in settings:
         settings["data.template"] = settings.pop("template")
@@ -253,10 +269,10 @@ def choice_settings(
     folder: Path,
     may_repeat: bool,
 ) -> dict[str, Any]:
-    """The settings of `rlzoo run` that choose the data, reward and template of a source.
+    """Returns the `rlzoo run` settings that select the data, reward and template of a source.
 
     Args:
-        may_repeat: see `save_rows`.
+        may_repeat: whether identical rows count as separate prompts. See `save_rows`.
     """
     chosen = only(choices, ["template"])
     if "data" in choices:
@@ -272,7 +288,8 @@ def choice_settings(
         raise UserError("its data is an object, which has a template. Pass template= to it.")
     reward = choices.get("reward")
     if reward is not None:
-        is_function = callable(reward) and not hasattr(reward, "deciding")  # no `WeightedReward`
+        # A `WeightedReward` is callable too, and is recognized by its attribute `deciding`.
+        is_function = callable(reward) and not hasattr(reward, "deciding")
         chosen |= reward_choice([reward] if is_function else reward, prefix=f"{key}_")
     return chosen
 
@@ -283,9 +300,11 @@ def source_data(key: str, data: Any, folder: Path, may_repeat: bool) -> dict[str
     if isinstance(data, list | tuple) and data and all(map(is_data_name, data)):
         return {"data": "file", "data.path": [*map(os.fspath, data)]}
     if is_rows(data):
-        from rlzoo.data.saved_rows import is_repeated, save_rows, to_table  # imports pyarrow
+        # Imported lazily: this module loads pyarrow.
+        from rlzoo.data.saved_rows import is_repeated, save_rows, to_table
 
-        # A few repeated rows are numbered anyway, in a column that a resumed run must keep.
+        # `save_rows` already numbers data that repeats only a few rows. `may_repeat` would number
+        # them in another column, but a resumed run must keep the same one.
         may_repeat = may_repeat and not is_repeated(to_table(data))
         return {"data": "file", "data.path": str(save_rows(data, folder, may_repeat))}
     chosen = data_choice(data)

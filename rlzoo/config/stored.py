@@ -1,8 +1,8 @@
-"""What a command may take from the settings of a stored run (docs/trust.md).
+"""Restricts what a command may import and call from a saved run's settings (docs/trust.md).
 
-Plain values stay plain. A stored name is imported and called only if it is one of rlzoo's
-components, is in one of the user's modules outside the stored folder, or has the interface that
-its place asks for.
+Plain values are never built into objects. A saved import path is imported and called in only three
+cases: it names one of rlzoo's components, it is in one of the user's modules outside the run's
+folder, or it has the interface that its setting requires.
 """
 
 import argparse
@@ -27,8 +27,10 @@ from rlzoo.utils.values import value_at
 
 log = logging.getLogger(__name__)
 
-IMPORT_PATH = re.compile(r"\w+(\.(?!__)\w+)+")  # without `package.__main__` and `function.__call__`
-# What conf/ names as `algo.optimizer` and `algo.scheduler`
+# Matches an import path, but not one with dunder parts such as `package.__main__` or
+# `function.__call__`.
+IMPORT_PATH = re.compile(r"\w+(\.(?!__)\w+)+")
+# Matches the targets that conf/ uses for `algo.optimizer` and `algo.scheduler`.
 OPTIMIZATION = re.compile(
     r"torch\.optim\.[A-Z]\w*"
     r"|(transformers|rlzoo\.learning\.optimization)\.get_\w+_schedule_with_warmup"
@@ -37,12 +39,13 @@ OPTIMIZATION = re.compile(
 
 @dataclass
 class StoredRun:
-    """The settings of a run that somebody else may have written.
+    """Safe access to the settings of a saved run, which somebody else may have written.
 
     Attributes:
-        settings: of `stored_settings`. Take from them with the methods, unless you only show them.
-        folder: that came with them; none of its modules is imported.
-        untrusted: whether to refuse all names outside rlzoo, and the code of a model.
+        settings: the result of `stored_settings`. Read it through the methods, unless you only
+            display it.
+        folder: the folder that the settings came from. No module in it is ever imported.
+        untrusted: whether to reject all import paths outside rlzoo, and a model's remote code.
     """
 
     settings: Mapping[str, Any] = field(default_factory=dict)
@@ -54,21 +57,21 @@ class StoredRun:
         return cls(latest_settings(run_dir), run_dir, untrusted)
 
     def value(self, key: str) -> Any:
-        """The plain value at a dotted key; None if there is none."""
+        """Returns the plain value at a dotted key, or None if there is none."""
         return without_calls(value_at(self.settings, key))
 
     def text(self, key: str) -> str | None:
-        """`value` for a name or a path."""
+        """Works like `value`, but requires a string, such as a name or a path."""
         value = self.value(key)
         if not isinstance(value, str | None):
             raise UserError(f"{self.folder} has the setting {key}={value!r:.80}, which is no text.")
         return value
 
     def component(self, key: str) -> dict[str, Any] | None:
-        """The node at a dotted key, which may be built; None if there is none.
+        """Returns the node at a dotted key once it is checked as safe to build, or None.
 
         Raises:
-            UserError: it names something that must not be called, or cannot be imported.
+            UserError: the node names something that must not be called, or that cannot be imported.
         """
         node = value_at(self.settings, key)
         if node is None:
@@ -81,7 +84,7 @@ class StoredRun:
 
     @cached_property
     def trust_remote_code(self) -> bool:
-        """Whether the model may run its own code; says so first."""
+        """Whether the model may run its own Python code. If so, a warning is logged first."""
         if self.untrusted or self.value("model.trust_remote_code") is not True:
             return False
         log.warning(
@@ -93,7 +96,7 @@ class StoredRun:
     def check_node(self, key: str, node: Mapping[str, Any]) -> None:
         for name_key, name, place in names_in(key, node):
             self.check_name(name_key, name, place)
-        # Positional arguments would pass by the checks of the named ones.
+        # Positional arguments would bypass the checks of the named arguments.
         if "_args_" in node and (self.untrusted or key == "environment"):
             raise self.refusal(f"{key}._args_", node["_args_"], "are arguments without names")
         if not self.untrusted:
@@ -122,7 +125,11 @@ class StoredRun:
             raise self.refusal(key, name, f"is no {place.noun}, nor in a module of your own")
 
     def may_call(self, target: Any, place: Place) -> bool:
-        """It counts where a target is defined, since every module has the names that it imports."""
+        """Returns whether `target` may be called as this kind of component.
+
+        The check uses the module that defines the target, not its import path, because a module
+        also exposes every name that it imports.
+        """
         while isinstance(target, partial):
             target = target.func
         module = str(getattr(target, "__module__", None))
@@ -139,7 +146,7 @@ class StoredRun:
 
 
 def mappings_in(key: str, value: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Each mapping in a value, at any depth, with its dotted key."""
+    """Yields each mapping in a value, at any depth, with its dotted key."""
     if isinstance(value, Mapping):
         yield key, value
         for name, item in value.items():
@@ -150,7 +157,7 @@ def mappings_in(key: str, value: Any) -> Iterator[tuple[str, Mapping[str, Any]]]
 
 
 def names_in(key: str, node: Mapping[str, Any]) -> Iterator[tuple[str, Any, Place]]:
-    """(key, name, place) of what building a node imports, without the nodes in it."""
+    """Yields (key, import path, kind) for everything a node imports, ignoring its nested nodes."""
     if "_target_" in node:
         yield f"{key}._target_", node["_target_"], place_of(key)
     if key != "environment":
@@ -159,14 +166,18 @@ def names_in(key: str, node: Mapping[str, Any]) -> Iterator[tuple[str, Any, Plac
     if target is not None and not is_node(target):
         yield f"{key}.target", target, AGENT if is_agent_node(node) else ENVIRONMENT_CLASS
     tools = node.get("tools") or []
-    for tool in tools if isinstance(tools, list) else [[tools]]:  # the latter is no name
+    # If `tools` is not a list, it is wrapped twice so that `check_name` rejects it.
+    for tool in tools if isinstance(tools, list) else [[tools]]:
         if not is_node(tool):
             yield f"{key}.tools", tool, TOOL
 
 
 def why_not_imported(path: str, folder: Path | None) -> str | None:
-    """Why a module on an import path must not be imported; None if all may be. Each package is
-    imported only after its check. Modules that the program has imported itself always may."""
+    """Explains why a module along an import path must not be imported, or returns None.
+
+    Each package is checked before it is imported. Modules that are already imported are always
+    allowed.
+    """
     parts = path.split(".")
     for end in range(1, len(parts) + 1):
         name = ".".join(parts[:end])
@@ -175,10 +186,12 @@ def why_not_imported(path: str, folder: Path | None) -> str | None:
         try:
             spec = find_spec(name)
         except ModuleNotFoundError as error:
-            if error.name == name:  # it is an attribute of a module
+            # This part of the path is an attribute of a module, not a submodule.
+            if error.name == name:
                 return None
             return f"cannot be imported: {describe_raised(error)}"
-        except Exception as error:  # whatever importing the package raises
+        except Exception as error:
+            # `find_spec` imports the parent package, which can raise anything.
             return f"cannot be imported: {describe_raised(error)}"
         if spec is None:
             return None
@@ -191,21 +204,23 @@ def why_not_imported(path: str, folder: Path | None) -> str | None:
 
 
 def came_with(file: Path, folder: Path) -> bool:
-    """Whether a file is in a folder, or is reached through it by a link."""
+    """Returns whether a file is inside a folder, or is reached through a symbolic link in it."""
     paths = [file, *file.absolute().parents]
     return any(path.resolve().is_relative_to(folder.resolve()) for path in paths)
 
 
 def is_users_module(name: str) -> bool:
     file = getattr(sys.modules.get(name), "__file__", None)
-    return is_user_code(file) if file else name == "__main__"  # a notebook has no file
+    # In a notebook, the module `__main__` has no file.
+    return is_user_code(file) if file else name == "__main__"
 
 
 def resumed_settings(content: Any, checkpoint: Path) -> dict[str, Any]:
-    """The settings in a checkpoint, from which a resume copies the values that nobody sets.
+    """Returns a checkpoint's settings, from which a resume copies values the user has not set.
 
-    The command line names the components, so only the groups themselves keep their `_target_`, and
-    the optimizer and schedule that conf/ gave to a released run.
+    Nested `_target_` nodes are removed, because the command line names the components. Only the
+    groups themselves keep theirs, and so do an optimizer and a schedule that conf/ gave to a run of
+    an earlier version.
     """
     stored = stored_settings(content, checkpoint)
     settings = {name: plain_arguments(group) for name, group in stored.items()}
@@ -225,8 +240,11 @@ def plain_arguments(node: Any) -> Any:
 def parse_with_untrusted(
     parser: argparse.ArgumentParser, arguments: Sequence[str]
 ) -> argparse.Namespace:
-    """Parses the arguments of a command that opens a run. It takes `untrusted=true` as
-    `rlzoo evaluate` does, which must never pass for a question or a folder."""
+    """Parses the arguments of a command that opens a run, and also accepts `untrusted=true`.
+
+    That is the form that `rlzoo evaluate` takes. It must never be mistaken for a positional
+    argument, such as a question or a folder.
+    """
     parser.add_argument(
         "--untrusted",
         action="store_true",

@@ -1,4 +1,4 @@
-"""`eval=FILE`: files of questions as suites."""
+"""Turns files of questions into evaluation suites, for `eval=FILE`."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -7,12 +7,15 @@ from pathlib import Path
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 
-ITEM = re.compile(r"""'[^']*'|"[^"]*"|[^,\[\]\s][^,\[\]]*""")  # of a list, or the whole value
+# Matches one item of a list, or the whole value if it is not a list.
+ITEM = re.compile(r"""'[^']*'|"[^"]*"|[^,\[\]\s][^,\[\]]*""")
 
 
 def expand_suite_files(overrides: Iterable[str]) -> Iterator[str]:
-    """Overrides with the files in `eval=FILE` and `eval=[FILE,NAME,...]` in the form that Hydra
-    takes. A single file is the suite `file`; several are named by their files."""
+    """Expands `eval=FILE` and `eval=[FILE,NAME,...]` into overrides that Hydra accepts.
+
+    A single file becomes the suite `file`. With several files, each suite is named after its file.
+    """
     for override in overrides:
         key, _, value = override.partition("=")
         is_choice = key == "eval" and not value.startswith("{")
@@ -35,7 +38,7 @@ def is_path(item: str) -> bool:
 
 
 def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
-    """The overrides for several files beside some suites of conf/eval."""
+    """Yields the overrides that add several files as suites, alongside suites from conf/eval."""
     names = [suite_name(file) for file in files]
     yield f"eval=[{','.join(suites)}]"
     for name, file in zip(names, files, strict=True):
@@ -48,6 +51,6 @@ def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
 
 
 def suite_name(file: str) -> str:
-    """The name of a file without its ending, as far as a key of the settings can hold it."""
+    """Returns a file's name without its extension, changed so that it is a valid settings key."""
     name = re.sub(r"[^A-Za-z0-9]+", "_", Path(file.removesuffix(".gz")).stem)
     return name if name[:1].isalpha() else f"file_{name}"

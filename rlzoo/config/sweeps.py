@@ -1,4 +1,4 @@
-"""What rlzoo adds to Hydra's `--multirun`, for any sweeper and launcher."""
+"""Extends Hydra's `--multirun`, in a way that works with any sweeper and launcher."""
 
 import tempfile
 from collections.abc import Iterator
@@ -22,16 +22,17 @@ from rlzoo.config.composition import expand_choices
 from rlzoo.errors import UserError
 from rlzoo.utils.own_files import move_aside
 
-SWEEP_FILE = "multirun.yaml"  # Hydra writes it
+# Hydra writes this file into the sweep's directory.
+SWEEP_FILE = "multirun.yaml"
 _failure_folder: ContextVar[Path | None] = ContextVar("failure_folder", default=None)
 
 
 class JobFailed(CompactHydraException):
-    """The result of a failed job. Hydra prints it without a stack trace."""
+    """The error of a failed sweep job. Hydra prints it without a stack trace."""
 
 
 class JobLoader(ConfigLoaderImpl):
-    """Composes a job as a single run is composed, so that a sweep can list classes and paths."""
+    """Composes each sweep job like a single run, so that sweeps can vary classes and paths."""
 
     def load_sweep_config(
         self, master_config: DictConfig, sweep_overrides: list[str]
@@ -43,17 +44,21 @@ class JobLoader(ConfigLoaderImpl):
         cfg = super().load_sweep_config(master_config, expanded)
         job = cfg.hydra.job
         listed = OverridesParser.create().parse_overrides(sweep_overrides)
-        with read_write(cfg.hydra):  # its folder is named by what the user has written
+        # Name the job's folder after the overrides as the user wrote them, not the expanded ones.
+        with read_write(cfg.hydra):
             job.override_dirname = get_overrides_dirname(listed, **job.config.override_dirname)
-            if is_search(cfg.hydra.sweeper):  # which may try the same values again
+            # A search may try the same values twice, so add the trial's number.
+            if is_search(cfg.hydra.sweeper):
                 job.override_dirname = f"trial=${{hydra.job.num}},{job.override_dirname}"
         return cfg
 
 
 class SweepCallback(Callback):
-    """Gives a sweep the `JobLoader`, and records its failed jobs; conf/train.yaml names it."""
+    """Installs `JobLoader` in a sweep, and records its failed jobs. conf/train.yaml enables it."""
 
-    folder: Path | None = None  # of `recording_failures`; launchers copy it with the callback
+    # The folder from `recording_failures`. It is an attribute because launchers copy the callback
+    # to their jobs.
+    folder: Path | None = None
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         self.folder = _failure_folder.get()
@@ -69,15 +74,18 @@ class SweepCallback(Callback):
 
 
 def keep_users_file(path: Path) -> None:
-    """Renames the file that Hydra is about to overwrite, unless it has Hydra's own settings."""
+    """Renames a file that Hydra is about to overwrite, unless Hydra wrote that file itself."""
     if path.is_file() and b"\n  sweeper:\n" not in path.read_bytes():
         move_aside(path)
 
 
 @contextmanager
 def recording_failures() -> Iterator[Path]:
-    """A folder that gets a file for each failed job, since jobs may run in other processes. For a
-    job on another machine, the sweeper's own error ends the command."""
+    """Yields a temporary folder in which each failed job writes a file.
+
+    Files are used because jobs may run in other processes. If a job fails on another machine, the
+    sweeper's own error ends the command.
+    """
     with tempfile.TemporaryDirectory(prefix="rlzoo-sweep-") as folder:
         token = _failure_folder.set(Path(folder))
         try:
@@ -87,20 +95,22 @@ def recording_failures() -> Iterator[Path]:
 
 
 def read_failures(folder: Path) -> list[str]:
-    """The directory and the message of each failed job, in the order of the jobs."""
+    """Returns the directory and error message of each failed job, in job order."""
     return [file.read_text("utf-8") for file in sorted(folder.iterdir())]
 
 
 def is_search(sweeper: DictConfig) -> bool:
-    """Whether a sweeper optimizes the result of its jobs, as Optuna's does."""
+    """Returns whether a sweeper optimizes the result of its jobs, as Optuna's does."""
     return "direction" in sweeper
 
 
 def maximize_by_default() -> None:
-    """Changes the default direction of Optuna's sweeper, since a job returns a score."""
-    Plugins.instance()  # the plugins store their defaults
+    """Makes Optuna's sweeper maximize by default, because a job returns a score."""
+    # Loading the plugins makes them register their default configs.
+    Plugins.instance()
     store = ConfigStore.instance()
-    with suppress(ConfigLoadError):  # the plugin is not installed
+    # Loading fails if the Optuna plugin is not installed.
+    with suppress(ConfigLoadError):
         sweeper = store.load("hydra/sweeper/optuna.yaml")
         sweeper.node.direction = "maximize"
         store.store(sweeper.name, sweeper.node, sweeper.group, sweeper.package, sweeper.provider)

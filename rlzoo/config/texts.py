@@ -1,8 +1,8 @@
-r"""Texts for prompts that contain `${`, such as the LaTeX `${1 \over 2}$`.
+r"""Escapes prompt texts that contain `${`, such as the LaTeX `${1 \over 2}$`.
 
-OmegaConf reads `${` as the start of a reference. Its escape, `\${`, is lost the first time that a
-configuration is resolved, and a run resolves it several times. A configuration therefore has an
-invisible character between `$` and `{`, which the class that reads the text removes.
+OmegaConf reads `${` as the start of a reference. Its own escape, `\${`, is lost the first time that
+a configuration is resolved, and a run resolves it several times. So the configuration stores an
+invisible character between `$` and `{`, and the class that reads the text removes it.
 """
 
 import re
@@ -14,20 +14,22 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.utils.values import ESCAPED, leaves
 
-TEXT_KEYS = ("system", "user_prefix", "user_suffix", "stop")  # last parts of their names
+# The settings that hold prompt texts, by the last component of their keys.
+TEXT_KEYS = ("system", "user_prefix", "user_suffix", "stop")
 OPENING = re.compile(r"\\\$\{|\$\{(?:(?P<resolver>[\w.]+):|\.*(?P<key>\w+)[\w.]*\})?")
 
 
 def escape(key: str, value: Any, roots: Collection[str]) -> Any:
-    """The value of a setting, in which only references to settings still begin with `${`.
+    """Escapes each `${` in a prompt text, unless it starts a reference to a setting or resolver.
 
     Args:
-        roots: the first parts of the names of all settings.
+        roots: the top-level names that the key of a setting can start with.
     """
 
     def replace(opening: re.Match[str]) -> str:
         name = opening["key"] or ""
-        is_relative = opening[0].startswith("${.") and name.isidentifier()  # not `${.5}`
+        # `${.key}` is a relative reference, but `${.5}` is not.
+        is_relative = opening[0].startswith("${.") and name.isidentifier()
         if name in roots or is_relative or OmegaConf.has_resolver(opening["resolver"]):
             return opening[0]
         return ESCAPED + opening[0].partition("{")[2]
@@ -48,7 +50,7 @@ def escape_config(cfg: DictConfig, roots: Collection[str]) -> None:
 
 
 def text(value: Any) -> str:
-    """A value as Hydra's override grammar has it."""
+    """Formats a value in Hydra's override grammar."""
 
     def quoted(item: Any) -> Any:
         if isinstance(item, Mapping):

@@ -1,6 +1,7 @@
-"""The arguments of Lightning's Trainer that are refused, in a configuration and in a program.
+"""Lists the arguments of Lightning's Trainer that rlzoo restricts, in configs and in Python.
 
-A configured run stops, validates and saves between rollout steps, so it refuses more of them.
+A run started from a config stops, validates and saves only between rollout steps, so it restricts
+more arguments than a user's own Trainer does.
 """
 
 from typing import Annotated, Any, Literal, NamedTuple
@@ -9,14 +10,16 @@ from rlzoo.utils.values import AtLeast1, Hint, InvalidValue, NonNegative, Precis
 
 
 class Fixed(NamedTuple):
-    """An argument that may have only some values."""
+    """A restriction of a Trainer argument to a few allowed values."""
 
     values: tuple[Any, ...]
-    advice: str  # what to use instead
-    in_programs: bool = False  # whether a program's own Trainer is held to them too
+    advice: str  # what the error tells the user to use instead
+    # Whether the restriction also applies to a Trainer that the user constructs.
+    in_programs: bool = False
 
 
-# Without these, Lightning's defaults would apply, which do not work with rlzoo.
+# The `trainer` node must have these keys, because Lightning's defaults for them do not work with
+# rlzoo.
 REQUIRED = (
     "strategy",
     "accelerator",

@@ -1,4 +1,4 @@
-"""Finds the user's own code behind import paths, by reading files: nothing is imported."""
+"""Finds the user code behind import paths by parsing source files, without importing them."""
 
 import ast
 import importlib.util
@@ -13,21 +13,26 @@ from functools import cache, lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-ALL = "*"  # among the used names of a module
+# As a used name, this means that all names of a module are used.
+ALL = "*"
 SCRIPT = "__main__"
 PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
-DYNAMIC = {ALL, "globals", "eval", "exec"}  # with these, any name of a module may be used
+# Code that mentions one of these names may use any name in its module.
+DYNAMIC = {ALL, "globals", "eval", "exec"}
 
 
 def used_code(import_paths: Iterable[str]) -> dict[str, str]:
-    """The code that some classes and functions use, without comments and layout, by module.
+    """Returns the source that the given classes and functions use, by module.
 
-    It follows names within a module and imports of other modules, but not of rlzoo and installed
-    packages. So a new class beside a reward function is no part of that function's code. Of the
-    script that runs only definitions count, since its other statements are the run itself.
+    Comments and formatting are removed.
+
+    It follows names within a module and imports of other user modules, but not imports of rlzoo or
+    installed packages. So adding a class next to a reward function does not change that function's
+    code. In the running script only definitions count, because its other statements start the run.
 
     Args:
-        import_paths: MODULE.NAME; texts that name no module of the user are left out.
+        import_paths: paths of the form MODULE.NAME. Strings that do not name a user module are
+            ignored.
     """
     modules: dict[str, ModuleCode] = {}
     find = cache(find_top_module)
@@ -47,16 +52,18 @@ def used_code(import_paths: Iterable[str]) -> dict[str, str]:
 
 
 class ModuleCode:
-    """The statements of a module that some of its names need.
+    """Collects the top-level statements of a module that the requested names depend on.
 
-    A statement that may do more than define a name is always needed, unless it is of the script.
+    A statement that may do more than define a name is always included, except in the running
+    script.
     """
 
     def __init__(self, source: bytes, is_script: bool) -> None:
         self.source = source
         self.statements = parse(source)
         self.used: set[int] = set()
-        self.unused: dict[str | None, list[int]] = {}  # by the name that they define
+        # The indices of the statements not yet used, by the name that they define.
+        self.unused: dict[str | None, list[int]] = {}
         for index, statement in enumerate(self.statements or ()):
             name = defined_name(statement)
             if is_script and name is None:
@@ -64,7 +71,7 @@ class ModuleCode:
             self.unused.setdefault(name, []).append(index)
 
     def use(self, name: str) -> Iterator[ast.stmt]:
-        """Adds the statements that a name needs, and yields those that are new."""
+        """Marks the statements that `name` depends on as used, and yields the new ones."""
         pending = [None, name]
         while pending:
             needed = pending.pop()
@@ -84,7 +91,7 @@ class ModuleCode:
 
 @lru_cache(maxsize=64)
 def parse(source: bytes) -> list[ast.stmt] | None:
-    """The statements of a module; None if it has an error, which its import reports."""
+    """Returns a module's statements, or None for a syntax error, which importing it reports."""
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):
@@ -93,7 +100,10 @@ def parse(source: bytes) -> list[ast.stmt] | None:
 
 
 def script_source(names: Iterable[str]) -> bytes:
-    """The file of the running program. A notebook has none, but may have some definitions."""
+    """Returns the source of the running script.
+
+    A notebook has no source file, so the result is then the available definitions of `names`.
+    """
     script = sys.modules[SCRIPT]
     with suppress(OSError, TypeError):
         return Path(inspect.getfile(script)).read_bytes()
@@ -105,7 +115,7 @@ def script_source(names: Iterable[str]) -> bytes:
 
 
 def split_path(path: str, find: Callable[[str], Path | None]) -> tuple[str, Path | None, str]:
-    """The module of an import path, its file if it is the user's, and the name in that module."""
+    """Splits an import path into module, file and name. The file is None unless it is user code."""
     top, *rest = path.split(".")
     location = find(top)
     if location is None:
@@ -122,27 +132,30 @@ def split_path(path: str, find: Callable[[str], Path | None]) -> tuple[str, Path
 
 
 def find_top_module(name: str) -> Path | None:
-    """The file or folder of a module or package of the user; None for any other."""
+    """Returns the file or folder of a top-level user module or package, and None for others."""
     if name in ("rlzoo", SCRIPT) or not name.isidentifier():
         return None
     try:
         spec = PathFinder.find_spec(name, [os.getcwd()])
-        if spec is None or not spec.has_location:  # a mere folder yields to other packages
+        # A folder without `__init__.py` has lower priority than a real package of the same name.
+        if spec is None or not spec.has_location:
             spec = importlib.util.find_spec(name) or spec
-    except ValueError:  # a module that was made in memory
+    except ValueError:
+        # `find_spec` raises ValueError for a module that was created in memory.
         return None
     if spec is None:
         return None
     location = Path(next(iter(spec.submodule_search_locations or ()), spec.origin or ""))
     is_standard = location.is_relative_to(sysconfig.get_path("stdlib"))
     is_installed = is_standard or not PACKAGE_FOLDERS.isdisjoint(location.parts)
-    is_installed = is_installed or any(location.parent.glob("*.dist-info"))  # by `pip --target`
+    # A .dist-info folder next to the module means that `pip --target` installed it.
+    is_installed = is_installed or any(location.parent.glob("*.dist-info"))
     is_python = location.is_absolute() and (location.is_dir() or location.suffix == ".py")
     return location if is_python and not is_installed else None
 
 
 def split_statement(statement: ast.stmt) -> list[ast.stmt]:
-    """An import as one for each name; nothing for a docstring and for what only a script runs."""
+    """Splits an import into one statement per name, and drops docstrings and `__main__` blocks."""
     match statement:
         case ast.Import():
             return [ast.Import([alias]) for alias in statement.names]
@@ -156,7 +169,10 @@ def split_statement(statement: ast.stmt) -> list[ast.stmt]:
 
 
 def defined_name(statement: ast.stmt) -> str | None:
-    """The name that a statement defines; None if it may do more, as a decorator that registers."""
+    """Returns the name that a statement defines, or None if it may also have side effects.
+
+    For example, a decorator may register the function that it decorates.
+    """
     match statement:
         case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
             return None if statement.decorator_list else statement.name
@@ -168,7 +184,7 @@ def defined_name(statement: ast.stmt) -> str | None:
 
 
 def imported_paths(statement: ast.stmt, package: str) -> Iterator[str]:
-    """The import path of all that a statement imports, also within functions."""
+    """Yields the path of everything that a statement imports, including inside functions."""
     for node in ast.walk(statement):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)

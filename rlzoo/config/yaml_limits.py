@@ -1,4 +1,4 @@
-"""Checks users' YAML files against the limits for settings, before they are loaded."""
+"""Checks that a user's YAML settings file is within the size limits, before it is loaded."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -22,19 +22,24 @@ def read_yaml_bytes(file: Path) -> bytes:
 
 
 def valid_events(content: str | bytes) -> Iterator[yaml.Event]:
-    """Yields the parser's events up to the first error, which the loader will report."""
+    """Yields the YAML parser's events up to the first syntax error, which the loader reports
+    later.
+    """
     with suppress(yaml.YAMLError):
         yield from yaml.parse(content, yaml.SafeLoader)
 
 
 def check_yaml(content: str | bytes, file: Path) -> None:
-    """Raises a UserError if YAML exceeds the limits, where an alias counts as what it repeats.
+    """Raises a UserError if YAML exceeds the limits, counting each alias as its expanded content.
 
-    The parser's events need no recursion, and expand no alias.
+    It works on the parser's events, so it needs no recursion and never expands an alias.
     """
-    anchors: dict[str | None, tuple[int, int, int]] = {}  # levels, values and size of each
-    opened: list[tuple[str | None, int, int]] = []  # anchor, and the values and size before it
-    deepest = [0]  # the greatest depth so far in the document, and in each open collection
+    # For each anchor: its levels of nesting, its number of values and its size.
+    anchors: dict[str | None, tuple[int, int, int]] = {}
+    # For each open list or mapping: its anchor, and the number of values and the size before it.
+    opened: list[tuple[str | None, int, int]] = []
+    # The greatest depth so far, in the whole document and in each open list or mapping.
+    deepest = [0]
     num_values = 0
     size = 0
     for event in valid_events(content):

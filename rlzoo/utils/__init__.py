@@ -1,4 +1,5 @@
-"""Small tools that know nothing of training: seeds, ranks, retries and the types of settings.
+"""Small helpers that are independent of training: seeds, ranks, retries and setting types.
 
-Begin with `values.py` for the types in signatures, and with `ranks.py` for several processes.
+Start reading at `values.py` for the types in signatures, or at `ranks.py` for communication between
+processes.
 """

@@ -1,7 +1,7 @@
-"""Tells a rank that has failed whether the others wait for it in an exchange of objects.
+"""Lets a failed rank find out whether the other ranks are waiting in an `all_gather` of objects.
 
-Only then can it send them its error. They may instead wait in a collective of tensors, such as the
-gathering of sharded weights, which it can no longer join.
+Only in such an exchange can it send them its error. They may instead be waiting in a tensor
+collective, such as the gathering of sharded weights, which the failed rank can no longer join.
 """
 
 import time
@@ -9,17 +9,20 @@ from contextlib import suppress
 
 from torch.distributed import Store  # type: ignore[attr-defined]  # public, but not in its stubs
 
-PATIENCE_SECONDS = 30.0  # that a rank with an error waits for the others
+# How long a rank with an error waits for the other ranks to reach the next exchange.
+PATIENCE_SECONDS = 30.0
 POLL_SECONDS = 0.02
-LEFT = -1  # in place of the number of an exchange
+# A rank publishes this instead of an exchange number once it no longer takes part.
+LEFT = -1
 
 
 class Attendance:
-    """Keeps the number of each rank's latest exchange in the store of the process group."""
+    """Publishes how many object exchanges each rank has entered, in the process group's store."""
 
     def __init__(self) -> None:
-        self.store: Store | None = None  # None unless a run of several ranks is training
-        self.keys: list[str] = []  # by rank
+        # The store is None except while a run with several ranks is training.
+        self.store: Store | None = None
+        self.keys: list[str] = []  # the store key of each rank
         self.rank = 0
         self.num_exchanges = 0
 
@@ -43,7 +46,7 @@ class Attendance:
         """Returns whether all ranks reach this rank's next exchange in time.
 
         Raises:
-            RuntimeError: the process that holds the store has ended.
+            RuntimeError: the process that hosts the store has exited.
         """
         if self.store is None:
             return False
@@ -58,7 +61,8 @@ class Attendance:
 
     def _publish(self, number: int) -> None:
         if self.store is not None:
-            with suppress(RuntimeError):  # the next exchange reports a lost connection
+            # A lost connection is ignored here, because the next exchange reports it.
+            with suppress(RuntimeError):
                 self.store.set(self.keys[self.rank], str(number))
 
 

@@ -1,4 +1,7 @@
-"""A failure in cleaning up is a warning: it hides no earlier error and leaves nothing else open."""
+"""Turns errors during cleanup into warnings.
+
+Such an error then neither hides an earlier error nor prevents the rest of the cleanup.
+"""
 
 import logging
 from collections.abc import Iterator
@@ -11,7 +14,7 @@ log = logging.getLogger(__name__)
 
 @contextmanager
 def warn_on_error(action: str) -> Iterator[None]:
-    """Logs an error of the block as one of `action`, and goes on."""
+    """Catches an error in the block, logs it as a warning about `action`, and continues."""
     try:
         yield
     except (Exception, SystemExit) as error:

@@ -1,4 +1,4 @@
-"""Ranks and launchers: which process of a run this is, and checks before processes are started."""
+"""Finds this process's rank under each launcher, and checks the setup before processes start."""
 
 import atexit
 import contextlib
@@ -13,17 +13,24 @@ from typing import Any
 from rlzoo.errors import UserError
 from rlzoo.utils.targets import Node
 
-DRIVER = Path("/sys/module/nvidia/version")  # such as 580.65.06
-MIN_DRIVER = {12: 525, 13: 580}  # by major version of CUDA; NVIDIA's release notes
-STORE_TIMEOUT = 120.0  # seconds for torchrun's processes to meet
+# This file holds the NVIDIA driver's version, such as 580.65.06.
+DRIVER = Path("/sys/module/nvidia/version")
+# The minimum driver version for each major CUDA version, from NVIDIA's release notes.
+MIN_DRIVER = {12: 525, 13: 580}
+# How many seconds torchrun's processes wait for each other in its store.
+STORE_TIMEOUT = 120.0
 TORCHRUN = ("TORCHELASTIC_RUN_ID", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
-OUTPUTS = Path("outputs")  # as run_dir in conf/train.yaml
-MAX_JOB_NAME = 200  # bytes of a folder's name; file systems allow 255, and loggers add to it
-_chosen_names: list[str] = []  # by `run_name` in this process
+# The default parent of run directories. It must match `run_dir` in conf/train.yaml.
+OUTPUTS = Path("outputs")
+# The maximum length of a sweep job's folder name, in bytes. File systems allow 255, and loggers
+# append to the name.
+MAX_JOB_NAME = 200
+# The names that `run_name` has returned in this process.
+_chosen_names: list[str] = []
 
 
 def why_no_cuda() -> str | None:
-    """Why torch cannot use a GPU, and what to do; None if it can."""
+    """Explains why torch cannot use a GPU and how to fix it, or returns None if it can."""
     import torch
 
     if torch.cuda.is_available():
@@ -52,7 +59,7 @@ def why_no_cuda() -> str | None:
 
 
 def driver_version(file: Path) -> str | None:
-    """The version of NVIDIA's driver; None if none is loaded."""
+    """Returns the version of the NVIDIA driver, or None if no driver is loaded."""
     try:
         return file.read_text().strip()
     except OSError:
@@ -60,22 +67,28 @@ def driver_version(file: Path) -> str | None:
 
 
 def is_first() -> bool:
-    """Whether this process will be rank 0, by the variables of its launcher."""
+    """Returns whether this process is or will be rank 0, based on its environment variables."""
     if (rank := launchers_rank()) is not None:
         return rank == "0"
     return all(os.environ.get(name, "0") == "0" for name in ("NODE_RANK", "LOCAL_RANK"))
 
 
 def launchers_rank() -> str | None:
-    """This process's rank by torchrun, srun or another launcher; None under Lightning's own.
-    `check_launcher` refuses variables that another program left."""
+    """Returns the rank that torchrun, srun or another external launcher gave this process.
+
+    It is None under Lightning's own launcher. `check_launcher` rejects variables that are left over
+    from another program.
+    """
     if srun_ranks() and not under_torchrun():
         return os.environ["SLURM_PROCID"]
     return os.environ.get("RANK")
 
 
 def log_name() -> str:
-    """This process's log file: log.txt for rank 0, else log.rankN.txt or log.nodeN.rankM.txt."""
+    """Returns this process's log file name: log.txt, log.rankN.txt or log.nodeN.rankM.txt.
+
+    Rank 0 writes log.txt.
+    """
     if is_first():
         return "log.txt"
     if (rank := launchers_rank()) is not None:
@@ -89,33 +102,43 @@ def under_torchrun() -> bool:
 
 
 def slurm_tasks() -> int:
-    """Tasks of this SLURM step, or job; 1 outside SLURM."""
+    """Returns the number of tasks in this SLURM step or job, or 1 outside SLURM."""
     return int(os.environ.get("SLURM_NTASKS", 1))
 
 
 def in_slurm_step() -> bool:
-    """Whether srun started this process itself, not a shell that it was started from."""
-    step = os.environ.get("SLURM_STEP_ID", "")  # a batch script has none, or a negative number
+    """Returns whether srun started this process as a task, and not an interactive shell around
+    it.
+    """
+    # In a batch script, the step id is missing or negative.
+    step = os.environ.get("SLURM_STEP_ID", "")
     return step.isdecimal() and "SLURM_PROCID" in os.environ and not in_slurm_shell()
 
 
 def in_slurm_shell() -> bool:
-    """Whether this process was started by hand in a shell on a compute node (srun --pty, salloc).
-    Lightning tests for the same two names."""
+    """Returns whether this process runs in an interactive SLURM shell (srun --pty, salloc).
+
+    Lightning checks for the same two job names.
+    """
     named = os.environ.get("SLURM_JOB_NAME") in ("bash", "interactive")
-    started = "SLURM_STEP_ID" in os.environ and slurm_tasks() > 1  # `srun bash job.sh`
+    # `srun bash job.sh` also names the job "bash", but is not interactive.
+    started = "SLURM_STEP_ID" in os.environ and slurm_tasks() > 1
     return "SLURM_PTY_PORT" in os.environ or (named and not started)
 
 
 def srun_ranks() -> bool:
-    """Whether srun started all ranks of this run. In a step with one task, rlzoo starts them."""
+    """Returns whether srun started all ranks.
+
+    If it starts only one task, rlzoo starts the ranks.
+    """
     return in_slurm_step() and slurm_tasks() > 1
 
 
 def run_name() -> str:
-    """Default name of a run's directory, the same on every rank: a date and time, or a SLURM job.
+    """Returns the default name of a run's directory: a date and time, or a SLURM job id.
 
-    The name stays the same if SLURM requeues the job or torchrun restarts the processes.
+    The name is the same on every rank. It also stays the same if SLURM requeues the job or torchrun
+    restarts the processes.
     """
     if "RLZOO_RUN_NAME" in os.environ:
         name = os.environ["RLZOO_RUN_NAME"]
@@ -130,9 +153,10 @@ def run_name() -> str:
 
 
 def unused_name() -> str:
-    """A date and time, with a number if another run started in the same second.
+    """Returns the date and time as a name, with a number if another run started in the same second.
 
-    Creates the directory, which only one process can do, and removes it at exit if it is empty.
+    It reserves the name by creating the directory, which only one process can do. The directory is
+    removed at exit if it is still empty.
     """
     name = time = datetime.now().strftime("%Y-%m-%d/%H-%M-%S")
     for i in itertools.count(2):
@@ -141,7 +165,8 @@ def unused_name() -> str:
         except FileExistsError:
             name = f"{time}-{i}"
         except OSError:
-            break  # `run_dir.claim` reports the problem
+            # `run_dir.claim` reports the error later.
+            break
         else:
             atexit.register(remove_unused, (OUTPUTS / name).absolute())
             break
@@ -156,8 +181,10 @@ def remove_unused(folder: Path) -> None:
 
 
 def agreed_through_store() -> str:
-    """The name that rank 0 chose first, from the store of torchrun's agent, which outlives the
-    processes."""
+    """Returns the run name that rank 0 chose, shared through the store of torchrun's agent.
+
+    The store outlives the worker processes, so the first name is kept after a restart.
+    """
     from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, not in __all__
 
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
@@ -173,26 +200,27 @@ def agreed_through_store() -> str:
     )
     key = "rlzoo/run_name"
     if is_first():
-        store.compare_set(key, "", unused_name())  # sets what is not set yet
+        # `compare_set` writes the name only if the key is not set yet.
+        store.compare_set(key, "", unused_name())
     return store.get(key).decode()
 
 
 def chosen_name(run_dir: str) -> str | None:
-    """The name that `run_name` gave this directory; None if the user named it."""
+    """Returns the name that `run_name` gave this directory, or None if the user named it."""
     return next((name for name in _chosen_names if run_dir.endswith(name)), None)
 
 
 def check_processes(trainer: Node, sweep: bool, run_dir: str = "") -> None:
-    """Checks devices and launcher before any process is started.
+    """Checks the devices and the launcher before any process is started.
 
     Args:
-        trainer: of a configuration that `check_settings` has accepted.
+        trainer: the `trainer` node of a configuration that `check_settings` has accepted.
         sweep: whether this process runs the jobs of a sweep one after another.
-        run_dir: of a run that is about to start.
+        run_dir: the directory of the run that is about to start.
 
     Raises:
-        UserError: devices are missing or unusable, the launcher started another number of
-            processes, a port is in use, or a sweep would start itself again in each process.
+        UserError: devices are missing or unusable, the launcher started the wrong number of
+            processes, a port is in use, or a sweep would restart itself in each process.
     """
     import torch
 
@@ -220,10 +248,10 @@ def check_processes(trainer: Node, sweep: bool, run_dir: str = "") -> None:
 
 
 def check_launcher(devices: int, nodes: int, run_dir: str = "") -> None:
-    """Raises a UserError if the launcher's processes are not those of the configuration.
+    """Raises a UserError if the launcher's processes do not match the configured devices and nodes.
 
     Args:
-        run_dir: of a run that is about to start.
+        run_dir: the directory of the run that is about to start.
     """
     configured = f"trainer.devices={devices} times trainer.num_nodes={nodes}"
     if under_torchrun():
@@ -261,12 +289,12 @@ def check_launcher(devices: int, nodes: int, run_dir: str = "") -> None:
 
 
 def check_variables(devices: int, nodes: int) -> None:
-    """Raises a UserError if variables such as RANK do not fit the configuration.
+    """Raises a UserError if environment variables such as RANK do not match the configuration.
 
-    For runs that neither torchrun nor srun started. Lightning sets the variables of the processes
-    that it starts; on several machines the user sets NODE_RANK. Other launchers set RANK:
-    Kubeflow's PyTorchJob, deepspeed, a script. With variables that another program left, this
-    process would write nothing, or wait for ranks that do not exist.
+    This check is for runs that neither torchrun nor srun started. Lightning sets the variables for
+    the processes that it starts, and on several machines the user sets NODE_RANK. Other launchers,
+    such as Kubeflow's PyTorchJob, deepspeed or a script, set RANK. With variables left over from
+    another program, this process would write no files, or would wait for ranks that do not exist.
     """
     size = devices * nodes
     given = os.environ
@@ -310,12 +338,14 @@ def check_variables(devices: int, nodes: int) -> None:
 
 
 def check_port() -> None:
-    """Raises a UserError if the port of rank 0 is in use: the others would wait half an hour."""
+    """Raises a UserError if rank 0's port is in use, since other ranks would wait half an hour."""
     port = os.environ.get("MASTER_PORT")
     if port is None and srun_ranks():
-        port = str(15000 + int(os.environ["SLURM_JOB_ID"][-4:]))  # Lightning's choice
+        # Lightning derives the port from the SLURM job id in this way.
+        port = str(15000 + int(os.environ["SLURM_JOB_ID"][-4:]))
     if port is None:
-        return  # Lightning looks for a free one
+        # Without MASTER_PORT, Lightning finds a free port itself.
+        return
     with socket.socket() as server:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -332,7 +362,10 @@ def port_in_use(port: str) -> str:
 
 
 def job_name(number: int, overrides: str) -> str:
-    """Name of a sweep's job folder: its overrides, with its number if they are not a valid name."""
+    """Returns a sweep job's folder name, which is made from its overrides.
+
+    If they are not a valid folder name, they are cleaned up and prefixed with the job's number.
+    """
     if overrides and "/" not in overrides and len(overrides.encode()) <= MAX_JOB_NAME:
         return overrides
     varied = overrides.replace("/", "-").encode()[:MAX_JOB_NAME].decode(errors="ignore")
@@ -340,9 +373,10 @@ def job_name(number: int, overrides: str) -> str:
 
 
 def cluster_plugins() -> list[Any]:
-    """Lightning's environment plugin for the launcher of this run.
+    """Returns Lightning's cluster environment plugin for this run's launcher.
 
-    Lightning's requeueing under SLURM is off, because it saves inside a rollout step.
+    Lightning's automatic SLURM requeueing is disabled, because it would save a checkpoint in the
+    middle of a rollout step.
     """
     from lightning.fabric.plugins.environments.cluster_environment import ClusterEnvironment
     from lightning.fabric.plugins.environments.kubeflow import KubeflowEnvironment
@@ -358,10 +392,13 @@ def cluster_plugins() -> list[Any]:
         environment = SLURMEnvironment(auto_requeue=False)
     elif "RANK" not in os.environ or os.environ.get("WORLD_SIZE", "1") == "1":
         environment = LightningEnvironment()
-    elif "LOCAL_RANK" in os.environ:  # deepspeed's launcher, or a script
+    elif "LOCAL_RANK" in os.environ:
+        # DeepSpeed's launcher or a script has set torchrun's variables.
         environment = TorchElasticEnvironment()
-    else:  # Kubeflow's PyTorchJob
+    else:
+        # Kubeflow's PyTorchJob sets RANK without LOCAL_RANK.
         environment = KubeflowEnvironment()
-    # Lightning reads the rank from any launcher's variables, also those of another program.
+    # Correct the rank that `rank_zero_only` uses. Lightning reads it from any launcher's variables,
+    # even those left over from another program.
     setattr(rank_zero_only, "rank", int(not is_first()))  # noqa: B010 (untyped)
     return [environment]

@@ -1,5 +1,7 @@
-"""Event loops in threads, for coroutines that synchronous code awaits. The calling thread may have
-a running loop of its own, as in a notebook."""
+"""Runs asyncio event loops in background threads, so synchronous code can wait for coroutines.
+
+The calling thread may already run a loop of its own, as in a notebook.
+"""
 
 import asyncio
 import os
@@ -13,27 +15,30 @@ from rlzoo.utils.thread_device import current_gpu, select_gpu
 
 T = TypeVar("T")
 
-_shared: dict[tuple[str, int], Any] = {}  # by name and process: a fork has none of the threads
+# The shared loops, by name and process id. The id is needed because a forked process inherits none
+# of the threads.
+_shared: dict[tuple[str, int], Any] = {}
 _lock = threading.Lock()
 
 
 class LoopThread:
-    """An event loop in a thread that does not keep the process alive."""
+    """An asyncio event loop in a daemon thread, which does not keep the process alive."""
 
     def __init__(self, name: str) -> None:
         self.loop = self.make_loop()
         self.is_closed = False
         self._gpu: int | None = None
-        self._has_stopped = False  # which follows when the loop is free
+        # This becomes true after `close`, as soon as the loop gets to run `_stop`.
+        self._has_stopped = False
         self.thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.thread.start()
 
     @classmethod
     def shared(cls, name: str) -> Self:
-        """The loop of this name in the process; a new one if it has been closed.
+        """Returns this process's loop with this name, and creates it if missing or closed.
 
-        It outlives a run, because the locks and clients that a program keeps are bound to the loop
-        that first used them.
+        The loop outlives a run, because asyncio locks and clients that a program keeps are bound to
+        the loop that first used them.
         """
         key = name, os.getpid()
         with _lock:
@@ -46,7 +51,10 @@ class LoopThread:
         return asyncio.new_event_loop()
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
-        """Runs a coroutine with the caller's GPU, which may be another one in a later run."""
+        """Schedules a coroutine on the loop, with the caller's GPU as the current device.
+
+        The GPU is selected on every call, because a later run may use another one.
+        """
         self.call_soon(self._use_gpu, current_gpu())
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
@@ -54,12 +62,12 @@ class LoopThread:
         self.loop.call_soon_threadsafe(function, *arguments)
 
     def close(self) -> None:
-        """Cancels all tasks and ends the thread, as soon as the loop is free."""
+        """Cancels all tasks and ends the thread, as soon as no task is blocking the loop."""
         self.is_closed = True
         self.call_soon(self._stop)
 
     def _use_gpu(self, index: int | None) -> None:
-        """Selects it here, and in the threads of `asyncio.to_thread`."""
+        """Selects a GPU in the loop's thread and in the threads of `asyncio.to_thread`."""
         if index != self._gpu:
             self._gpu = index
             select_gpu(index)
@@ -74,6 +82,7 @@ class LoopThread:
         with asyncio.Runner(loop_factory=lambda: self.loop):
             asyncio.set_event_loop(self.loop)
             while not self._has_stopped:
-                # A task that raises these leaves the loop; whoever awaits it gets them too
+                # A task that raises one of these exceptions stops `run_forever`, so restart the
+                # loop. The code that awaits the task still gets the exception.
                 with suppress(SystemExit, KeyboardInterrupt):
                     self.loop.run_forever()

@@ -1,9 +1,9 @@
 """Keeps Python's garbage collector away from the objects that large libraries create on import.
 
 PyTorch, Lightning, transformers and vLLM create a million objects that live as long as the process.
-Each full collection spends half a second on them, and so does each of those at the exit.
-`gc.freeze` hides them from the collector. A frozen reference cycle is never freed, so only a
-command of rlzoo freezes anything: a program that imports rlzoo keeps its collector as it is.
+Every full collection spends half a second on them, including the collections at exit. `gc.freeze`
+hides them from the collector. A frozen reference cycle is never freed, so only rlzoo's own commands
+freeze objects. A program that imports rlzoo keeps its collector unchanged.
 """
 
 import atexit
@@ -23,7 +23,7 @@ _is_command: ContextVar[bool] = ContextVar("is_command", default=False)
 
 @contextmanager
 def command_process() -> Iterator[None]:
-    """Declares that the process exists to run one command of rlzoo, and exits after it."""
+    """Declares that this process runs only one rlzoo command and then exits."""
     atexit.unregister(prepare_exit)
     atexit.register(prepare_exit)
     token = _is_command.set(True)
@@ -35,8 +35,10 @@ def command_process() -> Iterator[None]:
 
 @contextmanager
 def large_imports() -> Iterator[None]:
-    """Pauses the collector of a `command_process`, and freezes all objects at the end if anything
-    was imported. Does nothing in any other process."""
+    """Pauses garbage collection during the block, and freezes all objects if it imported anything.
+
+    It does nothing outside a `command_process`.
+    """
     if not _is_command.get() or not gc.isenabled():
         yield
         return
@@ -52,10 +54,10 @@ def large_imports() -> Iterator[None]:
 
 
 def prepare_exit() -> None:
-    """Spares the interpreter the seconds in which it would free the libraries object by object.
+    """Speeds up the exit by seconds, by not freeing the libraries' objects one at a time.
 
-    The user's own modules may rely on that, for example to close an archive that they have left
-    open. If there are any, the process exits as every Python program does.
+    User modules may rely on that cleanup, for example to close an archive that they left open. So
+    if any are loaded, the process exits normally.
     """
     if has_user_modules():
         gc.unfreeze()
@@ -68,13 +70,13 @@ def prepare_exit() -> None:
 
 def has_user_modules() -> bool:
     modules = [module for name, module in sys.modules.copy().items() if name != "__main__"]
-    # `getattr` would make a lazy module import its parts.
+    # Read `__dict__` directly, because `getattr` would make a lazy module import its submodules.
     files = [getattr(module, "__dict__", {}).get("__file__") for module in reversed(modules)]
     return any(isinstance(file, str) and is_user_code(file) for file in files)
 
 
 def flush_open_files() -> None:
-    """Writes what files have buffered, since a frozen file is never closed."""
+    """Flushes all open buffered files, because a frozen file object is never closed."""
     for thing in gc.get_objects():
         if type(thing) in BUFFERED_FILES:
             with suppress(ValueError, OSError):  # The file is closed, or its reader is gone.

@@ -1,6 +1,7 @@
-"""The limits of nesting and size for what users give as files or rows (docs/data.md).
+"""Limits on the nesting and size of the files and rows that users provide (docs/data.md).
 
-They lie above what real data has. Within them, code may recurse into a row and search its texts.
+The limits are higher than real data needs. Within them, code can safely recurse into a row and
+search its texts.
 """
 
 import json
@@ -11,18 +12,21 @@ MAX_DEPTH = 100
 
 
 class Excess(NamedTuple):
-    """A limit that something exceeds."""
+    """Describes a limit that an input exceeds."""
 
-    description: str  # It follows the name of what is too large: "has more than ...".
-    is_nesting: bool  # Too deep a row is invalid, and too large a row is too long.
+    # The text that follows the input's name in an error message: "has more than ...".
+    description: str
+    # Whether the nesting limit was exceeded. A row that is nested too deeply counts as invalid,
+    # while one that is too large counts as too long.
+    is_nesting: bool
 
 
 class InputLimits(NamedTuple):
-    """How deep and how large something may be."""
+    """The maximum nesting depth, number of values and size for one kind of input."""
 
     subject: str  # What an error calls the limited thing, such as "a row".
-    depth: int  # levels of lists and objects
-    values: int  # elements of all lists and objects
+    depth: int  # levels of nested lists and objects
+    values: int  # total elements in all lists and objects
     size: int  # bytes in a file, or characters of a text
     unit: str = "bytes"
 
@@ -43,18 +47,23 @@ class InputLimits(NamedTuple):
         return Excess(f"has more than {amount}, the limit for {self.subject}", True)
 
 
-# A row has room for embedded images, and for the tests of a program.
+# The limits for a data row leave room for embedded images and for a program's test cases.
 ROW = InputLimits("a row", MAX_DEPTH, 5_000_000, 256_000_000)
-# This applies to each cell that is tokenized or searched. It has room for about 5 million tokens.
+# These limits apply to each cell that is tokenized or searched. They allow about 5 million tokens.
 TEXT = InputLimits("a text", MAX_DEPTH, 200_000, 20_000_000, "characters")
-# A reader stops at a line or a JSON document that is larger, and does not look for its end.
+# A reader gives up on a line or JSON document that exceeds these limits, without looking for its
+# end.
 DOCUMENT = InputLimits("what is read at once", MAX_DEPTH, 20_000_000, 512_000_000)
-# OmegaConf needs many stack frames for each level, and Hydra parses values slowly.
+# The limits for settings are low, because OmegaConf needs many stack frames per level and Hydra
+# parses values slowly.
 SETTINGS = InputLimits("settings", 32, 20_000, 1_000_000)
 
 
 class OverLimit(ValueError):
-    """A reader cannot go on. The message has the line or row, and the caller adds the file."""
+    """Raised when an input exceeds a limit and cannot be read further.
+
+    The message names the line or row, and the caller adds the file name.
+    """
 
     @classmethod
     def at(cls, place: str, excess: Excess) -> "OverLimit":
@@ -64,10 +73,10 @@ class OverLimit(ValueError):
 def find_excess(
     value: Any, limits: InputLimits, size_of: Callable[[Any], int] = len
 ) -> Excess | None:
-    """Measures a value level by level, without recursion, until it exceeds a limit.
+    """Returns the first limit that a value exceeds, or None. It does not use recursion.
 
     Args:
-        size_of: gives the size of a text or of bytes.
+        size_of: a function that returns the size of a string or of bytes.
     """
     level = [value]
     depth = 0
@@ -96,7 +105,7 @@ def load_json(text: str, **options: Any) -> Any:
     """Parses the JSON in a cell as `json.loads` does, within the limits of a row.
 
     Raises:
-        OverLimit: it exceeds one. This is a ValueError, as for invalid JSON.
+        OverLimit: the value exceeds a limit. This is a ValueError, like the error for invalid JSON.
     """
     try:
         value = json.loads(text, **options)

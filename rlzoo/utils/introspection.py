@@ -1,4 +1,4 @@
-"""The arguments of a class: which it takes, whether their values fit, and which an object got."""
+"""Inspects, validates and records the constructor arguments of classes."""
 
 import copy
 import dataclasses
@@ -18,30 +18,36 @@ from rlzoo.utils.weak_cache import weak_cache
 Class = TypeVar("Class", bound=type)
 Declared = TypeVar("Declared", bound=Declaration)
 
-RECORD = "_constructor_arguments"  # the attribute that `constructor_arguments` reads
-DEFAULTS = "_default_arguments"  # the attribute that `defaulted_arguments` reads
-IS_CHECKED = "checks_arguments"  # the attribute that `is_checked` reads
+# The instance attribute that stores the arguments for `constructor_arguments`.
+RECORD = "_constructor_arguments"
+# The instance attribute that stores, for `defaulted_arguments`, which arguments were omitted.
+DEFAULTS = "_default_arguments"
+# The attribute that marks a constructor as validating its arguments, for `is_checked`.
+IS_CHECKED = "checks_arguments"
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 def constructor_signature(cls: type) -> Signature:
-    """The signature of a class, in which `*args` and `**kwargs` are replaced by the arguments of
-    the next constructor in the method resolution order.
+    """Returns a class's constructor signature, including the arguments that it inherits.
 
-    An argument has the default of the first constructor that names it, and the first annotation
-    that there is. `*args` and `**kwargs` remain if the last constructor has them too.
+    `*args` and `**kwargs` are replaced by the arguments of the next constructor in the method
+    resolution order.
+
+    Each argument gets its default from the first constructor that names it, and its annotation from
+    the first that annotates it. `*args` and `**kwargs` remain if the last constructor has them too.
     """
     own, *inherited = [*constructors(cls)] or [[]]
     for parent in inherited:
         if not any(parameter.kind in VARIADIC for parameter in own):
             break
         own = merged(own, parent)
-    # Without validation, since an argument with a default may precede a required one of a parent.
+    # Skip Signature's validation, because an argument with a default may come before a parent's
+    # required argument.
     return Signature(own, __validate_parameters__=False)
 
 
 def constructors(cls: type) -> Iterator[list[Parameter]]:
-    """The parameters, without `self`, of each `__init__` that a class or an ancestor defines."""
+    """Yields the parameters, without `self`, of each `__init__` of a class and its ancestors."""
     for ancestor in cls.__mro__[:-1]:
         if "__init__" not in vars(ancestor):
             continue
@@ -51,7 +57,10 @@ def constructors(cls: type) -> Iterator[list[Parameter]]:
 
 
 def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
-    """The parameters of a constructor that passes its `*args` and `**kwargs` on to a parent."""
+    """Merges the parameters of a constructor with those of the parent that gets its `**kwargs`.
+
+    The same applies to `*args`.
+    """
     kinds = {parameter.kind for parameter in own}
     passes_args = Parameter.VAR_POSITIONAL in kinds
     passes_kwargs = Parameter.VAR_KEYWORD in kinds
@@ -74,7 +83,9 @@ def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
 def reachable_kind(
     parameter: Parameter, by_position: bool, by_name: bool
 ) -> inspect._ParameterKind | None:
-    """How a caller can give a parent's parameter through a subclass; None if there is no way."""
+    """Returns the kind that a parent's parameter has in a subclass, or None if it is
+    unreachable.
+    """
     if parameter.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL):
         return parameter.kind if by_position else None
     if parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
@@ -83,8 +94,10 @@ def reachable_kind(
 
 
 class ReadableSignature(Signature):
-    """Prints an argument a line, with its default. Annotations with their bounds are too long to
-    read, and docstrings explain the values."""
+    """A signature that prints one argument per line, with its default but no annotation.
+
+    Annotations with bounds are too long to read, and the docstrings explain the values.
+    """
 
     def format(self, **_: Any) -> str:
         lines = []
@@ -105,28 +118,34 @@ def readable(signature: Signature) -> Signature:
 
 
 class ClassSignature:
-    """As `__signature__` of a class, has `help` and `inspect.signature` show
-    `constructor_signature` for the class and all its subclasses."""
+    """A `__signature__` descriptor that makes `help` and `inspect.signature` show inherited
+    arguments.
+
+    It returns `constructor_signature` for the class and for each of its subclasses.
+    """
 
     def __get__(self, instance: object, owner: type) -> Signature | None:
         return readable(constructor_signature(owner)) if instance is None else None
 
 
 def checked(cls: Class) -> Class:
-    """Has the constructor that a class defines check, convert and record its arguments."""
+    """Decorates a class so that its constructor validates, converts and records its arguments."""
     return checks_arguments(records_arguments(cls))
 
 
 def records_arguments(cls: Class) -> Class:
-    """Has the constructor that a class defines keep its arguments for `constructor_arguments`."""
+    """Decorates a class so that its constructor records its arguments for
+    `constructor_arguments`.
+    """
     wrap_constructor(cls, record_call)
     return cls
 
 
 def checks_arguments(cls: Class) -> Class:
-    """Has the constructor that a class defines get its arguments from `check_arguments`.
+    """Decorates a class so that its constructor's arguments pass through `check_arguments`.
 
-    Without it, an argument belongs to its class, whatever an ancestor means by its name.
+    The constructor of an undecorated subclass is not checked, because it may give an argument
+    another meaning than an ancestor does.
     """
     wrap_constructor(cls, convert_call)
     if "__init__" in vars(cls):
@@ -141,7 +160,7 @@ def is_checked(constructor: Callable[..., None]) -> bool:
 def wrap_constructor(
     cls: type, prepare: Callable[[object, Callable[..., None], inspect.BoundArguments], None]
 ) -> None:
-    """Calls `prepare(instance, constructor, call)` before the constructor that a class defines."""
+    """Wraps a class's own constructor so that `prepare(instance, constructor, call)` runs first."""
     constructor = vars(cls).get("__init__")
     if constructor is None:
         return
@@ -154,12 +173,14 @@ def wrap_constructor(
         except TypeError:
             call = None
         if call is None:
-            constructor(self, *args, **kwargs)  # raises the error, with the name of the class
+            # The arguments do not match. Calling the constructor raises a TypeError that names the
+            # class.
+            constructor(self, *args, **kwargs)
             return
         prepare(self, constructor, call)
         constructor(*call.args, **call.kwargs)
 
-    # For `help`, and for `inspect.getfullargspec`, as in Lightning
+    # This signature is shown by `help`, and read by `inspect.getfullargspec`, which Lightning uses.
     vars(construct)["__signature__"] = readable(signature)
     type.__setattr__(cls, "__init__", construct)
 
@@ -168,7 +189,8 @@ def convert_call(
     instance: object, constructor: Callable[..., None], call: inspect.BoundArguments
 ) -> None:
     call.arguments.update(check_arguments(type(instance), constructor, call.arguments))
-    if not dataclasses.is_dataclass(instance):  # its attributes are its fields
+    # Dataclasses are skipped, so that their only attributes are their fields.
+    if not dataclasses.is_dataclass(instance):
         is_unset = vars(instance).setdefault(DEFAULTS, {})
         for name in call.signature.parameters:
             is_unset.setdefault(name, name not in call.arguments)
@@ -185,10 +207,10 @@ def record_call(
 def check_arguments(
     owner: Callable[..., Any], constructor: Callable[..., Any], arguments: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """The arguments of a function or constructor of rlzoo, converted to their annotations.
+    """Validates the arguments of a function or constructor, and converts them to their types.
 
     Args:
-        owner: the class or function that was called, for the message.
+        owner: the class or function that was called, which the error message names.
 
     Raises:
         UserError: a value does not fit its annotation.
@@ -202,7 +224,9 @@ def check_arguments(
 
 
 def check_argument(label: str, annotation: Any, value: object) -> Any:
-    """`rlzoo.utils.values.convert_argument`, with a UserError that begins with a label."""
+    """Calls `rlzoo.utils.values.convert_argument`, and raises errors as a UserError with
+    `label`.
+    """
     try:
         return convert_argument(annotation, value)
     except WrongValueError as problem:
@@ -211,12 +235,12 @@ def check_argument(label: str, annotation: Any, value: object) -> Any:
 
 @weak_cache
 def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
-    """The types of named arguments, with their bounds."""
+    """Returns each named argument's type with its bounds, but without rlzoo's declarations."""
     return {name: without_declarations(x) for name, x in whole_annotations(constructor).items()}
 
 
 def declared_by(function: Callable[..., Any], kind: type[Declared]) -> dict[str, Declared]:
-    """The declarations of one kind in the signature of a function, by the argument's name."""
+    """Returns the declarations of type `kind` in a function's annotations, by argument name."""
     return {
         name: declaration
         for name, annotation in whole_annotations(function).items()
@@ -227,7 +251,10 @@ def declared_by(function: Callable[..., Any], kind: type[Declared]) -> dict[str,
 
 @weak_cache
 def whole_annotations(constructor: Callable[..., None]) -> dict[str, Any]:
-    """The annotations of named arguments, without those that only a type checker can evaluate."""
+    """Returns the evaluated annotations of named arguments, skipping any that fail to evaluate.
+
+    Those use names that only a type checker can see.
+    """
     names = getattr(inspect.unwrap(constructor), "__globals__", {})
     annotations = {}
     for name, parameter in inspect.signature(constructor).parameters.items():
@@ -241,7 +268,7 @@ def whole_annotations(constructor: Callable[..., None]) -> dict[str, Any]:
 
 
 def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:
-    """The arguments of a method's call, without `self` and `*args`, with those in `**kwargs`."""
+    """Returns a call's arguments by name, including `**kwargs` but not `self` or `*args`."""
     values: dict[str, Any] = {}
     for name, parameter in list(call.signature.parameters.items())[1:]:
         if parameter.kind is Parameter.VAR_KEYWORD:
@@ -252,7 +279,9 @@ def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:
 
 
 def running_calls(instance: object) -> Iterator[tuple[Callable[..., None], dict[str, Any]]]:
-    """Each constructor that is building an object, with its named arguments; innermost first."""
+    """Yields each `__init__` of `instance` on the call stack, with its arguments, innermost
+    first.
+    """
     by_code: dict[CodeType | None, Callable[..., None]] = {}
     for ancestor in type(instance).__mro__[:-1]:
         if "__init__" in vars(ancestor):
@@ -268,7 +297,7 @@ def running_calls(instance: object) -> Iterator[tuple[Callable[..., None], dict[
 
 
 def running_arguments(instance: object) -> dict[str, Any]:
-    """The named arguments, defaults included, of the constructors that are building an object.
+    """Returns the named arguments, with defaults, of all running `__init__` calls of `instance`.
 
     As in Lightning's `save_hyperparameters`, a subclass's value replaces that of its parent.
     """
@@ -279,18 +308,20 @@ def running_arguments(instance: object) -> dict[str, Any]:
 
 
 def record_arguments(instance: object, arguments: Mapping[str, Any]) -> None:
-    """Keeps the arguments of a constructor; those that an outer one has kept stay as they are."""
-    if dataclasses.is_dataclass(instance):  # its fields are its arguments
+    """Stores constructor arguments on an instance, keeping any that a subclass stored first."""
+    # A dataclass needs no record, because its fields are its arguments.
+    if dataclasses.is_dataclass(instance):
         return
     record = vars(instance).setdefault(RECORD, {})
     record |= {name: described(x) for name, x in arguments.items() if name not in record}
 
 
 def constructor_arguments(instance: object) -> dict[str, Any]:
-    """The arguments that an object was built with, defaults included; {} if it kept none.
+    """Returns the arguments that an object was built with, or {} if it did not record them.
 
-    These are the arguments that its class takes, as `rlzoo.utils.values.described` gives them:
-    plain values, with a text such as `<function my_reward>` for each object.
+    The result has the arguments that the object's class accepts, including defaults. They are in
+    the form of `rlzoo.utils.values.described`: plain values, with a text such as `<function
+    my_reward>` in place of each object.
     """
     if dataclasses.is_dataclass(instance):
         names = [field.name for field in dataclasses.fields(instance) if field.init]
@@ -302,14 +333,19 @@ def constructor_arguments(instance: object) -> dict[str, Any]:
 
 
 def defaulted_arguments(instance: object) -> set[str]:
-    """The arguments that neither the caller nor a subclass has passed to the first constructor of
-    rlzoo that names them."""
+    """Returns the names of the arguments that were left at their defaults.
+
+    That means that neither the caller nor a subclass passed them to the first rlzoo constructor
+    that names them.
+    """
     return {name for name, is_unset in vars(instance).get(DEFAULTS, {}).items() if is_unset}
 
 
 def unset_arguments(instance: object, cls: type) -> list[str]:
-    """The arguments that nobody passed to the constructor of a `checked` class of rlzoo, and whose
-    attributes still have their defaults."""
+    """Returns the arguments of `cls` that were not passed, and whose attributes are unchanged.
+
+    `cls` must be an rlzoo class that is decorated with `checked`.
+    """
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
     names = defaulted_arguments(instance) & parameters.keys() if isinstance(instance, cls) else ()
     return [name for name in names if getattr(instance, name, None) == parameters[name].default]

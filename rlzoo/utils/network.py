@@ -1,4 +1,4 @@
-"""The network interface by which other machines reach this one."""
+"""Finds the network interface through which other machines can reach this one."""
 
 import logging
 import os
@@ -13,18 +13,21 @@ log = logging.getLogger(__name__)
 
 
 def set_gloo_interface(main_address: str) -> None:
-    """Keeps gloo off the loopback in a run on several machines, unless the user has chosen.
+    """Stops gloo from using the loopback interface in a run on several machines.
 
-    gloo listens at the address of the machine's name. Debian and Ubuntu often resolve that name to
-    127.0.1.1, and gloo also takes the loopback if the name has no address here.
+    An interface that the user has chosen is kept.
+
+    gloo listens on the address that the hostname resolves to. Debian and Ubuntu often resolve it to
+    127.0.1.1. gloo also falls back to the loopback if the hostname has no address on this machine.
 
     Args:
-        main_address: MASTER_ADDR of the run.
+        main_address: the run's MASTER_ADDR.
     """
     if os.environ.get("GLOO_SOCKET_IFNAME") or is_loopback(main_address):
         return
     route_address = None
-    with suppress(OSError):  # the process group reports an address that it cannot reach
+    # If the address is unreachable, the process group reports that later.
+    with suppress(OSError):
         route_address = source_address(main_address)
     interface = choose_interface(interface_addresses(), host_addresses(), route_address)
     if interface is not None:
@@ -35,12 +38,12 @@ def set_gloo_interface(main_address: str) -> None:
 def choose_interface(
     interfaces: Mapping[str, str], name_addresses: Sequence[str], route_address: str | None
 ) -> str | None:
-    """Returns the interface for gloo, or None if gloo's own choice is sound or there is no other.
+    """Returns the interface for gloo, or None if gloo's default works or nothing better exists.
 
     Args:
-        interfaces: the name of the interface by each address of this machine.
-        name_addresses: what the machine's name resolves to, in order.
-        route_address: the address from which this machine reaches the main one.
+        interfaces: the interface name for each IP address of this machine.
+        name_addresses: the addresses that the hostname resolves to, in order.
+        route_address: the local address from which this machine reaches the main machine.
     """
     usable = {address: name for address, name in interfaces.items() if is_reachable(address)}
     bindable = [x for x in name_addresses if x in interfaces or is_loopback(x)]
@@ -48,12 +51,13 @@ def choose_interface(
         return None
     if route_address is not None and route_address in usable:
         return usable[route_address]
-    # The main machine reaches its own name through the loopback, so it has no route to go by.
+    # The main machine reaches its own name through the loopback, so its route does not help. Take
+    # the first usable interface.
     return next(iter(usable.values()), None)
 
 
 def is_loopback(host: str) -> bool:
-    """Tells whether an address or a name means the local machine, whichever machine reads it."""
+    """Returns whether a host is a loopback address or "localhost"."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -61,12 +65,14 @@ def is_loopback(host: str) -> bool:
 
 
 def is_reachable(address: str) -> bool:
-    """Tells whether other machines can use an IP address of this one."""
+    """Returns whether other machines could reach an IP address: it is not loopback or
+    link-local.
+    """
     return not (is_loopback(address) or ip_address(address).is_link_local)
 
 
 def interface_addresses() -> dict[str, str]:
-    """Returns the name of the interface by each IP address, for the interfaces that are up."""
+    """Maps each IP address of the active network interfaces to the interface's name."""
     active = {name for name, status in psutil.net_if_stats().items() if status.isup}
     return {
         entry.address: name
@@ -77,7 +83,7 @@ def interface_addresses() -> dict[str, str]:
 
 
 def host_addresses() -> list[str]:
-    """Returns the addresses of this machine's name, which may have none."""
+    """Returns the addresses that this machine's hostname resolves to, which may be none."""
     try:
         entries = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
     except OSError:
@@ -86,7 +92,7 @@ def host_addresses() -> list[str]:
 
 
 def source_address(host: str | None, family: int = socket.AF_UNSPEC) -> str:
-    """Returns this machine's address as a host sees it. No packet is sent to that host.
+    """Returns the local address that this machine uses to reach `host`, without sending a packet.
 
     Raises:
         OSError: the name does not resolve, or there is no route to it.

@@ -1,16 +1,20 @@
-"""The limit on the open files of this process, among which each connection counts."""
+"""Raises this process's limit on open files, which network connections count towards."""
 
 import resource
 from contextlib import suppress
 
 
 def allow_open_files(count: int) -> int:
-    """Raises the limit as far as the system allows, and returns how many of `count` it allows."""
+    """Tries to raise the limit on open files to `count`, and returns how many are allowed.
+
+    The result is at most `count`.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= count:
         return count
     wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
-    with suppress(ValueError, OSError):  # macOS has a further limit
+    # macOS has an additional limit below the hard limit.
+    with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         return wanted
     return soft

@@ -1,16 +1,18 @@
-"""Tells a failure of a network, a server or the machine from one that the policy has caused.
+"""Distinguishes failures of a network, a server or the machine from errors the policy caused.
 
-Classes are recognized by their names, so that no client library has to be imported.
+Exception classes are recognized by name, so that no client library has to be imported.
 """
 
 import errno
 from collections.abc import Callable, Mapping
 
-TEMPORARY_STATUSES = frozenset({408, 429, *range(500, 600)})  # timeout, rate limit, server errors
-# Also credentials, payment and a proxy's credentials. The policy's text can cause the other
-# statuses below 500, such as 400, 403 and 404.
+# The HTTP statuses for a timeout, a rate limit and server errors.
+TEMPORARY_STATUSES = frozenset({408, 429, *range(500, 600)})
+# Failed authentication (401), payment (402) and proxy authentication (407) are outages too. The
+# other statuses below 500, such as 400, 403 and 404, can be caused by the policy's text.
 HTTP_STATUSES = TEMPORARY_STATUSES | {401, 402, 407}
-GRPC_CODES = frozenset(  # those that gRPC's gateways map to the statuses above
+# The gRPC status codes that gRPC's gateways map to the HTTP statuses above.
+GRPC_CODES = frozenset(
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED"}
     | {"INTERNAL", "UNKNOWN", "UNIMPLEMENTED", "DATA_LOSS"}
 )
@@ -18,7 +20,8 @@ ERRNOS = frozenset(
     {errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET, errno.EHOSTDOWN, errno.EHOSTUNREACH}
     | {errno.EADDRNOTAVAIL, errno.ENOTCONN, errno.EMFILE, errno.ENFILE, errno.ENOSPC, errno.EDQUOT}
 )
-# Base classes in any package: Python's own, requests, redis, botocore, and API clients like openai
+# Exception base classes with these names are outages in any package, such as Python itself,
+# requests, redis, botocore, and API clients like openai.
 CLASSES = frozenset({"ConnectionError", "APIConnectionError", "APITimeoutError", "RateLimitError"})
 HTTPX = ("TimeoutException", "NetworkError", "RemoteProtocolError", "ProxyError")
 CLASSES_BY_PACKAGE = {
@@ -42,13 +45,14 @@ CLASSES_BY_PACKAGE = {
 
 
 def is_outage(error: BaseException, unless: Callable[[BaseException], bool] | None = None) -> bool:
-    """Whether an exception is a failure of something other than the policy.
+    """Returns whether an exception is an infrastructure failure, and not the policy's fault.
 
-    An exception that says nothing itself is an outage if its cause is one, or the exception during
-    whose handling it was raised, or any member of its group. `raise ... from None` hides the cause.
+    If the exception itself is inconclusive, its cause, its context and the members of its exception
+    group are checked too. `raise ... from None` hides the cause.
 
     Args:
-        unless: true for exceptions that are no outage, whatever has caused them.
+        unless: a function that returns True for exceptions that are never outages, whatever caused
+            them.
     """
     pending = [error]
     visited = set()
@@ -71,13 +75,16 @@ def is_outage(error: BaseException, unless: Callable[[BaseException], bool] | No
 
 
 def http_status(error: BaseException) -> int | None:
-    """The status with which a server has refused a request; None for other exceptions."""
-    if not isinstance(error, Exception):  # SystemExit has a `code` too
+    """Returns the HTTP error status that an exception carries, or None if it has none."""
+    # Exclude SystemExit, whose `code` is not an HTTP status.
+    if not isinstance(error, Exception):
         return None
     response = getattr(error, "response", None)
-    if isinstance(response, Mapping) and "ResponseMetadata" in response:  # botocore
+    # botocore stores the status in a dict.
+    if isinstance(response, Mapping) and "ResponseMetadata" in response:
         return as_status(response["ResponseMetadata"].get("HTTPStatusCode"))
-    # `code` comes last: google's clients have only that, and aiohttp warns if it is read
+    # `code` is tried last: Google's clients have only that attribute, but aiohttp warns if it is
+    # read.
     for name in ("status_code", "status", "code"):
         for holder in (error, response):
             if isinstance(status := getattr(holder, name, None), int):
@@ -90,7 +97,7 @@ def as_status(value: object) -> int | None:
 
 
 def grpc_code(error: BaseException) -> str | None:
-    """The name of the status of a failed gRPC call; None for other exceptions."""
+    """Returns the status name of a failed gRPC call, or None for other exceptions."""
     code = getattr(error, "code", None) if ("grpc", "RpcError") in base_classes(error) else None
     return str(code().name) if callable(code) else None
 
@@ -105,13 +112,14 @@ def is_transport_error(error: BaseException) -> bool:
 
 
 def base_classes(error: BaseException) -> list[tuple[str, str]]:
-    """(package, name) of the class of an exception and of its bases."""
+    """Returns (package, name) for an exception's class and each of its base classes."""
     return [(base.__module__.partition(".")[0], base.__name__) for base in type(error).__mro__]
 
 
 def causes(error: BaseException) -> list[BaseException]:
     context = None if error.__suppress_context__ else error.__context__
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    reason = getattr(error, "reason", None)  # of urllib's URLError and urllib3's MaxRetryError
+    # urllib's URLError and urllib3's MaxRetryError store their cause in `reason`.
+    reason = getattr(error, "reason", None)
     candidates = (error.__cause__, context, reason, *members)
     return [candidate for candidate in candidates if isinstance(candidate, BaseException)]

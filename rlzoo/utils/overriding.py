@@ -1,7 +1,7 @@
-"""Tells whether a hook is overridden, by comparing it with that of the base class.
+"""Detects whether a hook is overridden, by comparing it with the base class's method.
 
-Where a class is defined does not matter: GRPO overrides `compute_advantages` as a user's class
-does.
+It does not matter where a class is defined: GRPO overrides `compute_advantages` just as a user's
+class would.
 """
 
 import inspect
@@ -14,17 +14,19 @@ _defaults: WeakSet[Any] = WeakSet()
 
 
 def default_hooks(definition: Definition) -> Definition:
-    """Declares a base class, with whose hooks those of its subclasses are compared.
+    """Marks a class as a base class, whose hooks are the defaults that `overrides` compares with.
 
-    On a method, it declares an override that rlzoo may treat like the default. Such a method
-    keeps all properties of the default that `overrides` is asked about this hook for.
+    On a method, it marks an override that rlzoo may treat as the default. Such a method must keep
+    every property of the default hook that the callers of `overrides` rely on.
     """
     _defaults.add(definition)
     return definition
 
 
 def is_base_class(cls: type) -> bool:
-    """Returns whether a class is declared as one, or is one that Lightning offers to subclass."""
+    """Returns whether a class is marked with `default_hooks`, or is a public Lightning base
+    class.
+    """
     # Imported lazily: the command line checks its settings without PyTorch.
     from lightning import pytorch
 
@@ -37,7 +39,9 @@ def class_of(owner: object) -> type:
 
 
 def default_hook(owner: object, hook: str) -> Any:
-    """Returns the hook that an object or class has if no override counts; None if there is none."""
+    """Returns the default implementation of a hook for an object or class, or None if it has
+    none.
+    """
     for cls in class_of(owner).__mro__:
         method = vars(cls).get(hook)
         if (inspect.isfunction(method) and method in _defaults) or is_base_class(cls):
@@ -46,12 +50,12 @@ def default_hook(owner: object, hook: str) -> Any:
 
 
 def overrides(owner: object, hook: str) -> bool:
-    """Returns whether an object or class has another hook than its base class."""
+    """Returns whether an object or class overrides a hook of its base class."""
     return inspect.getattr_static(class_of(owner), hook, None) is not default_hook(owner, hook)
 
 
 def added_classes(owner: object) -> list[type]:
-    """Returns the classes of an object that its base class does not have, mixins included."""
+    """Returns the classes in an object's MRO that are not in its base class's, including mixins."""
     classes = class_of(owner).__mro__
     base = next(filter(is_base_class, classes), object)
     return [cls for cls in classes if cls not in base.__mro__]

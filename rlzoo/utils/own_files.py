@@ -1,12 +1,13 @@
-"""The rule that rlzoo removes and overwrites only what it wrote.
+"""Ensures that rlzoo removes and overwrites only files that it wrote itself.
 
-A folder that rlzoo writes to has a record, `.rlzoo-files`, with the names that rlzoo has written
-there. A command calls `require_own` before it starts, and writes through `reserve` or `own_write`.
-A name is recorded before its file appears, so a killed command leaves no unrecorded file.
+Each folder that rlzoo writes to has a record, `.rlzoo-files`, which lists the names that rlzoo has
+written there. A command calls `require_own` before it starts, and writes through `reserve` or
+`own_write`. A name is recorded before its file appears, so a killed command leaves no unrecorded
+file.
 
-Files that people edit, such as settings, tables and reports, are recorded with a digest, and an
-edit makes them the user's. Folders and files that grow are recorded by name. Names are relative,
-so the record stays valid in a copy of the folder.
+Files that people may edit, such as settings, tables and reports, are recorded with a digest. Once
+edited, such a file counts as the user's. Folders and growing files are recorded by name only. Names
+are relative, so the record stays valid in a copy of the folder.
 """
 
 import fcntl
@@ -25,7 +26,8 @@ from rlzoo.errors import UserError, atomic_write
 log = logging.getLogger(__name__)
 
 RECORD = ".rlzoo-files"
-# These two stand in a line of the record in place of a digest.
+# In a line of the record, these two values take the place of a digest: any content counts as
+# rlzoo's, or the file was removed.
 ANY_CONTENT = "any"
 REMOVED = "removed"
 
@@ -37,15 +39,15 @@ def has_record(folder: Path) -> bool:
 def read_record(folder: Path) -> dict[str, list[str]]:
     """Returns the digests of each name that rlzoo has written in a folder, the latest one first.
 
-    The digest before the latest one still counts, since a process may be killed after it has
-    recorded a file and before it has replaced it.
+    The previous digest is still accepted, because a process may be killed after it has recorded a
+    new version of a file but before it has replaced the file.
     """
     lines = (folder / RECORD).read_bytes().splitlines() if has_record(folder) else []
     if not lines:
         return {name: [ANY_CONTENT] for name in released_files(folder)}
     digests: dict[str, list[str]] = {}
     for line in lines:
-        # A full disk may have cut a line off.
+        # Skip invalid lines, because a full disk may have cut a line off.
         with suppress(ValueError, TypeError):
             name, digest = json.loads(line)
             digests[name] = [] if digest == REMOVED else [digest, *digests.get(name, [])[:1]]
@@ -53,7 +55,7 @@ def read_record(folder: Path) -> dict[str, list[str]]:
 
 
 def record(folder: Path, name: str, digest: str = ANY_CONTENT) -> None:
-    """Adds a name to the record of a folder."""
+    """Records that rlzoo writes the file or subfolder `name` in `folder`."""
     append_entry(folder, read_record(folder), name, digest)
 
 
@@ -61,14 +63,15 @@ def append_entry(folder: Path, digests: dict[str, list[str]], name: str, digest:
     """Appends a line to the record, unless it would change nothing.
 
     Args:
-        digests: the result of `read_record`. A new record takes over its files, which are those of
-            a released version.
+        digests: the result of `read_record`. If the record is new, these are the files of an
+            earlier rlzoo version, and they are added to it.
     """
     if digests.get(name, [REMOVED])[0] == digest:
         return
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / RECORD).open("a", encoding="utf-8") as file:
-        # Appending is not atomic on NFS, and some file systems have no locks.
+        # Lock the file, because appending is not atomic on NFS. Errors are ignored, because some
+        # file systems have no locks.
         with suppress(OSError):
             fcntl.flock(file, fcntl.LOCK_EX)
         is_new = file.seek(0, os.SEEK_END) == 0
@@ -83,19 +86,21 @@ def file_digest(path: Path) -> str:
 
 
 def has_content(path: Path) -> bool:
-    """Tells whether a path is a file, a link to no folder, or a folder that is not empty."""
+    """Returns whether a path is a file, a non-empty folder, or a link that is not to a folder."""
     return any(path.iterdir()) if path.is_dir() else os.path.lexists(path)
 
 
 def is_unedited(folder: Path, name: str) -> bool:
-    """Tells whether a file has a digest that was recorded for it."""
+    """Returns whether a file's content matches a digest that was recorded for it."""
     digests = read_record(folder).get(name)
     path = folder / name
     return digests is not None and path.is_file() and file_digest(path) in digests
 
 
 def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
-    """Returns those names under which a folder has something that rlzoo did not write."""
+    """Returns those `names` that exist in `folder` but were not written by rlzoo, or were
+    edited.
+    """
     # The record is read last, because another rank may record a file and write it meanwhile.
     existing = [name for name in names if has_content(folder / name)]
     digests = read_record(folder) if existing else {}
@@ -104,15 +109,15 @@ def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
 
 
 def is_own(folder: Path, name: str) -> bool:
-    """Tells whether a folder has something of this name that rlzoo wrote."""
+    """Returns whether `name` exists in `folder` and was written by rlzoo."""
     return has_content(folder / name) and not foreign_files(folder, [name])
 
 
 def require_own(folder: Path, names: Iterable[str], setting: str | None = None) -> None:
-    """Raises a UserError if rlzoo did not write what a folder has under one of these names.
+    """Raises a UserError if any of `names` exists in `folder` and was not written by rlzoo.
 
     Args:
-        setting: the setting or flag with which the user can choose another place.
+        setting: the setting or flag with which the user can choose another location.
     """
     if foreign := foreign_files(folder, names):
         pronoun = "it" if len(foreign) == 1 else "them"
@@ -128,7 +133,7 @@ def reserve(folder: Path, name: str) -> Path:
     """Records a file or folder that the caller is about to write, and returns its path.
 
     Raises:
-        UserError: there is one that rlzoo did not write.
+        UserError: the name already exists, and rlzoo did not write it.
     """
     require_own(folder, [name])
     record(folder, name)
@@ -137,10 +142,10 @@ def reserve(folder: Path, name: str) -> Path:
 
 @contextmanager
 def own_write(folder: Path, name: str) -> Iterator[Path]:
-    """Works as `atomic_write`, and records the file with its digest.
+    """Works like `atomic_write`, and also records the file with its digest.
 
     Raises:
-        UserError: there is such a file that rlzoo did not write, or that was edited since.
+        UserError: the file exists, and rlzoo did not write it or it has been edited since.
     """
     require_own(folder, [name])
     with atomic_write(folder / name) as partial:
@@ -155,7 +160,7 @@ def write_text(folder: Path, name: str, text: str) -> None:
 
 
 def remove_own(folder: Path, name: str) -> None:
-    """Removes a file if rlzoo wrote it, and forgets its name."""
+    """Removes a file if rlzoo wrote it, and marks it as removed in the record."""
     if not foreign_files(folder, [name]):
         digests = read_record(folder)
         (folder / name).unlink(missing_ok=True)

@@ -1,7 +1,7 @@
-"""Private names of other libraries, which any of their releases may rename.
+"""Guards the use of other libraries' private attributes, which any release may rename.
 
-Reading such a name fails by itself once it is gone. Assigning to it, or overriding it in a
-subclass, would have no effect and raise nothing, so these uses check it first.
+Reading a renamed attribute fails with an error anyway. But assigning to it, or overriding it in a
+subclass, would silently have no effect. So these uses first check that it exists.
 """
 
 from typing import Any
@@ -10,7 +10,7 @@ from rlzoo.errors import UserError
 
 
 def changed_library(library: str, change: str) -> UserError:
-    """The error for a version of a library that does not work as rlzoo expects."""
+    """Returns the error for a library version that does not work as rlzoo expects."""
     return UserError(
         f"This version of {library} does not fit rlzoo: {change}. Install a version that rlzoo"
         " admits; `pip check` names them."
@@ -25,6 +25,6 @@ def require_private(owner: object, name: str, library: str) -> None:
 
 
 def set_private(owner: object, name: str, value: Any, library: str) -> None:
-    """`setattr` of an attribute that must exist."""
+    """Works like `setattr`, but raises a UserError if the attribute does not exist yet."""
     require_private(owner, name, library)
     setattr(owner, name, value)

@@ -1,4 +1,4 @@
-"""Exchange of objects and errors between ranks, and the status that a rank reports to others."""
+"""Exchanges objects and errors between ranks, and tracks the status that each rank reports."""
 
 import hashlib
 import logging
@@ -21,26 +21,27 @@ from rlzoo.utils.attendance import attendance
 
 log = logging.getLogger(__name__)
 
-# The process group of all ranks and the gloo group made for it. Weak references, since a group that
-# outlives `destroy_process_group` until the interpreter ends may abort the process.
+# Caches the default process group and the gloo group created for it. The references are weak,
+# because a group that survives `destroy_process_group` until the interpreter exits may abort the
+# process.
 _groups: tuple[Callable[[], ProcessGroup | None], ...] = (lambda: None, lambda: None)
 
 
 def world() -> tuple[int, int]:
-    """(rank, number of ranks)."""
+    """Returns this process's rank and the number of ranks."""
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank(), dist.get_world_size()
     return 0, 1
 
 
 def all_gather(item: Any) -> list[Any]:
-    """Every rank's item, in order of rank; collective.
+    """Returns the items of all ranks, in rank order. All ranks must call it.
 
-    Items are pickled and sent over gloo, from host memory, whatever backend the strategy uses. The
-    status of a rank that waits here names the calling function.
+    Items are pickled and sent over gloo from host memory, whatever backend the strategy uses. While
+    a rank waits here, its status shows the name of the calling function.
 
     Raises:
-        UserError: another rank has failed, and sends its error in place of an item.
+        UserError: another rank has failed, and has sent its error instead of an item.
     """
     if world()[1] == 1:
         return [item]
@@ -58,16 +59,20 @@ def _exchange(item: Any, name: str) -> list[Any]:
         with rank_status.waiting(name):
             dist.all_gather_object(items, item, group=gloo_group())
     except BaseException:
-        attendance.leave()  # the ranks are out of step
+        # After a failed exchange the ranks are out of sync, so the others must not wait for this
+        # one.
+        attendance.leave()
         raise
     return items
 
 
 class RankFailure(NamedTuple):
-    """What a rank with an error sends in an exchange."""
+    """The message that a failed rank sends in an `all_gather`, in place of its item."""
 
-    error: UserError  # for the other ranks to raise
-    is_agreeing: bool = False  # whether the rank is in `agree_on_error`
+    # The error that the other ranks raise.
+    error: UserError
+    # Whether the sending rank is inside `agree_on_error`.
+    is_agreeing: bool = False
 
 
 def error_for_others(error: BaseException) -> UserError:
@@ -80,10 +85,10 @@ def error_for_others(error: BaseException) -> UserError:
 
 @contextmanager
 def sharing_errors() -> Iterator[None]:
-    """Lets the other ranks raise an error of the block too, however long they take for theirs.
+    """Makes the other ranks raise an error from this block too, however long their blocks take.
 
-    The block must not communicate, and the next collective after it must be `all_gather`. A full
-    GPU is left to `rlzoo.loop.out_of_memory`, which ends all ranks.
+    The block must not communicate, and the next collective after it must be `all_gather`. GPU
+    out-of-memory errors are left to `rlzoo.loop.out_of_memory`, which ends all ranks.
     """
     try:
         yield
@@ -94,24 +99,28 @@ def sharing_errors() -> Iterator[None]:
 
 
 def begin_attendance() -> None:
-    """Enables `agree_on_error` on several ranks, until `attendance.leave`; collective."""
+    """Enables `agree_on_error` until `attendance.leave` is called. All ranks must call it."""
     rank, size = world()
     if size > 1:
         assert dist.group.WORLD is not None
-        run_id = all_gather(secrets.token_hex(8))[0]  # the store may outlive a run
+        # A random id keeps this run's keys unique, because the store may outlive a run.
+        run_id = all_gather(secrets.token_hex(8))[0]
         attendance.begin(dist.group.WORLD.get_group_store(), run_id, rank, size)
 
 
 def agree_on_error(error: BaseException) -> bool:
-    """Makes the other ranks raise an error, which may be from anywhere, in their next exchange.
+    """Makes the other ranks raise this rank's error in their next `all_gather`.
+
+    The error may have been raised anywhere.
 
     Returns:
-        Whether all ranks have then called this function, and so can go on together.
+        Whether all ranks have now called this function, so that they can continue together.
     """
     if world()[1] == 1:
         return True
     failure = RankFailure(error_for_others(error), is_agreeing=True)
-    with suppress(RuntimeError):  # a rank has died
+    # A RuntimeError here means that another rank has died.
+    with suppress(RuntimeError):
         while not is_out_of_memory(error) and attendance.wait_for_all():
             items = _exchange(failure, "agree_on_error")
             if all(isinstance(item, RankFailure) and item.is_agreeing for item in items):
@@ -121,26 +130,26 @@ def agree_on_error(error: BaseException) -> bool:
 
 
 def raise_errors_of_others() -> None:
-    """Gives a rank in `agree_on_error` an exchange to send its error in; collective.
+    """Raises the error of any rank that waits in `agree_on_error`. All ranks must call it.
 
-    Call it after the user's code, before long work or a collective of tensors.
+    Call it after running user code, before long work or a tensor collective.
     """
     if attendance.store is not None:
         all_gather(None)
 
 
 class RankCall(NamedTuple):
-    """What a rank sends in `require_same_call`."""
+    """The description of a call and the digest of its arguments, for `require_same_call`."""
 
     description: str
     digest: str
 
 
 def require_same_call(call: str, arguments: Iterable[object]) -> None:
-    """Raises a UserError on all ranks unless they make the same call; collective.
+    """Raises a UserError on all ranks unless they make the same call. All ranks must call it.
 
     Args:
-        call: describes it for the user.
+        call: a description of the call, for the error message.
         arguments: tensors on the CPU, or objects whose `repr` shows all of their values.
     """
     if world()[1] == 1:
@@ -165,7 +174,7 @@ def require_same_call(call: str, arguments: Iterable[object]) -> None:
 
 
 class Barrier:
-    """A barrier at which a rank may go on working until the others have arrived; collective."""
+    """A non-blocking barrier: a rank may keep working until all other ranks have arrived."""
 
     def __init__(self) -> None:
         self._work: Any = None
@@ -178,7 +187,7 @@ class Barrier:
         return self._work
 
     def is_passed(self) -> bool:
-        """Arrives, at the first call, and tells whether all ranks have."""
+        """Enters the barrier on the first call, and returns whether all ranks have arrived."""
         return world()[1] == 1 or bool(self._arrive().is_completed())
 
     def wait(self) -> None:
@@ -188,7 +197,7 @@ class Barrier:
 
 
 def share_seed(owner: Any) -> None:
-    """Gives an object the `seed` that it has on rank 0, if it has one; collective."""
+    """Sets an object's `seed`, if it has one, to rank 0's value. All ranks must call it."""
     seed = getattr(owner, "seed", None)
     seeds = all_gather(seed) if isinstance(seed, int) else []
     if len(set(seeds)) < 2:
@@ -202,33 +211,42 @@ def share_seed(owner: Any) -> None:
 
 
 def gloo_group() -> ProcessGroup | None:
-    """A gloo group of all ranks, created by the first call, which is collective. It has the
-    time-out of the default group, `strategy.timeout`."""
+    """Returns a gloo process group of all ranks, with the timeout `strategy.timeout`.
+
+    The first call creates the group, so all ranks must make it. The timeout is copied from the
+    default group.
+    """
     global _groups
     default = dist.group.WORLD
     if default is None or dist.get_backend() == "gloo":
         return default
     cached_default, group = (reference() for reference in _groups)
-    if cached_default is not default or group is None:  # the first call, or after a new start
+    # Create the group on the first call, and again if the default group was re-initialized.
+    if cached_default is not default or group is None:
         group = dist.new_group(backend="gloo", timeout=exchange_timeout(default))
         _groups = (weakref.ref(default), weakref.ref(group))
     return group
 
 
 def exchange_timeout(group: ProcessGroup) -> timedelta:
-    """How long a process waits for the others in one exchange."""
-    return group._get_backend(group._device_types[0]).options._timeout  # torch has no public way
+    """Returns how long a process waits for the others in one collective of `group`."""
+    # torch has no public API for reading a group's timeout.
+    return group._get_backend(group._device_types[0]).options._timeout
 
 
 @dataclass
 class RankStatus:
     """What this rank is doing. The main thread writes it, the heartbeat thread reads it."""
 
-    count: int = 0  # increases with every phase, exchange and completed piece of work
-    exchanges: int = 0  # between ranks so far
-    exchange: str = ""  # the one in which the rank waits for the others; "" if it does not
-    phases: list[str] = field(default_factory=list)  # in progress, the innermost last
-    # Called when a phase begins or ends, and after each piece of work
+    # A progress counter, which increases with every phase, exchange and completed piece of work.
+    count: int = 0
+    # How many exchanges between ranks this rank has entered so far.
+    exchanges: int = 0
+    # The name of the exchange in which this rank is waiting, or "" if it is not waiting.
+    exchange: str = ""
+    # The phases that are in progress, with the innermost last.
+    phases: list[str] = field(default_factory=list)
+    # This function is called when a phase begins or ends, and after each piece of work.
     listener: Callable[[], None] = lambda: None
 
     def record_progress(self) -> None:
@@ -257,7 +275,8 @@ class RankStatus:
             self.count = self.count + 1
 
     def __str__(self) -> str:
-        phase = self.phases[-1:]  # a copy, since the main thread may end the phase meanwhile
+        # The slice is a copy, because the main thread may end the phase at any moment.
+        phase = self.phases[-1:]
         inside = f"in phase {phase[0]}" if phase else "between phases"
         if not self.exchange:
             return inside

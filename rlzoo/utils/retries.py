@@ -1,4 +1,4 @@
-"""When an HTTP request is repeated, and after which pauses. urllib3 counts and computes them."""
+"""Defines when an HTTP request is retried and how long to wait, based on urllib3's `Retry`."""
 
 from collections.abc import Iterator
 from typing import Any, Self
@@ -7,18 +7,24 @@ from urllib3.util import Retry
 
 from rlzoo.utils.outages import TEMPORARY_STATUSES
 
-BACKOFF_FACTOR = 1.0  # gives pauses of 0, 2, 4, 8, ... seconds
-MAX_PAUSE = 120  # seconds; a server that asks for a longer one has reached a quota
+# This factor gives pauses of 0, 2, 4, 8, ... seconds between attempts.
+BACKOFF_FACTOR = 1.0
+# The longest pause, in seconds. If a server asks for a longer one, a quota has been used up.
+MAX_PAUSE = 120
 
 
 class QuotaError(Exception):
-    """A server asks for a pause of more than MAX_PAUSE. The message continues its name."""
+    """Raised if a server asks for a pause longer than MAX_PAUSE.
+
+    The message is written to follow the server's name.
+    """
 
 
 class HttpRetry(Retry):
-    """Repeats a request after a lost connection or a temporary status, when the server allows it.
+    """Retries a request after a lost connection or a temporary HTTP error, honoring Retry-After.
 
-    Pass it to requests' `HTTPAdapter`. An asynchronous client sleeps for its `pauses` itself.
+    Pass it to requests' `HTTPAdapter`. An asynchronous client instead sleeps for each of `pauses`
+    itself.
     """
 
     @classmethod
@@ -27,15 +33,16 @@ class HttpRetry(Retry):
             num_retries,
             backoff_factor=BACKOFF_FACTOR,
             status_forcelist=TEMPORARY_STATUSES,
-            allowed_methods=None,  # POST too
+            # None retries every HTTP method, including POST.
+            allowed_methods=None,
             raise_on_status=False,
         )
 
     def increment(self, *request: Any, **context: Any) -> Self:
-        """The state after a failed attempt.
+        """Returns the retry state after a failed attempt.
 
         Raises:
-            QuotaError: the response asks for too long a pause.
+            QuotaError: the response asks for a pause longer than MAX_PAUSE.
         """
         response = context.get("response")
         pause = response and self.get_retry_after(response) or 0
@@ -48,7 +55,7 @@ class HttpRetry(Retry):
         return super().increment(*request, **context)
 
     def pauses(self) -> Iterator[float]:
-        """The seconds to wait before each further attempt."""
+        """Yields the seconds to wait before each retry."""
         state = self
         while state.total:
             state = state.increment()

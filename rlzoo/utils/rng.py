@@ -1,7 +1,8 @@
-"""Counter-based random numbers: a seed depends on what it is for, not on earlier random numbers.
+"""Counter-based random numbers: each seed depends on its purpose, not on earlier random draws.
 
-The noise of a response depends on the run's seed, its stream, rollout step, round, prompt id and
-index only. A run therefore generates the same responses on any number of ranks and after a resume.
+The sampling noise of a response depends only on the run's seed, the stream (such as train or val),
+the rollout step, the generation round, the prompt id and the response's index. A run therefore
+generates the same responses on any number of ranks, and after a resume.
 """
 
 import hashlib
@@ -13,7 +14,7 @@ STREAMS = ("pilot", "train", "val", "added", "given")
 
 
 def derive_seed(*parts: int | str) -> int:
-    """A non-negative 63-bit seed from any parts; equal parts give equal seeds on any machine."""
+    """Hashes `parts` to a non-negative 63-bit seed, which is the same on every machine."""
     text = "\x1f".join(map(str, parts))
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
@@ -21,13 +22,14 @@ def derive_seed(*parts: int | str) -> int:
 def response_seed(
     run_seed: int, stream: str, rollout_step: int, round_: int, prompt_id: str, index: int
 ) -> int:
-    """The seed of one response.
+    """Returns the seed for sampling one response.
 
     Args:
-        run_seed: `seed` of the run.
+        run_seed: the run's `seed` setting.
         stream: one of STREAMS, so that pilots, training and validation never share noise.
-        rollout_step: counted from the start of the run; for pilots, the step after them.
-        round_: generation round within the rollout step.
+        rollout_step: the step's index, counted from the start of the run. Pilot responses use the
+            step that follows them.
+        round_: the index of the engine call within the rollout step.
         prompt_id, index: the prompt, and the index of the response in its group.
     """
     if stream not in STREAMS:
@@ -36,17 +38,21 @@ def response_seed(
 
 
 def uniforms(seed: int, count: int, start: int = 0) -> np.ndarray:
-    """[count] float64 in [0, 1): the noise of one response's tokens, from token `start` on."""
-    counter, skipped = divmod(start, 4)  # Philox makes four numbers of each value of its counter
+    """Returns the sampling noise for one response's tokens, beginning at token `start`.
+
+    The result is [count] float64, uniform in [0, 1).
+    """
+    # Philox produces four numbers for each value of its counter.
+    counter, skipped = divmod(start, 4)
     generator = np.random.Generator(np.random.Philox(key=seed, counter=counter))
     return generator.random(skipped + count)[skipped:]
 
 
 def shuffled(count: int, *key: int | str) -> np.ndarray:
-    """[count] a permutation that depends on the key alone."""
+    """Returns a permutation of `range(count)` that depends only on `key`."""
     return np.random.Generator(np.random.Philox(key=derive_seed(*key))).permutation(count)
 
 
 def default_seed() -> int:
-    """The seed of an object that is given none: that of Lightning's `seed_everything`, else 0."""
+    """Returns the seed for objects that are given none: that of `seed_everything`, or else 0."""
     return int(os.environ.get("PL_GLOBAL_SEED", 0))

@@ -1,4 +1,4 @@
-"""Which servers a run uses, and how its own share the GPUs of a machine with the trainer."""
+"""Checks a run's vLLM server settings, and splits a machine's GPUs between servers and trainer."""
 
 import os
 from collections.abc import Collection
@@ -7,23 +7,25 @@ from typing import NamedTuple
 from rlzoo.errors import UserError
 from rlzoo.utils.targets import Node, ancestors
 
-OF_OWN_SERVERS = ("tensor_parallel", "dtype", "options")  # settings that say how a server starts
+# These engine settings apply only to servers that rlzoo starts itself.
+OF_OWN_SERVERS = ("tensor_parallel", "dtype", "options")
 
-SERVER_SHARE = 0.92  # of a server's GPU; a weight sync needs the rest
+# The share of a GPU's memory that a server uses. A weight sync needs the rest.
+SERVER_SHARE = 0.92
 
 
 class ServerSplit(NamedTuple):
-    """The servers that rlzoo starts on this machine."""
+    """The number and size of the inference servers that rlzoo starts on this machine."""
 
     num_servers: int
-    tensor_parallel: int = 1  # GPUs of each
+    tensor_parallel: int = 1  # GPUs per server
 
     @property
     def num_gpus(self) -> int:
         return self.num_servers * self.tensor_parallel
 
     def check(self, trainer_gpus: int, num_nodes: int = 1) -> None:
-        """Raises a UserError if the servers have no room beside a trainer with so many GPUs."""
+        """Raises a UserError if there are too few GPUs for the servers and the trainer."""
         check_one_machine(self, num_nodes)
         num_visible = len(visible_gpus())
         if 0 < num_visible < trainer_gpus + self.num_gpus:
@@ -36,10 +38,10 @@ class ServerSplit(NamedTuple):
             )
 
     def assign_gpus(self, taken: Collection[int] = ()) -> list[list[str]]:
-        """The `visible_gpus` of each server; none on a machine without GPUs.
+        """Returns each server's GPUs from `visible_gpus`. Without GPUs, the lists are empty.
 
         Args:
-            taken: the trainer's GPUs, as PyTorch counts them.
+            taken: the PyTorch device indices of the trainer's GPUs.
         """
         self.check(len(taken))
         free = [gpu for index, gpu in enumerate(visible_gpus()) if index not in taken]
@@ -48,7 +50,7 @@ class ServerSplit(NamedTuple):
 
 
 def visible_gpus() -> list[str]:
-    """This process's GPUs as CUDA_VISIBLE_DEVICES names them: by number or by UUID."""
+    """Returns this process's GPUs as CUDA_VISIBLE_DEVICES names them: by number or by UUID."""
     import torch
 
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
@@ -58,14 +60,16 @@ def visible_gpus() -> list[str]:
 
 
 def uses_servers(engine: Node | None) -> bool:
-    """Whether these are the settings of `engine=vllm_server`, or of a subclass."""
+    """Returns whether the engine settings describe `engine=vllm_server` or a subclass of it."""
     if not engine or "addresses" not in engine:
         return False
     return "VLLMServerEngine" in ancestors(engine["_target_"])
 
 
 def configured_split(engine: Node | None) -> ServerSplit | None:
-    """The run's own servers by the settings of its engine; None if it has none."""
+    """Returns the servers that the engine settings ask rlzoo to start, or None if there are
+    none.
+    """
     if engine is None or not uses_servers(engine) or not engine.get("servers"):
         return None
     return ServerSplit(engine["servers"], engine.get("tensor_parallel") or 1)
@@ -80,7 +84,7 @@ def check_one_machine(split: ServerSplit, num_nodes: int) -> None:
 
 
 def check_server_choice(engine: Node) -> None:
-    """Raises a UserError unless the settings have either servers to start, or addresses."""
+    """Raises a UserError unless exactly one of `engine.servers` and `engine.addresses` is set."""
     servers = engine.get("servers")
     if servers and engine["addresses"]:
         raise UserError(

@@ -1,6 +1,6 @@
-"""Keeps the signals that stop a run from the processes that it needs to finish its step.
+"""Shields helper processes from stop signals, so that a run can finish its current step.
 
-SLURM, systemd and others may signal every process of a job, whatever its session is.
+SLURM, systemd and others may signal every process of a job, even those in another session.
 """
 
 import signal
@@ -12,7 +12,10 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 
 @contextmanager
 def stop_signals_blocked() -> Iterator[None]:
-    """Blocks them in this thread. A process that it starts inherits the mask and passes it on."""
+    """Blocks the stop signals in this thread.
+
+    Child processes and their children inherit the mask.
+    """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
@@ -21,7 +24,7 @@ def stop_signals_blocked() -> Iterator[None]:
 
 
 def take_stop_signals() -> bool:
-    """Returns whether a blocked stop signal has come since the last call."""
+    """Consumes the pending blocked stop signals, and returns whether there were any."""
     pending = signal.sigpending().intersection(STOP_SIGNALS)
     for number in pending:
         signal.sigwait([number])

@@ -1,5 +1,7 @@
-"""Imports and calls the class or function that a node names: a mapping with `_target_` and the
-arguments of the call."""
+"""Imports and calls the class or function that a config node names.
+
+A node is a mapping with a `_target_` and the arguments for the call.
+"""
 
 import inspect
 import pydoc
@@ -21,7 +23,7 @@ def target_of(node: Node) -> Callable[..., Any]:
     """Imports the class or function that a node's `_target_` names.
 
     Raises:
-        UserError: it does not exist.
+        UserError: the target does not exist or cannot be imported.
     """
     path = node["_target_"]
     reason = "there is no such class or function."
@@ -39,7 +41,7 @@ def target_of(node: Node) -> Callable[..., Any]:
 
 
 def missing_module_advice(path: str) -> str:
-    """Returns a sentence to add if the first module of an import path does not exist; else ""."""
+    """Returns advice for an error if an import path's top-level module is missing, or else ""."""
     module, _, name = path.partition(".")
     if not name or not module.isidentifier() or pydoc.locate(module) is not None:
         return ""
@@ -47,8 +49,10 @@ def missing_module_advice(path: str) -> str:
 
 
 def is_routine(value: object) -> bool:
-    """Tells whether a value is a function or a method. In Python 3.14, `inspect.isroutine` also
-    accepts a `partial`, which has no name."""
+    """Returns whether a value is a function or a method, but not a `partial`.
+
+    In Python 3.14, `inspect.isroutine` also accepts a `partial`, which has no name.
+    """
     return inspect.isroutine(value) and not isinstance(value, partial)
 
 
@@ -57,14 +61,14 @@ def is_kind(target: object, kind: type) -> bool:
 
 
 def ancestors(target: str | type) -> list[str]:
-    """Names of a class, or of the one at an import path, and of its ancestors."""
+    """Returns the names of a class and its ancestors. The class may be given as an import path."""
     cls = target_of({"_target_": target}) if isinstance(target, str) else target
     return [base.__name__ for base in getattr(cls, "__mro__", ())]
 
 
 def build(node: Node, /, *args: Any, **kwargs: Any) -> Any:
-    """Hydra's `instantiate`, which raises a constructor's UserError as it is."""
-    # Not above, so that a program that passes objects loads no Hydra.
+    """Calls Hydra's `instantiate`, but re-raises a constructor's UserError without wrapping it."""
+    # Imported lazily, so that a program that passes objects does not load Hydra.
     from hydra.errors import InstantiationException
     from hydra.utils import instantiate
 

@@ -1,4 +1,4 @@
-"""Replaces a function of a library for one thread."""
+"""Replaces a library's function for the current thread only."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -11,8 +11,10 @@ from rlzoo.utils.private_names import require_private
 
 
 class ThreadOverride:
-    """A function of a module, which threads may replace for themselves while all others keep
-    calling the original. The module gets the original back when the last replacement ends."""
+    """Lets a thread replace a module's function while all other threads keep calling the original.
+
+    The module gets the original function back when the last replacement ends.
+    """
 
     def __init__(self, module: ModuleType, name: str) -> None:
         self.module = module

@@ -1,8 +1,8 @@
-"""Types of settings with bounds, for signatures, and messages for values that do not fit.
+"""Bounded types for settings in signatures, and error messages for values that do not fit.
 
-`convert_value` is the one check of a value. Constructors apply it to their arguments
-(`rlzoo.utils.introspection.checked`), and `rlzoo.config.schema` to a configuration before anything
-is built.
+All validation goes through `convert_value`. Constructors apply it to their arguments
+(`rlzoo.utils.introspection.checked`), and `rlzoo.config.schema` applies it to a configuration
+before anything is built.
 """
 
 import json
@@ -28,28 +28,36 @@ from pydantic_core import SchemaError
 
 
 class Hint(NamedTuple):
-    """Metadata of an annotation: a sentence that ends the message for a wrong value."""
+    """`Annotated` metadata with a sentence that is appended to the error for an invalid value."""
 
     text: str
 
 
 class InvalidValue:
-    """Annotation of an argument that a configuration may not set."""
+    """The annotation for an argument that a configuration must not set."""
 
 
 class WrongValueError(ValueError):
-    """A value does not fit its annotation. The message lacks the name: "must be a number"."""
+    """Raised if a value does not fit its annotation.
+
+    The message omits the argument's name, as in "must be a number".
+    """
 
 
-ESCAPED = "$\N{WORD JOINER}{"  # stands for `${` in a text; see `rlzoo.config.texts`
-IS_PATH = "path"  # metadata of text that names a file or folder, where ~ is the home folder
-IS_LIMIT = "limit"  # metadata of an upper limit, which may be infinite
-IS_RATE = "rate"  # metadata of a learning rate, which may be text: YAML reads 1e-6 as text
+# The escaped form of `${` in a prompt text. See `rlzoo.config.texts`.
+ESCAPED = "$\N{WORD JOINER}{"
+# Marks a string as the path of a file or folder, in which ~ means the home folder.
+IS_PATH = "path"
+# Marks a number as an upper limit, which may be infinite.
+IS_LIMIT = "limit"
+# Marks a learning rate. It may be given as a string, because YAML reads 1e-6 as one.
+IS_RATE = "rate"
 
 AtLeast0 = Annotated[int, Ge(0)]
 AtLeast1 = Annotated[int, Ge(1)]
 AtLeast2 = Annotated[int, Ge(2)]
-Seed = Annotated[int, Ge(0), Lt(2**32)]  # numpy's range, which Lightning seeds too
+# Seeds must be in numpy's range, because Lightning also seeds numpy.
+Seed = Annotated[int, Ge(0), Lt(2**32)]
 Threads = Annotated[int, Ge(1), Le(4096)]
 Positive = Annotated[float, Gt(0)]
 NonNegative = Annotated[float, Ge(0)]
@@ -64,21 +72,25 @@ Device = Annotated[
     StringConstraints(pattern=r"^(auto|cpu|cuda(:\d+)?)$"),
     Hint("It is auto, cpu, cuda or cuda:NUMBER"),
 ]
-Precision = Literal[  # Lightning's names
+# These are Lightning's names for the precisions.
+Precision = Literal[
     "32-true", "bf16-mixed", "bf16-true", "64-true", 32, "32", 64, "64", "bf16", None
 ]
 PathText = Annotated[str, MinLen(1), IS_PATH]
 
-# Strict: no number for text, no text for a number, no 1 for true. Values are passed as JSON, so
-# that a list is valid for a tuple.
+# Validation is strict: numbers and strings are not converted into each other, and 1 is not true.
+# Values are validated as JSON, so that a list is accepted for a tuple.
 STRICT = ConfigDict(strict=True, allow_inf_nan=False, arbitrary_types_allowed=True)
 
-# Settings that several algorithms share.
+# The types of settings that several algorithms share.
 FixedRate = Annotated[float, Ge(0), IS_RATE]
 PositiveRate = Annotated[float, Gt(0), IS_RATE]
-LearningRate = FixedRate | Literal["auto"]  # see `rlzoo.learning.auto_lr`
-Singleton = Literal["zero", "reward"]  # the advantage of a group of one
-ClipLow = Annotated[  # below 1, since 1 - clip_low has to stay positive
+# "auto" is explained in `rlzoo.learning.auto_lr`.
+LearningRate = FixedRate | Literal["auto"]
+# The advantage that a response gets if it is the only one in its group.
+Singleton = Literal["zero", "reward"]
+# `clip_low` must be below 1, because 1 - clip_low has to stay positive.
+ClipLow = Annotated[
     Annotated[float, Gt(0), Lt(1)] | None, Hint("The ratio is clipped at 1 - it; PPO uses 0.2")
 ]
 ClipHigh = Annotated[Limit | None, Hint("The ratio is clipped at 1 + it; PPO uses 0.2")]
@@ -93,7 +105,7 @@ TISCap = Annotated[float, Ge(1), IS_LIMIT] | None
 OverlongBuffer = Annotated[ShareBelow1, Hint("It is a share of the length limit; DAPO uses 0.2")]
 Temperature = Annotated[Positive, Hint("Greedy decoding, at 0, is for evaluation")]
 
-# Of optimizers and schedules, whose own annotations have no bounds.
+# Bounded types for the arguments of optimizers and schedules, whose own annotations have no bounds.
 FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
     "optimizer": {
         "lr": LearningRate,
@@ -103,19 +115,23 @@ FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
     "scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
 }
 
-MAX_ITEMS = 16  # of a list that is a setting; a longer one has the rows of a data set, or numbers
-DESCRIPTION = re.compile(r"<\w+ \S+>")  # of an object; see `described`
+# A list that is a setting has at most this many items. A longer list holds either numbers or the
+# rows of a data set.
+MAX_ITEMS = 16
+# Matches the text that `described` puts in place of an object.
+DESCRIPTION = re.compile(r"<\w+ \S+>")
 
 
 def convert_value(annotation: Any, value: object) -> Any:
-    """A value, or an equal one that fits an annotation: 4 for 4.0, or True for 1.
+    """Returns `value`, or an equal value that fits the annotation, such as 4 for 4.0 or True for 1.
 
     Args:
-        annotation: of the argument. Any value fits an annotation that pydantic cannot read.
-        value: of plain types: numbers, text, lists, mappings, null.
+        annotation: the argument's annotation. If pydantic cannot read it, any value fits.
+        value: a plain value, made of numbers, strings, lists, mappings and None.
 
     Raises:
-        WrongValueError: such as "must be a number, above 0, got nan".
+        WrongValueError: the value does not fit, with a message such as "must be a number, above 0,
+            got nan".
     """
     for candidate in equal_values(annotation, value):
         if fits(annotation, candidate):
@@ -126,10 +142,10 @@ def convert_value(annotation: Any, value: object) -> Any:
 
 
 def convert_argument(annotation: Any, value: object) -> Any:
-    """`convert_value` for a value of a program, such as a number of NumPy or a path.
+    """Works like `convert_value` for values from Python code, such as NumPy numbers or paths.
 
-    Objects, and anything but a number for an argument that takes objects, are left to the code
-    that uses them.
+    Objects are returned unchecked, and the code that uses them must check them. If the argument
+    accepts objects, only numbers are checked.
     """
     if annotation is Any:
         return value
@@ -144,13 +160,15 @@ def convert_argument(annotation: Any, value: object) -> Any:
     if isinstance(value, Mapping) or mentions(annotation, Path):
         return value
     try:
-        return plain_value(value, lossless=True)  # in which tuples stay tuples
-    except TypeError:  # a tensor, an enum or a boolean of NumPy
+        # With `lossless`, tuples stay tuples.
+        return plain_value(value, lossless=True)
+    except TypeError:
+        # Tensors, enums and NumPy booleans have no lossless form, so use their plain value.
         return plain
 
 
 def equal_values(annotation: Any, value: object) -> Iterator[object]:
-    """A value, and those of other types that a user may mean by it."""
+    """Yields a value, and then the values of other types that a user may have meant by it."""
     yield value
     yield with_integers(value)
     if type(value) is int and value in (0, 1):
@@ -161,7 +179,7 @@ def equal_values(annotation: Any, value: object) -> Iterator[object]:
 
 
 def with_integers(value: object) -> object:
-    """A value in which whole numbers such as 1e3 are integers."""
+    """Converts whole floats such as 1e3 to integers, including those in lists and dicts."""
     if isinstance(value, list):
         return [with_integers(item) for item in value]
     if isinstance(value, dict):
@@ -170,14 +188,16 @@ def with_integers(value: object) -> object:
 
 
 def takes_only_numbers(annotation: Any) -> bool:
-    """Whether an annotation is that of one number or boolean, besides null and words."""
+    """Returns whether an annotation allows only a single number or boolean, None, or literal
+    words.
+    """
     has_numbers = any(mentions(annotation, kind) for kind in (int, float, bool))
     others = (str, Any, Sequence, Mapping, list, tuple, dict)
     return has_numbers and not any(mentions(annotation, kind) for kind in others)
 
 
 def takes_objects(annotation: Any) -> bool:
-    """Whether an annotation names a function or a class other than those of plain values."""
+    """Returns whether an annotation allows functions or objects, and not only plain values."""
     origin = typing.get_origin(annotation)
     parts = typing.get_args(annotation)
     if origin is Literal:
@@ -199,13 +219,15 @@ def fits(annotation: Any, value: object) -> bool:
         return False
     plain = without_hints(annotation)
     parts = typing.get_args(plain)
-    if typing.get_origin(plain) is Literal:  # 1 == 1.0 == True in Python, but not for Lightning
+    # Compare the types too: Python treats 1, 1.0 and True as equal, but Lightning does not.
+    if typing.get_origin(plain) is Literal:
         return any(type(part) is type(value) and part == value for part in parts)
     if typing.get_origin(plain) in (Union, types.UnionType):
         return any(fits(part, value) for part in parts)
     is_list = typing.get_origin(plain) in (Sequence, list) or Ellipsis in parts
     if is_list and parts and isinstance(value, list) and not all(fits(parts[0], x) for x in value):
-        return False  # pydantic takes 1.0 for a `Literal` of 1
+        # List items are checked here, because pydantic would accept 1.0 for `Literal[1]`.
+        return False
     if plain is typing.SupportsFloat:
         return isinstance(value, typing.SupportsFloat)
     if IS_LIMIT in metadata(plain) and value == math.inf:
@@ -215,25 +237,26 @@ def fits(annotation: Any, value: object) -> bool:
             adapter.validate_json(json.dumps(value, default=str))
     except ValidationError:
         return False
-    except TypeError:  # an annotation of another package that is not hashable
+    except TypeError:
+        # Another package's annotation may be unhashable, so it cannot be checked and is accepted.
         return True
     return True
 
 
 def metadata(annotation: Any) -> tuple[Any, ...]:
-    """The items after the type in an `Annotated`."""
+    """Returns the metadata of an `Annotated` type, or () for other annotations."""
     return typing.get_args(annotation)[1:] if typing.get_origin(annotation) is Annotated else ()
 
 
 def without_hints(annotation: Any) -> Any:
-    """The type in an `Annotated` that only has hints; other annotations stay the same."""
+    """Unwraps an `Annotated` type whose only metadata is `Hint`s. Returns others unchanged."""
     items = metadata(annotation)
     only_hints = items and all(isinstance(item, Hint) for item in items)
     return typing.get_args(annotation)[0] if only_hints else annotation
 
 
 def without_null(annotation: Any) -> Any:
-    """A union without None; other annotations stay the same."""
+    """Removes None from a union type. Returns other annotations unchanged."""
     if typing.get_origin(annotation) not in (Union, types.UnionType):
         return annotation
     parts = [part for part in typing.get_args(annotation) if part is not type(None)]
@@ -249,14 +272,16 @@ def adapter_of(annotation: Any) -> TypeAdapter[Any] | None:
 
 
 def describe_type(annotation: Any) -> str:
-    """An annotation as text: "a whole number, at least 1, or null"."""
+    """Describes an annotation in words, such as "a whole number, at least 1, or null"."""
     origin = typing.get_origin(annotation)
     inner = typing.get_args(annotation)
     if origin is Annotated:
         limits = [text for item in inner[1:] if (text := describe_bound(item))]
         return ", ".join([describe_type(inner[0]), *limits])
     if origin in (Union, types.UnionType):
-        if float in inner:  # torch's optimizers take a tensor for a number too
+        # torch's optimizers also accept a tensor for a number, which the message should not
+        # mention.
+        if float in inner:
             inner = tuple(part for part in inner if part in NAMES)
         texts = dict.fromkeys(map(describe_type, inner))
         ordered = sorted(texts, key=lambda text: text == "null")
@@ -296,7 +321,7 @@ NAMES = {
 
 
 def describe_bound(item: object) -> str | None:
-    """A bound as text; None for other metadata."""
+    """Describes a bound in words, or returns None for other metadata."""
     match item:
         case Ge(ge=low):
             return f"at least {low:,}"
@@ -312,7 +337,7 @@ def describe_bound(item: object) -> str | None:
 
 
 def value_text(value: object) -> str:
-    """A value as in YAML, shortened."""
+    """Formats a value for a message as YAML would write it, cut to 80 characters."""
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
     text = repr(value)
@@ -323,7 +348,7 @@ QUOTES = """ Text that looks like a number needs quotes for Hydra and the shell:
 
 
 def suggest_value(annotation: Any, value: object) -> str:
-    """A sentence with a similar value that fits; empty if there is none."""
+    """Returns a sentence that suggests a similar valid value, or "" if there is none."""
     if isinstance(value, str):
         number = spelled_number(value)
         if number is not None and fits(annotation, number):
@@ -340,7 +365,7 @@ def suggest_value(annotation: Any, value: object) -> str:
 
 
 def spelled_number(text: str) -> int | None:
-    """The whole number that "20k", "1.5M" or "20,000" stands for."""
+    """Parses a text such as "20k", "1.5M" or "20,000" as an integer, or returns None."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?|\d{1,3}(?:,\d{3})+)([kmb]?)", text.strip().lower())
     if match is None or text.isdecimal():
         return None
@@ -349,7 +374,7 @@ def spelled_number(text: str) -> int | None:
 
 
 def parse_text(text: str) -> list[object]:
-    """Values that a text may stand for: a boolean, a number, or JSON."""
+    """Returns the values that a string could mean: a boolean, a number, or parsed JSON."""
     values: list[object] = [{"yes": True, "on": True, "no": False, "off": False}.get(text)]
     for parse in (int, float, json.loads):
         with suppress(ValueError):
@@ -358,27 +383,27 @@ def parse_text(text: str) -> list[object]:
 
 
 def is_path(annotation: Any) -> bool:
-    """Whether an argument is a path."""
+    """Returns whether an annotation marks its argument as a path."""
     return mentions(annotation, IS_PATH)
 
 
 def mentions(annotation: Any, item: object) -> bool:
-    """Whether an annotation has a type or an item of metadata, at any depth."""
+    """Returns whether an annotation contains a given type or metadata item, at any depth."""
     if annotation is item or typing.get_origin(annotation) is item:
         return True
     return any(mentions(part, item) for part in typing.get_args(annotation))
 
 
 def refuses(annotation: Any) -> bool:
-    """Whether a configuration may not set an argument."""
+    """Returns whether an annotation forbids setting its argument in a configuration."""
     return InvalidValue in (annotation, *typing.get_args(annotation))
 
 
 def leaves(node: Any, prefix: str = "", whole: str = "") -> Iterator[tuple[str, Any]]:
-    """(dotted key, value) of everything but non-empty mappings.
+    """Yields (dotted key, value) for each leaf of nested mappings. Empty mappings are leaves.
 
     Args:
-        whole: a key; mappings that have it are values.
+        whole: a mapping that contains this key is yielded as one value, and not flattened.
     """
     if not isinstance(node, Mapping) or not node or whole in node:
         yield prefix, node
@@ -388,7 +413,7 @@ def leaves(node: Any, prefix: str = "", whole: str = "") -> Iterator[tuple[str, 
 
 
 def value_at(node: Any, key: str, default: Any = None) -> Any:
-    """The value at a dotted key of nested mappings; `default` if there is none."""
+    """Returns the value at a dotted key in nested mappings, or `default` if there is none."""
     for name in key.split("."):
         if not isinstance(node, Mapping) or name not in node:
             return default
@@ -397,25 +422,26 @@ def value_at(node: Any, key: str, default: Any = None) -> Any:
 
 
 def unescape(text: str) -> str:
-    """The text as the user wrote it."""
+    """Restores each escaped `${` in a text, so that it reads as the user wrote it."""
     return text.replace(ESCAPED, "${")
 
 
 def plain_value(value: Any, *, lossless: bool = False) -> Any:
-    """A value that consists of dicts, lists, texts, numbers, booleans and None.
+    """Converts a value to dicts, lists, strings, numbers, booleans and None.
 
     Args:
-        lossless: whether the result has to work in place of the value in any constructor. Then
+        lossless: whether the result must work in place of the value in any constructor. If so,
             tuples stay tuples, and arrays and enums count as objects.
 
     Raises:
-        TypeError: the value is an object, or holds one.
+        TypeError: the value is or contains an object that cannot be converted.
     """
     if value is None or type(value) in (bool, str):
         return value
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    if isinstance(value, Real) and not isinstance(value, Enum):  # of NumPy too
+    # This includes NumPy's numbers.
+    if isinstance(value, Real) and not isinstance(value, Enum):
         return int(value) if isinstance(value, Integral) else float(value)
     convert = partial(plain_value, lossless=lossless)
     if isinstance(value, Mapping):
@@ -430,10 +456,11 @@ def plain_value(value: Any, *, lossless: bool = False) -> Any:
 
 
 def plain_equivalent(value: Any) -> Any:
-    """`plain_value` of the types whose plain values have the same content, but other methods."""
+    """Converts enums, arrays and similar types, whose plain forms keep content but lose methods."""
     if isinstance(value, Enum):
         return plain_value(value.value)
-    if hasattr(type(value), "tolist"):  # an array, a tensor or one of their items
+    # Arrays, tensors and their scalar items all have `tolist`.
+    if hasattr(type(value), "tolist"):
         return plain_value(value.tolist())
     if isinstance(value, Decimal):
         return float(value)
@@ -445,8 +472,10 @@ def plain_equivalent(value: Any) -> Any:
 
 
 def described(value: Any) -> Any:
-    """A plain value, in which each object is a text such as `<function my_reward>`. The rows of a
-    data set count as one object."""
+    """Converts a value to plain types, with a text such as `<function my_reward>` for each object.
+
+    The rows of a data set count as one object.
+    """
     if isinstance(value, Mapping):
         return {str(key): described(item) for key, item in value.items()}
     if isinstance(value, MutableSequence | tuple):
@@ -459,13 +488,13 @@ def described(value: Any) -> Any:
 
 
 def has_items(value: object) -> bool:
-    """Whether a value is a sequence or an array, and not one number of NumPy or torch."""
+    """Returns whether a value is a sequence or an array, and not a NumPy or torch scalar."""
     is_array = hasattr(type(value), "tolist") and getattr(value, "shape", None) != ()
     return is_array or isinstance(value, Sequence)
 
 
 def is_described(value: Any) -> bool:
-    """Whether a value holds what `described` makes of an object."""
+    """Returns whether a value contains a text that `described` put in place of an object."""
     if isinstance(value, dict):
         return any(map(is_described, value.values()))
     items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]

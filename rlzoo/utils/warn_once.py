@@ -1,4 +1,4 @@
-"""Warnings whose cause recurs, such as with every response, and that are logged only once."""
+"""Logs a warning only once, even if its cause recurs, for example with every response."""
 
 import logging
 from collections.abc import Hashable
@@ -7,19 +7,21 @@ from collections.abc import Hashable
 class WarnOnce:
     """Logs the first warning of each kind.
 
-    It belongs to the object that warns, `self.warn_once = WarnOnce(log)`, and never to a module or
-    a class. So a second run in the same process, which builds its own objects, warns again.
+    Store an instance on the object that warns (`self.warn_once = WarnOnce(log)`), never on a module
+    or a class. Then a second run in the same process, which builds its own objects, warns again.
     """
 
     def __init__(self, log: logging.Logger) -> None:
         self.log = log
-        self.kinds: dict[Hashable, str] = {}  # with the message that was logged
+        # Maps each kind of warning that has been logged to its message.
+        self.kinds: dict[Hashable, str] = {}
 
     def __call__(self, message: str, kind: Hashable = None) -> None:
-        """Logs a message, unless one of its kind has been logged.
+        """Logs a warning, unless one of the same kind has been logged already.
 
         Args:
-            kind: what messages with different details have in common; by default the message.
+            kind: a key that groups messages which differ only in details. It defaults to the
+                message.
         """
         # A study uses the kind to recognize the same warning in its other runs.
         extra = {"kind": kind}
@@ -29,5 +31,5 @@ class WarnOnce:
             self.log.warning(message, stacklevel=2, extra=extra)
 
     def __contains__(self, kind: Hashable) -> bool:
-        """Whether a warning of this kind has been logged, so that a costly check can be skipped."""
+        """Returns whether this kind of warning was logged, so a costly check can be skipped."""
         return kind in self.kinds

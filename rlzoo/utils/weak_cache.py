@@ -9,15 +9,18 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def weak_cache(function: Function) -> Function:
-    """Like `functools.cache` for positional arguments, but a result is dropped together with the
-    first argument. The result must not refer to that argument."""
+    """Works like `functools.cache`, but drops a result when its first argument is freed.
+
+    Only positional arguments are supported. The result must not refer to the first argument.
+    """
     caches: WeakKeyDictionary[Any, dict[tuple[Any, ...], Any]] = WeakKeyDictionary()
 
     @wraps(function)
     def cached(owner: Any, /, *arguments: Any) -> Any:
         try:
             results = caches.setdefault(owner, {})
-        except TypeError:  # Python cannot refer to it weakly
+        except TypeError:
+            # This object cannot be weakly referenced, so its results are not cached.
             results = {}
         if arguments not in results:
             results[arguments] = function(owner, *arguments)

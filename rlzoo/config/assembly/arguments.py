@@ -15,9 +15,7 @@ PIPELINES = {"none": False, "one_step": True}
 
 
 def attribute_parameters(data: Any, cls: type) -> dict[str, inspect.Parameter]:
-    """Returns the constructor parameters of `cls` that `data` has as attributes of the same
-    name.
-    """
+    """Returns the constructor parameters that `data` stores as attributes of the same name."""
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
     return {name: parameter for name, parameter in parameters.items() if name in vars(data)}
 

@@ -82,7 +82,7 @@ def resolve_images(cfg: Settings, given: Given, model: PretrainedConfig) -> None
 def data_has_images(cfg: Settings, given: Given) -> bool:
     source = build_source(cfg, given)
     uses_train_split = not (cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"))
-    # Of the prompt sources, only `FilePrompts` has `require`.
+    # Only `FilePrompts` and `Mixture` have the method `require`.
     if is_supervised(cfg) and hasattr(source, "require"):
         source.require(solution=uses_train_split)
     splits = ("train", "val") if uses_train_split else ("val",)

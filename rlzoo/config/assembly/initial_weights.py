@@ -1,4 +1,4 @@
-"""Hashes the weights that a run loads besides its checkpoint, and decides which a resume needs."""
+"""Computes digests of a run's initial and teacher weights, and decides which a resume needs."""
 
 from typing import Any
 
@@ -19,7 +19,7 @@ ENGINE_MODELS = ("engine.policy", "engine.transformers.policy")
 def policy_digests(
     algo: Algorithm, path: str, init_from: str | None, resumed: Record | None = None
 ) -> dict[str, Any]:
-    """Returns the hashes of the initial policy, which is also the KL reference model."""
+    """Returns the digests of the initial policy, which is also the KL reference model."""
     if init_from is None:
         return model_digests(path, path)
     if resumed is not None and is_init_from_replaced(algo, resumed):
@@ -30,7 +30,7 @@ def policy_digests(
 
 
 def teacher_digests(algo: Algorithm) -> dict[str, Any]:
-    """Returns the weight hashes of the teacher models that are given as a path or hub name."""
+    """Returns the weight digests of the teacher models that are given as a path or hub name."""
     digests = {}
     for name, model in getattr(algo.teachers, "models", {}).items():
         if isinstance(model, str) and not is_address(model) and (tensors := weight_digests(model)):

@@ -289,8 +289,9 @@ def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> No
 
 
 def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Forecast:
-    """Estimates a run's memory on an assumed device and resolves its layout, even if nothing
-    fits.
+    """Estimates a run's memory on an assumed device, and resolves its GPU layout.
+
+    It does not raise an error if the run does not fit.
     """
     model = assumed_model(cfg, assumptions)
     workload, line = resolve_layout(cfg, given, describe_workload(cfg, given), model, assumptions)

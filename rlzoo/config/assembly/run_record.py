@@ -112,8 +112,9 @@ def algorithm_node(algo: Algorithm) -> dict[str, Any]:
 
 
 def with_adapters(model: Mapping[str, Any], algo: Algorithm) -> dict[str, Any]:
-    """Returns the `model` node with the LoRA and quantization settings, wherever they were
-    given.
+    """Returns the `model` node with the run's LoRA and quantization settings added.
+
+    They may have been given to the algorithm or to the model.
     """
     source = algo.policy_source
     lora = source.lora or source.options.get("lora") or model.get("lora")

@@ -135,7 +135,7 @@ def trains_on_answers(cfg: Settings, data: Settings) -> bool:
         return True
     source: PromptSource = build(data)
     apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
-    # Of the prompt sources, only `FilePrompts` has `require`.
+    # Only `FilePrompts` and `Mixture` have the method `require`.
     if hasattr(source, "require"):
         source.require(solution=is_supervised(cfg))
     with without_data_log():
