@@ -157,8 +157,8 @@ def histogram_figures(histogram: Histogram) -> dict[str, float]:
     num_groups = times @ num_prompts
     return {
         "trained_share": float(num_trained / histogram.sum()),
-        # An expected histogram holds fractions of prompts. A count is reached if at least half a
-        # prompt reaches it.
+        # An expected histogram holds fractions of prompts, so this takes the highest count that at
+        # least half a prompt reaches.
         "max_times_trained": int(times[at_least >= 0.5].max(initial=0)),
         "top_tenth_share": float(times @ in_top_tenth / num_groups) if num_groups else 0.0,
     }
