@@ -54,9 +54,7 @@ def check_environment_class(target: Any) -> None:
 
 
 def check_agent(target: Any) -> None:
-    """Raises a UserError if `target` is not a valid agent, or the packages for agents are
-    missing.
-    """
+    """Raises a UserError if `target` is not a valid agent, or a required package is missing."""
     if missing := [name for name in AGENT_PACKAGES if find_spec(name) is None]:
         raise UserError(
             f"agent= needs the package {missing[0]}. Install it: {install_command('agents')}"

@@ -82,9 +82,7 @@ def names_given() -> list[str]:
 
 
 def keywords_given() -> list[str]:
-    """Returns the keyword names passed to `rlzoo.train`, except those that select a group
-    option.
-    """
+    """Returns the keyword names passed to `rlzoo.train`, except config group choices."""
     return [*_keywords[-1]] if _keywords else []
 
 

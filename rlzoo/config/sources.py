@@ -227,8 +227,9 @@ def skips_bad_rows(settings: Mapping[str, Any], shared: Mapping[str, Any]) -> bo
 
 
 def refuse_run_setting(name: str, source: DictConfig, run_keys: list[str]) -> None:
-    """Raises a UserError if a source sets a key, short or full, that applies only to the whole
-    run.
+    """Raises a UserError if a source sets a key that applies only to the whole run.
+
+    The key may be given by a short name.
     """
     key = full_name(source, name)
     group = (key or name).partition(".")[0]

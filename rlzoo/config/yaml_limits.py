@@ -22,9 +22,7 @@ def read_yaml_bytes(file: Path) -> bytes:
 
 
 def valid_events(content: str | bytes) -> Iterator[yaml.Event]:
-    """Yields the YAML parser's events up to the first syntax error, which the loader reports
-    later.
-    """
+    """Yields the YAML parser's events up to the first syntax error, which the loader reports."""
     with suppress(yaml.YAMLError):
         yield from yaml.parse(content, yaml.SafeLoader)
 

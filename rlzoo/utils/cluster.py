@@ -107,9 +107,7 @@ def slurm_tasks() -> int:
 
 
 def in_slurm_step() -> bool:
-    """Returns whether srun started this process as a task, and not an interactive shell around
-    it.
-    """
+    """Returns whether this process is an srun task, and not in an interactive SLURM shell."""
     # In a batch script, the step id is missing or negative.
     step = os.environ.get("SLURM_STEP_ID", "")
     return step.isdecimal() and "SLURM_PROCID" in os.environ and not in_slurm_shell()

@@ -83,9 +83,7 @@ def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
 def reachable_kind(
     parameter: Parameter, by_position: bool, by_name: bool
 ) -> inspect._ParameterKind | None:
-    """Returns the kind that a parent's parameter has in a subclass, or None if it is
-    unreachable.
-    """
+    """Returns how a parent's parameter can be passed through a subclass, or None if it cannot."""
     if parameter.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL):
         return parameter.kind if by_position else None
     if parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
@@ -118,8 +116,10 @@ def readable(signature: Signature) -> Signature:
 
 
 class ClassSignature:
-    """A `__signature__` descriptor that makes `help` and `inspect.signature` show inherited
-    arguments.
+    """A `__signature__` descriptor that makes `help` show a class's inherited arguments.
+
+    It returns `constructor_signature` for the class and its subclasses, also to
+    `inspect.signature`.
 
     It returns `constructor_signature` for the class and for each of its subclasses.
     """
@@ -134,9 +134,7 @@ def checked(cls: Class) -> Class:
 
 
 def records_arguments(cls: Class) -> Class:
-    """Decorates a class so that its constructor records its arguments for
-    `constructor_arguments`.
-    """
+    """Decorates a class to record its constructor's arguments for `constructor_arguments`."""
     wrap_constructor(cls, record_call)
     return cls
 
@@ -224,9 +222,7 @@ def check_arguments(
 
 
 def check_argument(label: str, annotation: Any, value: object) -> Any:
-    """Calls `rlzoo.utils.values.convert_argument`, and raises errors as a UserError with
-    `label`.
-    """
+    """Calls `rlzoo.utils.values.convert_argument`, and prefixes its errors with `label`."""
     try:
         return convert_argument(annotation, value)
     except WrongValueError as problem:
@@ -279,9 +275,7 @@ def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:
 
 
 def running_calls(instance: object) -> Iterator[tuple[Callable[..., None], dict[str, Any]]]:
-    """Yields each `__init__` of `instance` on the call stack, with its arguments, innermost
-    first.
-    """
+    """Yields each running `__init__` of `instance` with its arguments, innermost first."""
     by_code: dict[CodeType | None, Callable[..., None]] = {}
     for ancestor in type(instance).__mro__[:-1]:
         if "__init__" in vars(ancestor):

@@ -65,9 +65,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_reachable(address: str) -> bool:
-    """Returns whether other machines could reach an IP address: it is not loopback or
-    link-local.
-    """
+    """Returns whether other machines can reach an address: it is not loopback or link-local."""
     return not (is_loopback(address) or ip_address(address).is_link_local)
 
 

@@ -24,9 +24,7 @@ def default_hooks(definition: Definition) -> Definition:
 
 
 def is_base_class(cls: type) -> bool:
-    """Returns whether a class is marked with `default_hooks`, or is a public Lightning base
-    class.
-    """
+    """Returns whether a class is marked with `default_hooks`, or is a Lightning base class."""
     # Imported lazily: the command line checks its settings without PyTorch.
     from lightning import pytorch
 
@@ -39,9 +37,7 @@ def class_of(owner: object) -> type:
 
 
 def default_hook(owner: object, hook: str) -> Any:
-    """Returns the default implementation of a hook for an object or class, or None if it has
-    none.
-    """
+    """Returns an object's or class's default implementation of a hook, or None without one."""
     for cls in class_of(owner).__mro__:
         method = vars(cls).get(hook)
         if (inspect.isfunction(method) and method in _defaults) or is_base_class(cls):

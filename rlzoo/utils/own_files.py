@@ -98,9 +98,7 @@ def is_unedited(folder: Path, name: str) -> bool:
 
 
 def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
-    """Returns those `names` that exist in `folder` but were not written by rlzoo, or were
-    edited.
-    """
+    """Returns those `names` that exist in `folder` and that rlzoo did not write in this form."""
     # The record is read last, because another rank may record a file and write it meanwhile.
     existing = [name for name in names if has_content(folder / name)]
     digests = read_record(folder) if existing else {}

@@ -67,9 +67,7 @@ def uses_servers(engine: Node | None) -> bool:
 
 
 def configured_split(engine: Node | None) -> ServerSplit | None:
-    """Returns the servers that the engine settings ask rlzoo to start, or None if there are
-    none.
-    """
+    """Returns the servers that the engine settings ask rlzoo to start, or None."""
     if engine is None or not uses_servers(engine) or not engine.get("servers"):
         return None
     return ServerSplit(engine["servers"], engine.get("tensor_parallel") or 1)

@@ -188,9 +188,7 @@ def with_integers(value: object) -> object:
 
 
 def takes_only_numbers(annotation: Any) -> bool:
-    """Returns whether an annotation allows only a single number or boolean, None, or literal
-    words.
-    """
+    """Returns whether an annotation allows only a number, a boolean, None or literal words."""
     has_numbers = any(mentions(annotation, kind) for kind in (int, float, bool))
     others = (str, Any, Sequence, Mapping, list, tuple, dict)
     return has_numbers and not any(mentions(annotation, kind) for kind in others)
