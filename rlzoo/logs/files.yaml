@@ -1,6 +1,6 @@
 # The files that commands write, and the columns of their parquet files. `python docs/generate.py`
 # writes docs/reference/files.md from this file, and the tests compare it with what runs write.
-# A key may be several names. Words in capitals stand for any text. Links begin in docs/.
+# A key may list several names. Words in capitals stand for any text. Links are relative to docs/.
 
 Run directory:
   note: >-

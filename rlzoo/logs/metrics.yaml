@@ -1,8 +1,8 @@
 # The columns of metrics.csv that rlzoo writes. `python docs/generate.py` writes
 # docs/reference/metrics.md from this file. In a name, `...` and words in capitals stand for any
-# text. Links begin in docs/.
+# text. Links are relative to docs/.
 
-# The charts, in the order in which one reads them. Values times `scale` have the unit.
+# The charts, in the order in which they are shown. Values are multiplied by `scale` to get `unit`.
 panels:
   Accuracy: {unit: "%", scale: 100}
   Reward: {unit: ""}
@@ -33,10 +33,11 @@ panels:
   Aborted episodes: {unit: "%", scale: 100}
   Speed: {unit: tokens per second}
 
-# Other columns with such names get no chart of their own, whoever has written them.
+# A column that matches one of these names counts as built in, even if the user's code logs it, and
+# so gets no chart of its own.
 reserved: [agent/..., fate/..., logprob_gap/..., reward/..., source/..., time/..., tools/...]
 
-# What holds for a whole section, by its heading.
+# Remarks that apply to a whole section of the reference, by the section's heading.
 notes:
   Tools and agents: >-
     These are means over the [episodes](agents.md) of a step. A run with an agent has the columns
@@ -48,9 +49,10 @@ notes:
     These columns of `metrics.csv` and `ledger.csv` are totals since the start of the run, over all
     resumes and ranks. Steps that a resume repeats count once.
 
-# The metrics, by the heading of their table. `curves` says where a column is drawn: its panel, its
-# label, in which {} is the first word in capitals, and its position among the panel's curves.
-# `omit` is a column that is not drawn although the name stands for it.
+# The metrics, by the heading of their table. `curves` says how a column is plotted: in which chart
+# (`panel`), with which `label`, and at which `position` among that chart's curves. A {} in a label
+# is replaced by the text that the name's first word in capitals stands for. `omit` names a column
+# that matches the name but is not plotted.
 sections:
   Progress and validation:
     - names: [rollout_step, epoch]
