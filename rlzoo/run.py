@@ -24,6 +24,7 @@ from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.compatibility import show_warnings
+from rlzoo.config.beside_file import export_module_folders
 from rlzoo.config.composition import (
     complete_arguments,
     constant_keys,
@@ -82,6 +83,7 @@ def main() -> None:
             # The overview ignores the settings, which may name classes that import PyTorch.
             return print(get_method(PARTS["help"])(["--help"]))
         arguments = expand_arguments(sys.argv[1:])
+        export_module_folders()
         sys.argv[1:] = arguments
         if any(text.endswith("=?") for text in arguments):
             if help_text := get_method(PARTS["help"])(arguments):

@@ -12,7 +12,7 @@ from pathlib import Path
 MODULES = ("mine.py", "mine_test.py")  # They are copied from the folder starter.
 NUM_HELD_OUT = 100
 SETTINGS = """\
-# Run this in the folder of this file: rlzoo run --config run.yaml
+# Train with these settings: rlzoo run --config run.yaml
 model: tiny              # or a directory, or a name on the Hugging Face hub
 data: questions.jsonl    # about 5% of the questions are held out for validation
 max_responses: 1024      # the length of the run

@@ -13,6 +13,7 @@ from omegaconf import OmegaConf
 
 from rlzoo.compatibility.defaults import complete_released_sampler
 from rlzoo.compatibility.settings import upgrade_config
+from rlzoo.config.beside_file import locate_inputs, locate_modules
 from rlzoo.config.composition import (
     compose_in_program,
     compose_node,
@@ -262,7 +263,8 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
     settings = read_settings(file)
     if all("_target_" in (settings.get(x) or ()) for x in ("algo", "model", "trainer")):
         return with_saved_settings(repeated_settings(settings), arguments)
-    settings = with_sources_listed(settings)
+    settings = locate_inputs(with_sources_listed(settings), file.expanduser().parent)
+    locate_modules(settings, file.expanduser())
     referenced = re.findall(r"\$\{(\w+)", f"{settings} {arguments}")
     overrides = []
     for key, value in leaves(settings, whole="_target_"):

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,83 @@ def test_settings_are_valid_within_the_folder(project):
         assert Path(cfg.data.path).is_file()
     assert (cfg.algo._target_, cfg.seed) == ("mine.MyAlgorithm", 3)
     assert cfg.reward.parts.short.weight == 0.1
+
+
+@pytest.fixture
+def parent(project):
+    """A reader who works in the folder above that of `rlzoo init`."""
+    yield Reader(project.folder.parent)
+    project.forget_modules()
+
+
+def test_settings_are_valid_from_the_parent_folder(parent):
+    with parent.in_folder():
+        cfg = checked_settings("--config", "project/run.yaml")
+    assert (cfg.algo._target_, cfg.data.path) == ("mine.MyAlgorithm", "project/questions.jsonl")
+
+
+@pytest.mark.parametrize(
+    ("line", "name", "is_input"),
+    [
+        ("data: a.jsonl", "a.jsonl", True),
+        ("data: [arithmetic, a.jsonl]", "a.jsonl", True),
+        ("data: {path: a.jsonl}", "a.jsonl", True),
+        ("data.val_path: '*.jsonl'", "a.jsonl", True),
+        ("eval: [a.jsonl]", "a.jsonl", True),
+        ("init_from: a", "a", True),
+        ("algo.teacher: {math: a}", "a", True),
+        ("model: tiny", "tiny", False),
+        ("run_dir: a", "a", False),
+        ("ckpt_path: last", "last", False),
+        ("data.template.system: a", "a", False),
+    ],
+)
+def test_only_missing_inputs_are_taken_from_beside_the_file(line, name, is_input, tmp_path):
+    (tmp_path / "below").mkdir()
+    (tmp_path / "below" / "run.yaml").write_text(line)
+    with chdir(tmp_path):
+        as_written = expand_config_file(["--config", "below/run.yaml"])
+        Path("below", name).touch()
+        assert ("'below/" in str(expand_config_file(["--config", "below/run.yaml"]))) == is_input
+        Path(name).touch()
+        assert expand_config_file(["--config", "below/run.yaml"]) == as_written
+
+
+def test_module_of_the_working_directory_comes_first(parent):
+    (parent.folder / "mine.py").touch()
+    with parent.in_folder():
+        path = [*sys.path]
+        expand_config_file(["--config", "project/run.yaml"])
+        assert sys.path == path
+
+
+def test_one_process_refuses_two_modules_of_one_name(parent):
+    init.create(parent.folder / "other")
+    with parent.in_folder(), pytest.raises(UserError, match="other/run.yaml.* Rename one"):
+        for folder in ("project", "project", "other"):
+            expand_config_file(["--config", f"{folder}/run.yaml"])
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_released_commands_work_from_the_parent_folder(parent):
+    def output_of(command):
+        """The second rank is a real process, so it finds modules only as a user's rank does."""
+        arguments = [sys.executable, "-m", *command.split()]
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        with ForkedPopen(arguments, cwd=parent.folder, **pipes) as process:
+            output, _ = process.communicate(timeout=600)
+        assert process.returncode == 0, output
+        return output
+
+    assert "1 passed" in output_of("pytest project -k shorter")
+    command = (
+        "rlzoo run --config project/run.yaml run_dir=out report=false logger=csv"
+        " responses_per_step=16 max_response_tokens=4 callbacks.validation=null"
+    )
+    parent.run(f"{command} max_responses=16")
+    output_of(f"{command} max_responses=32 ckpt_path=last trainer.devices=2 strategy=ddp")
+    assert json.loads((parent.folder / "out" / "summary.json").read_text())["rollout_steps"] == 2
 
 
 def test_held_out_questions_are_not_in_the_training_file(project):
