@@ -22,7 +22,7 @@ from rlzoo.config.other_libraries import translate
 from rlzoo.config.signatures import HYDRA, Signature, signature_of
 from rlzoo.config.source_nodes import REWARDS, reward_keys
 from rlzoo.config.sources import expand_sources
-from rlzoo.config.subclasses import keep_only_set_arguments
+from rlzoo.config.subclasses import keep_only_set_arguments, omit_unknown_discount
 from rlzoo.config.trainer_arguments import REQUIRED, TRAINER
 from rlzoo.errors import UserError, first_line
 from rlzoo.rewards.inspection import ALL_RESPONSES, ONE_RESPONSE, VERL_RESPONSES
@@ -145,6 +145,7 @@ def check_settings(cfg: DictConfig) -> None:
     update_old_keys(cfg)
     refuse_passed_by_run(cfg)
     keep_only_set_arguments(cfg)
+    omit_unknown_discount(cfg)
     expand_sources(cfg)
     check_sizes(cfg)
     problems: dict[str, str] = {}  # by key, so that each value is reported once
@@ -159,6 +160,7 @@ def check_settings(cfg: DictConfig) -> None:
 
 def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
     """`check_settings` for some groups alone, each of which is a node with a `_target_`."""
+    omit_unknown_discount(cfg)
     problems: dict[str, str] = {}
     for group in groups:
         check_values(cfg, node_types(cfg, group, problems), problems)

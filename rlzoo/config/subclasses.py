@@ -1,20 +1,25 @@
-"""The node `algo` of a user's class that has defaults of its own.
+"""Fits the nodes `algo` and `sampler` to a user's class that has a constructor of its own.
 
-Hydra composes it from the node of an ancestor, so that all inherited keys can be set. The class
+Hydra composes each from the node of an ancestor, so that all inherited keys can be set. The class
 gets the values that were set, and decides on the others as it does in a program.
 """
 
 import inspect
+import re
+from contextlib import suppress
 from typing import Any
 
+import yaml
 from omegaconf import DictConfig, open_dict
 
 from rlzoo.config.algorithm_nodes import class_node, nearest_class
 from rlzoo.config.composition import overrides_given
 from rlzoo.config.default_values import is_default
+from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import model_path, placeholder_arguments, written_values
 from rlzoo.config.program import names_given
-from rlzoo.config.signatures import class_path, is_listed
+from rlzoo.config.settings import remove_setting
+from rlzoo.config.signatures import class_path, is_listed, signature_of
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import model_defaults
 from rlzoo.utils.introspection import constructor_signature, constructors
@@ -131,3 +136,27 @@ def is_set(cfg: DictConfig, rate: str) -> bool:
         return is_given
     default = getattr(model_defaults(model_path(cfg)), rate)
     return bool(cfg.get(rate, default) != default)
+
+
+def omit_unknown_discount(cfg: DictConfig) -> None:
+    """Removes the `discount` of `sampler=auto` if nobody sets it and the user's class does not take
+    it. Classes that were written for released versions know only `pool` and `power`."""
+    node = cfg.get("sampler")
+    if not isinstance(node, DictConfig) or "discount" not in node:
+        return
+    path = node.get("_target_")
+    if not isinstance(path, str) or is_listed(path):
+        return
+    # The check of all settings reports a class that cannot be imported.
+    with suppress(UserError):
+        signature = signature_of({"_target_": path})
+        is_taken = signature.open or "discount" in signature.arguments
+        if not is_taken and "discount" in unset_sampler_keys(cfg, "auto"):
+            remove_setting(node, "discount")
+
+
+def unset_sampler_keys(cfg: DictConfig, preset: str) -> set[str]:
+    """Returns the sampler keys that nobody sets and that have the values of a preset."""
+    defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
+    given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
+    return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given

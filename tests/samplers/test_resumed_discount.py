@@ -6,6 +6,8 @@ from lightning import Callback
 
 from rlzoo import Auto
 from rlzoo.compatibility import find_data_state
+from rlzoo.config.composition import compose_config
+from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from tests.compatibility.short_runs import fit, train
 
@@ -20,11 +22,19 @@ class ClosedAuto(Auto):
         super().__init__(pool=2)
 
 
+class NarrowAuto(Auto):
+    def __init__(self, pool=8, power=2.0):
+        super().__init__(pool, power)
+
+
+NARROW = f"{__name__}.NarrowAuto"
 AUTO_SAMPLERS = {
     "name": lambda: "auto",
     "object": Auto,
     "open_class": lambda: f"{__name__}.OpenAuto",
     "closed_object": ClosedAuto,
+    "narrow_class": lambda: NARROW,
+    "narrow_target": lambda: "auto",
 }
 
 
@@ -45,6 +55,15 @@ def remove_discount(file):
     torch.save(state, file)
 
 
+def test_subclass_without_the_argument_refuses_only_a_set_discount():
+    cfg = compose_config(["sampler=auto", f"sampler._target_={NARROW}"], "train")
+    check_settings(cfg)
+    assert cfg.sampler == {"_target_": NARROW, "pool": 8, "power": 2.0}
+    cfg = compose_config(["sampler=auto", f"sampler._target_={NARROW}", "discount=0.5"], "train")
+    with pytest.raises(UserError, match="discount is nothing that NarrowAuto takes"):
+        check_settings(cfg)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("sampler", AUTO_SAMPLERS)
 @pytest.mark.parametrize("way", ["train", "trainer"])
@@ -52,6 +71,8 @@ def remove_discount(file):
 def test_only_a_released_auto_keeps_its_discount(way, sampler, tmp_path, caplog):
     def continue_run(epochs, file, make_sampler=AUTO_SAMPLERS[sampler], **settings):
         """Returns the discount that has trained, and the checkpoint."""
+        if sampler == "narrow_target":
+            settings["sampler._target_"] = NARROW
         if way == "trainer":
             trainer, file = fit(tmp_path, make_sampler(), epochs, file, lr=1e-4, **settings)
             return trainer.datamodule.sampler.memory.discount, file

@@ -3,11 +3,8 @@
 The old values are in `rlzoo.compatibility.defaults`.
 """
 
-import re
 from collections.abc import Mapping
 from typing import Any
-
-import yaml
 
 from rlzoo.compatibility.defaults import (
     RELEASED_DISCOUNT,
@@ -21,7 +18,6 @@ from rlzoo.config.assembly.layout import recorded_parallel
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
 from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.run_config import FIXED_ARGUMENTS, algorithm_arguments, recorded_lr
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import declared_lr
 from rlzoo.config.program import names_given
 from rlzoo.config.records import Record
@@ -33,6 +29,7 @@ from rlzoo.config.subclasses import (
     has_constructor,
     inherited_keys,
     overridden_defaults,
+    unset_sampler_keys,
 )
 from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.models.defaults import defaults_of_config
@@ -193,13 +190,6 @@ def set_released_discount(sampler: Auto) -> None:
     """Sets the old default discount on a built sampler, and in its recorded arguments."""
     sampler.memory.discount = RELEASED_DISCOUNT
     vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
-
-
-def unset_sampler_keys(cfg: Settings, preset: str) -> set[str]:
-    """Returns the sampler keys that are not overridden and match conf/sampler/PRESET.yaml."""
-    defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
-    given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
-    return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given
 
 
 def restore_lr(cfg: Settings, resumed: Mapping[str, Any]) -> None:
