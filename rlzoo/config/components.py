@@ -18,6 +18,7 @@ from rlzoo.config.choices import (
     is_rows,
     is_source,
     mixed_sources,
+    option_names,
     reward_choice,
     sampler_choice,
     tool_choice,
@@ -125,6 +126,12 @@ def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> d
         UserError: a name does not exist, or a setting does not belong to one of the data module's
             components.
     """
+    for name, choice in (("data", choices.data), ("engine", choices.engine)):
+        if isinstance(choice, type):
+            raise UserError(
+                f"RolloutDataModule: {name}={choice.__name__} is a class. Pass an object of it,"
+                f" {choice.__name__}(...), or one of {', '.join(option_names(name))}."
+            )
     built = choices.built()
     if choices.template is not None and "data" in built:
         raise built_error("template", choices.template, "data")

@@ -104,9 +104,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             DataFrame, a list of dicts or of prompts; or a `PromptSource`. A list or dict of these,
             or of `rlzoo.Source`, is a mixture (docs/data.md).
         tokenizer: a loaded tokenizer, a directory or a hub name; None uses the model's.
-        sampler: sets how many responses each prompt gets; an object or a name of conf/sampler. A
-            sampler among the Trainer's callbacks replaces it. None gives all prompts the same
-            number.
+        sampler: sets how many responses each prompt gets; an object, its class or a name of
+            conf/sampler. A sampler among the Trainer's callbacks replaces it. None gives all
+            prompts the same number.
         reward: a name of conf/reward, a function, a reward model, or a list of these whose rewards
             are added up. None is "math", unless the data or the environment has its own reward.
         engine: "auto", "vllm", "transformers", another name of conf/engine, or an `Engine`.
@@ -189,7 +189,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self,
         data: Any = "arithmetic",
         tokenizer: Any = None,
-        sampler: Sampler | str | None = None,
+        sampler: Sampler | type[Sampler] | str | None = None,
         *,
         reward: Any = None,
         engine: Any = "auto",

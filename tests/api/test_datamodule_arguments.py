@@ -143,6 +143,20 @@ def test_callback_replaces_the_sampler_with_a_warning(tmp_path, caplog):
 
 
 @pytest.mark.slow
+def test_class_of_a_sampler_is_built_with_its_settings(tmp_path):
+    data = RolloutDataModule(sampler=Auto, **SIZES, **{"sampler.pool": 3})
+    sampler = set_up(tmp_path, GRPO("tiny"), data).sampler
+    assert (type(sampler), sampler.pool) == (Auto, 3)
+
+
+@pytest.mark.parametrize(
+    ("name", "cls"), [("data", ArithmeticPrompts), ("engine", TransformersEngine)]
+)
+def test_class_that_cannot_be_built_is_refused(name, cls):
+    with pytest.raises(UserError, match=f"{name}={cls.__name__} is a class"):
+        RolloutDataModule(**{name: cls})
+
+
 def test_data_modules_keep_their_own_reward(tmp_path):
     first = RolloutDataModule(ROWS, reward=lambda completions, **_: [1.0] * len(completions))
     RolloutDataModule(ROWS, reward=lambda completions, **_: [2.0] * len(completions))

@@ -198,10 +198,9 @@ class DataBuilder:
     def given_objects(self, data: DataToBuild, algo: Algorithm) -> Given:
         """Collects the objects that already exist, so that they are not built from settings."""
         sampler = callback_sampler(data.trainer)
-        is_named = isinstance(self.choices.sampler, str) and data.resolved is None
-        if sampler is None and not is_named:
-            sampler = data.sampler
         built = self.choices.built()
+        if sampler is None and ("sampler" in built or data.resolved is not None):
+            sampler = data.sampler
         return Given(
             algo=algo,
             hardware=trainer_hardware(cast(Trainer, data.trainer)),
@@ -221,7 +220,8 @@ class DataBuilder:
             return data.sampler
         chosen = self.choices.sampler
         if chosen is not None and sampler is not data.sampler:
-            name = chosen if isinstance(chosen, str) else type(data.sampler).__name__
+            class_name = getattr(chosen, "__name__", type(chosen).__name__)
+            name = chosen if isinstance(chosen, str) else class_name
             log.warning(
                 f"The Trainer's callback {type(sampler).__name__} replaces the sampler {name} of"
                 " RolloutDataModule. Pass only one of them."
