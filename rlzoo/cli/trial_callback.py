@@ -27,10 +27,14 @@ from rlzoo.errors import UserError
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import LOGPROB_PHASE, Ledger
 from rlzoo.logs.progress import format_count
+from rlzoo.logs.prompt_counts import PromptCounts
 from rlzoo.rewards.incentives.watch import IncentiveWatch
+from rlzoo.rewards.pool import WorkerPool
 from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.ranks import all_gather, sharing_errors
 
 # These phases of the ledger are not a part of every step.
 START_PHASES = ("engine_start", "logprob_check", "rehearsal")
@@ -97,6 +101,16 @@ class Trial(Callback):
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         pl_module.loop.run.generator.on_graded = self.print_round
 
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        if not self.result.signals:
+            start_reward(pl_module.loop.run.generator)
+            # Otherwise the step's `time/idle_share` would be a share of that start too.
+            pl_module.loop.mark_step_start()
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        # A trial's few steps do not show which prompts a run trains on, so its summary omits that.
+        pl_module.loop.run.prompt_counts = PromptCounts()
+
     def print_round(self, rollouts: Rollouts) -> None:
         """Prints the first graded responses, and a line for each further round of that step."""
         assert self.data is not None
@@ -145,7 +159,7 @@ class Trial(Callback):
         result.seconds, result.counts = self.clock.end_step(ledger)
         once = [*START_PHASES]
         if is_first_step:
-            once.append("other")  # It includes the loading of models and data.
+            once.append("other")  # It includes the start of models, data and reward.
             passes = algo.logprob_passes
             if {*passes.read_scores} <= {"old_logprobs"} and not passes.must_score_old(first=False):
                 once.append(LOGPROB_PHASE)  # Only the first step compares all log-probs.
@@ -217,6 +231,21 @@ class Trial(Callback):
         if algo.logprob_passes.engine_is_exact:  # Old tokens would need a forward pass.
             saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
         return Gain(tokens, longest, step, saved)
+
+
+def start_reward(generator: RolloutGenerator) -> None:
+    """Checks the reward and starts its verifiers; collective.
+
+    A run does so within its first rollout step. That may be the only step of a trial, whose time
+    then stands for every step.
+    """
+    with sharing_errors():
+        generator.check_reward()
+        for part in generator.reward.parts.values():
+            if isinstance(part.reward, WorkerPool):
+                part.reward.start()
+    # The ranks wait for each other here, and not in the step.
+    all_gather(None)
 
 
 def longest_validation(

@@ -2,6 +2,8 @@
 
 import json
 import re
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +16,7 @@ from rlzoo.config.choices import option_names
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.loop.launch.run_dir import claim
+from rlzoo.rewards.pool import WorkerPool
 from rlzoo.samplers import Auto, Uniform
 from tests.config.composed import compose
 from tests.helpers import toy_runs, warm
@@ -87,6 +90,27 @@ def test_another_template_is_tried_where_nothing_can_be_learned(tmp_path):
     assert "Add: data/template=plain" in output
 
 
+@pytest.mark.slow
+def test_start_of_the_verifier_counts_once(tmp_path, monkeypatch):
+    """The clock of the ledger jumps by an hour whenever a verifier starts its workers."""
+    starts = []
+    start_workers = WorkerPool._start_workers
+    results = []
+
+    def counted_start(pool):
+        if not pool._workers:
+            starts.append(pool)
+        start_workers(pool)
+
+    clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + 3600 * len(starts))
+    monkeypatch.setattr("rlzoo.logs.ledger.time", clock)
+    monkeypatch.setattr(WorkerPool, "_start_workers", counted_start)
+    monkeypatch.setattr(rlzoo.cli.trial, "signal_lines", lambda x: results.append(x) or [])
+    warm.passed(tmp_path, "trial=true")
+    (result,) = results
+    assert sum(result.seconds.values()) < 3600 < result.start_seconds
+
+
 def test_a_run_that_samples_nothing_has_no_trial(tmp_path):
     assert "trial=true generates responses" in warm.refused(
         tmp_path, "trial=true", "algo=sft", "limits.max_updates=1", small=False
@@ -100,6 +124,7 @@ def test_program_gets_its_syntax_and_its_sampler_back(tmp_path, capsys):
     run = train(tmp_path, trial=True, sampler=sampler, max_responses=32)
     output = capsys.readouterr().out
     assert "prompts that teach" in output and "has 1 rollout step and" in output
+    assert "training prompts," not in output
     assert "Pass to rlzoo.train: max_response_tokens=16" in output and "lower bound" not in output
     assert run.metrics["reward"].notna().sum() == 1
     assert repr(sampler.state_dict()) == state

@@ -104,6 +104,7 @@
 - [a wrong sync goes unnoticed among old tokens, WeightSync.sync, "not check and self.check == 'first' and algo.mismatch.is_asynchronous", "False", tests/loop/test_staleness.py -k wrong_sync]
 
 # rlzoo/cli
+- [a trial counts the start of the verifier in every step, Trial.on_train_epoch_start, "not self.result.signals", "False", tests/cli/test_trial.py -k counts_once]
 - [a trial counts a length bonus as teaching, teaching_mask, "torch.where(step.judged, step.correct.float(), step.rewards)", step.rewards, tests/cli/test_trial_signal.py]
 - [a trial advises a template that does not lead in its column, best_template, "(signals[x].worth(basis), -signals[x].tokens)", "signals[x].worth(basis) / signals[x].tokens", tests/cli/test_trial_advice.py]
 - [a trial ignores the responses that the sampler adds, sampled_share, "trial.counts['responses/train'] / trial.step_responses", "1.0", tests/cli/test_trial.py]
@@ -123,6 +124,9 @@
 - [the value of an old key is lost, update_settings, "target[new.rpartition('.')[2]] = value", pass, tests/compatibility/test_released.py]
 
 # rlzoo/config
+- [an input beside the settings hides that of the working directory, locate_inputs, "has_input(Path(), node)", "False", tests/cli/test_init.py -k beside]
+- [a sampler class gets a discount that it does not take, omit_unknown_discount, "not is_taken", "False", tests/samplers/test_resumed_discount.py -k refuses]
+- [a sampler that is given as a class is ignored, DataBuilder.given_objects, "'sampler' in built", "not isinstance(self.choices.sampler, str)", tests/api/test_datamodule_arguments.py -k class_of]
 - [a sampler without a choice is uniform without a word, check_choice, "mean not in (least, most)", "True", tests/samplers/test_samplers.py]
 - ["validation suites lack the tools of the run", "build_parts", "[source, *other_sources]", "[source]", "tests/environments/test_runs_with_tools.py"]
 - [a resumed run chooses its precision anew, resolve_precision, "if resumed:\n    cfg.trainer.precision = resumed['trainer'].get('precision', cfg.trainer.precision)\n    return", pass, tests/config/assembly/test_auto_precision.py]
