@@ -12,6 +12,7 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.callbacks.state import Run
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError
+from rlzoo.learning.requirements import learns_from
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 from rlzoo.utils.cluster import is_first
@@ -89,6 +90,7 @@ class Curriculum(Callback):
         """Returns those of the prompt indices whose level has been reached."""
         return indices[self.level_of[indices] <= self.highest]
 
+    @learns_from("verdicts")
     def on_boundary(self, run: Run, algo: PolicyAlgorithm) -> None:
         """Adds the next level if the last rollout step was accurate enough; all ranks agree."""
         assert run.rollouts is not None

@@ -49,7 +49,8 @@ def learns_from(
     its first rollout step, and names the setting to change.
 
     The declaration counts whenever the hook runs in the preparation of a rollout step, as `select`,
-    `compute_advantages` and `observe` do. So an override keeps it if it calls `super()`.
+    `compute_advantages` and `observe` do, or is a callback's `on_boundary`. So an override keeps it
+    if it calls `super()`.
 
     Args:
         names: "verdicts" (a reward that calls responses correct or wrong), "solutions" (worked

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from lightning import Callback
+
 from rlzoo.learning.requirements import Requirement, RequirementName
 from rlzoo.logs.scores import is_agent_column
 from rlzoo.rewards.by_source import RewardBySource
@@ -130,7 +132,9 @@ def further_advice(requirement: Requirement, is_replayed: bool) -> list[str]:
     if is_replayed:
         sentences.append("With replay=, do so in the run that records the rollouts.")
     owner = requirement.owner
-    group = "sampler" if isinstance(owner, Sampler) else "algo"
+    group = "algo"
+    if isinstance(owner, Callback):
+        group = "sampler" if isinstance(owner, Sampler) else type(owner).__name__
     settings = [
         f"{group}.{name}={'false' if getattr(owner, name) is True else 0}"
         for name in requirement.switches

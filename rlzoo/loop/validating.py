@@ -15,6 +15,7 @@ from lightning import Trainer
 
 from rlzoo.callbacks.state import Run
 from rlzoo.callbacks.validation import Validation, generate_split, split_metrics
+from rlzoo.learning.requirements import record_requirements
 from rlzoo.loop.boundary import Boundary
 from rlzoo.loop.error_exit import ValidationStage
 from rlzoo.loop.reward_guard import refuse_spoiled_rewards
@@ -45,6 +46,13 @@ class RolloutBoundary(Boundary):
             self._validate_due_suites()
         # A failed validation may have left the trainer offloaded, so move it back to the GPU.
         self.loop.run.offload.bring_back()
+
+    def call_custom_callbacks(self) -> None:
+        """Calls each `on_boundary`, and warns if the run lacks what one of them learns from."""
+        with record_requirements() as requirements:
+            super().call_custom_callbacks()
+        if (rollouts := self.loop.run.rollouts) is not None:
+            self.loop.requirement_checks.warn_of_missing(requirements, rollouts)
 
     def validate_if_ended(self) -> None:
         """Validates on the remaining suites if a callback has just ended the run."""

@@ -13,6 +13,7 @@ import rlzoo
 from rlzoo import GRPO, RAFT, MaxRL, Source
 from rlzoo.algos.distillation import OPSD
 from rlzoo.algos.reinforce import Reinforce
+from rlzoo.callbacks.curriculum import Curriculum
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.lazy import as_lazy
 from rlzoo.errors import UserError
@@ -258,6 +259,10 @@ RUNS = {  # The settings of a run, and a part of each of its warnings.
     "sdpo": ({"algo": "sdpo_paper"}, ["reward.correct_above"]),
     "dpo": ({"algo": "iterative_dpo"}, ["Or set algo.chosen_must_be_correct=false"]),
     "gvm": ({"sampler": "gvm", "sampler.pilots": 1}, ["reward.correct_above"]),
+    "curriculum": (
+        {"callbacks": [Curriculum()], "data": [row | {"level": 1} for row in ROWS]},
+        ["Curriculum needs to know which responses are correct"],
+    ),
     "gdpo": ({"algo": "gdpo"}, ["reward=["]),
     "gigpo": ({"algo": "gigpo"}, ["environment="]),
     "dynamic": (
@@ -274,7 +279,7 @@ RUNS = {  # The settings of a run, and a part of each of its warnings.
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("hdpo", "sdpo")
+@pytest.mark.sweep("hdpo", "sdpo", "curriculum")
 @pytest.mark.parametrize("name", RUNS)
 def test_first_step_names_the_setting(name, tmp_path):
     settings, expected = RUNS[name]
