@@ -9,7 +9,8 @@ import sys
 from importlib.resources import files
 from pathlib import Path
 
-MODULES = ("mine.py", "mine_test.py")  # They are copied from the folder starter.
+# These files are copied from rlzoo/cli/starter into the new project.
+MODULES = ("mine.py", "mine_test.py")
 NUM_HELD_OUT = 100
 SETTINGS = """\
 # Train with these settings: rlzoo run --config run.yaml
@@ -52,7 +53,10 @@ def main() -> None:
 
 
 def create(folder: Path) -> None:
-    """Writes all files. Their paths and imports are relative to the folder, as in the guide."""
+    """Writes the files of a new project into `folder`.
+
+    Their paths and imports are relative to that folder, as in the guide.
+    """
     (folder / "study").mkdir(parents=True)
     for name in MODULES:
         text = files("rlzoo.cli").joinpath("starter", name).read_text(encoding="utf-8")
@@ -65,7 +69,7 @@ def create(folder: Path) -> None:
 
 
 def question_lines() -> list[str]:
-    """Returns the lines of a JSONL file with different sums, shuffled with a fixed seed."""
+    """Returns JSONL lines with distinct addition questions, shuffled with a fixed seed."""
     pairs = [*itertools.product(range(10, 40), repeat=2)]
     random.Random(0).shuffle(pairs)
     rows = ({"question": f"What is {a} + {b}?", "answer": str(a + b)} for a, b in pairs)

@@ -1,4 +1,6 @@
-"""The callback that watches the rollout steps of a trial, and generates its further rounds."""
+"""The callback that measures a trial's rollout steps and generates extra responses for its
+checks.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -36,22 +38,25 @@ from rlzoo.types import Prompt, Rollouts
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.ranks import all_gather, sharing_errors
 
-# These phases of the ledger are not a part of every step.
+# These timed phases are one-time costs, which do not recur in every rollout step.
 START_PHASES = ("engine_start", "logprob_check", "rehearsal")
-TEMPLATES = ("number", "plain", "qwen_boxed")  # These files of conf/data/template are tried.
-MAX_TRIED_PROMPTS = 32  # Each other template gets at most so many prompts.
-MAX_VAL_PROMPTS = 16  # The length of validation is measured with one response to so many prompts.
+# A trial tries these prompt templates from conf/data/template.
+TEMPLATES = ("number", "plain", "qwen_boxed")
+# Each alternative template is tried on at most this many prompts.
+MAX_TRIED_PROMPTS = 32
+# The length of validation responses is measured with one response to each of this many prompts.
+MAX_VAL_PROMPTS = 16
 SHORT = 50  # Responses with more tokens than this take long on a CPU.
 
 
 def say(*lines: str) -> None:
-    """Prints at once, and on the first rank only."""
+    """Prints lines on the first rank only, and flushes them at once."""
     if is_first():
         print("\n".join(lines), flush=True)
 
 
 class StepClock:
-    """Averages the seconds and counts of a ledger over the rollout steps since `restart`."""
+    """Averages the run's times and counts per rollout step, over the steps since `restart`."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -64,7 +69,9 @@ class StepClock:
         self.counts = ledger.counts.copy()
 
     def end_step(self, ledger: Ledger) -> tuple[dict[str, float], defaultdict[str, float]]:
-        """Returns the seconds by phase and the counts of a mean step."""
+        """Counts a finished step, and returns the mean seconds by phase and mean counts per
+        step.
+        """
         self.steps += 1
 
         def means(now: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
@@ -75,11 +82,11 @@ class StepClock:
 
 
 class Trial(Callback):
-    """Fills a `TrialResult`, and prints the first responses as soon as they are graded.
+    """Records a trial's measurements, and prints the first responses as soon as they are graded.
 
     Args:
-        cfg: the settings of the run, not those of the trial.
-        result: has what is known before the trial begins.
+        cfg: the settings of the full run, not those of the trial.
+        result: the object to fill in. It already holds the values that are known before the trial.
     """
 
     def __init__(self, cfg: DictConfig, result: TrialResult) -> None:
@@ -112,7 +119,7 @@ class Trial(Callback):
         pl_module.loop.run.prompt_counts = PromptCounts()
 
     def print_round(self, rollouts: Rollouts) -> None:
-        """Prints the first graded responses, and a line for each further round of that step."""
+        """Prints the first graded responses, then a line for each later sampling round."""
         assert self.data is not None
         if not len(rollouts):
             return
@@ -149,12 +156,13 @@ class Trial(Callback):
             if not run.ended_by:
                 say("Further rollout steps only measure the time.")
         else:
-            run.bars.enabled = False  # A hundred steps may fit into a trial.
+            # Progress bars are hidden after the first step, since a trial may have a hundred steps.
+            run.bars.enabled = False
         if run.ended_by and self.segment_tokens and not algo.extends_rollouts:
             result.gain = self.try_partial_rollouts(run, algo, rollouts, self.segment_tokens)
 
     def time_step(self, ledger: Ledger, algo: Any, is_first_step: bool) -> None:
-        """Updates the costs of a mean step, and those that a run has only once."""
+        """Updates the mean costs per rollout step, and separates the one-time start-up costs."""
         result = self.result
         result.seconds, result.counts = self.clock.end_step(ledger)
         once = [*START_PHASES]
@@ -162,7 +170,9 @@ class Trial(Callback):
             once.append("other")  # It includes the start of models, data and reward.
             passes = algo.logprob_passes
             if {*passes.read_scores} <= {"old_logprobs"} and not passes.must_score_old(first=False):
-                once.append(LOGPROB_PHASE)  # Only the first step compares all log-probs.
+                # Only the first step recomputes all log-probs to compare them with the engine's, so
+                # this phase is a one-time cost.
+                once.append(LOGPROB_PHASE)
         start_seconds = sum(result.seconds.pop(name, 0.0) for name in once)
         if is_first_step:
             result.start_seconds = start_seconds
@@ -181,8 +191,11 @@ class Trial(Callback):
         result.sources = find_sources(rollouts, algo, weights)
 
     def measure_validation(self, run: Run, algo: Any, rollouts: Rollouts) -> None:
-        """Generates a few responses as validation would, unless those of the step show how long
-        they are; collective."""
+        """Measures the length of validation responses. All ranks must call it.
+
+        If their lengths may differ from those of the step's responses, it generates a few responses
+        with validation's sampling settings.
+        """
         data = algo.trainer.datamodule
         params = self.val_params
         if params is not None and may_have_other_lengths(params, data.params, rollouts):
@@ -196,7 +209,10 @@ class Trial(Callback):
         self.result.val_lengths = rollouts.lengths.tolist()
 
     def try_templates(self, run: Run, algo: Any, prompts: Sequence[Prompt]) -> None:
-        """Asks the same questions with the other templates, if that may help; collective."""
+        """Tries the step's questions with other prompt templates, if another template may help.
+
+        All ranks must call it.
+        """
         result = self.result
         data = algo.trainer.datamodule
         if not may_gain_by_template(result, algo) or has_fixed_template(data, prompts):
@@ -212,7 +228,10 @@ class Trial(Callback):
             result.signals[name] = Signal.of(rollouts, result.basis)
 
     def try_partial_rollouts(self, run: Run, algo: Any, rollouts: Rollouts, tokens: int) -> Gain:
-        """Generates once what a step with partial rollouts would; collective."""
+        """Measures the time that partial rollouts would save, by generating one such step.
+
+        All ranks must call it.
+        """
         result = self.result
         step = sum(result.seconds.values())
         longest = int(rollouts.lengths.max())
@@ -228,7 +247,9 @@ class Trial(Callback):
         sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
         whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
         saved = (whole - partial) * result.counts["responses/train"]
-        if algo.logprob_passes.engine_is_exact:  # Old tokens would need a forward pass.
+        # Without partial rollouts, the run can use the engine's log-probs. With them, tokens from
+        # older weights would need an extra forward pass, which reduces the saving.
+        if algo.logprob_passes.engine_is_exact:
             saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
         return Gain(tokens, longest, step, saved)
 
@@ -251,21 +272,28 @@ def start_reward(generator: RolloutGenerator) -> None:
 def longest_validation(
     cfg: DictConfig, data: RolloutDataModule, max_tokens: int | None
 ) -> SamplingParams:
-    """Returns how validation samples, with the highest length limit of its split and suites."""
+    """Returns validation's sampling settings, with the highest length limit of any of its sets."""
     limit = max(data.val_params.max_response_tokens, val_response_tokens(cfg))
     params = data.val_params._replace(max_response_tokens=min(limit, max_tokens or limit))
     return within_context(params, data.tokenizer)
 
 
 def may_have_other_lengths(val: SamplingParams, train: SamplingParams, rollouts: Rollouts) -> bool:
-    """Returns whether validation samples otherwise, or continues responses that were cut off."""
+    """Returns whether validation responses may differ in length from the training responses.
+
+    They may if validation uses other sampling settings, or if it has a higher length limit and some
+    training responses were truncated.
+    """
     samples_otherwise = val._replace(max_response_tokens=train.max_response_tokens) != train
     is_longer = val.max_response_tokens > train.max_response_tokens
     return samples_otherwise or (is_longer and bool(rollouts.truncated.any()))
 
 
 def may_gain_by_template(result: TrialResult, algo: Any) -> bool:
-    """Returns whether few prompts teach, or the responses are long for a CPU."""
+    """Returns whether another prompt template is worth trying.
+
+    It is if few prompts give a learning signal, or if the responses are long for a CPU.
+    """
     signal = result.signals[YOURS]
     if result.basis is Basis.TEACHER or signal.correct is None:
         return False
@@ -274,7 +302,10 @@ def may_gain_by_template(result: TrialResult, algo: Any) -> bool:
 
 
 def has_fixed_template(data: RolloutDataModule, prompts: Iterable[Prompt]) -> bool:
-    """Returns whether no single template can replace the wording of the prompts."""
+    """Returns whether the trial cannot swap the run's prompt template for another one.
+
+    That holds for environments, for chats, and for mixtures whose sources have different templates.
+    """
     template = data.source.template
     if data.environment or any(prompt.turns for prompt in prompts):
         return True
@@ -283,13 +314,14 @@ def has_fixed_template(data: RolloutDataModule, prompts: Iterable[Prompt]) -> bo
 
 
 def reword(prompts: Sequence[Prompt], data: RolloutDataModule) -> dict[str, Sequence[Prompt]]:
-    """Returns the prompts in each of `TEMPLATES` that differs from the run's."""
+    """Encodes the prompts with each template in `TEMPLATES` that differs from the run's."""
     bare = [replace(prompt, token_ids=()) for prompt in prompts]
     reworded: dict[str, Sequence[Prompt]] = {}
     for name in TEMPLATES:
         template = load_template(name)
         if texts(template) != texts(data.source.template):
-            # The prompts may become too long, or the model may allow no system prompt.
+            # A template is skipped if it makes the prompts too long, or if the model allows no
+            # system prompt.
             with suppress(UserError):
                 reworded[name] = template.encode(bare, data.tokenizer, data.max_prompt_tokens)
     return reworded
@@ -300,7 +332,7 @@ def texts(template: PromptTemplate) -> tuple[str | None, ...]:
 
 
 def load_template(name: str) -> PromptTemplate:
-    """Loads a template of conf/data/template that adds texts to the question."""
+    """Loads a plain-text prompt template from conf/data/template by its name."""
     settings = yaml.safe_load((conf_dir() / "data" / "template" / f"{name}.yaml").read_text())
     return PromptTemplate(
         **{k: v for k, v in settings.items() if k not in ("defaults", "_target_")}
