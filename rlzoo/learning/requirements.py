@@ -1,6 +1,6 @@
 """Declares what an algorithm or a sampler learns from, such as verdicts or worked solutions.
 
-`rlzoo.loop.requirement_checks` warns if a run lacks it.
+`rlzoo.loop.requirement_checks` warns if a run lacks such an input.
 """
 
 import functools
@@ -20,9 +20,9 @@ NAMES: tuple[RequirementName, ...] = get_args(RequirementName)
 class Requirement(NamedTuple):
     """One input that an algorithm or a sampler learns from."""
 
-    owner: object  # The algorithm or the sampler.
+    owner: object  # the algorithm or sampler that needs the input
     name: RequirementName
-    switches: tuple[str, ...]  # The owner's settings that cause the requirement, if any do.
+    switches: tuple[str, ...]  # the owner's settings that turn the requirement on, if any
 
 
 class Declaration(NamedTuple):
@@ -32,7 +32,7 @@ class Declaration(NamedTuple):
     if_set: tuple[str, ...]
 
     def requirements(self, owner: object) -> list[Requirement]:
-        """Returns the requirements that apply with the settings of an algorithm or a sampler."""
+        """Returns the requirements that apply, given an algorithm's or sampler's settings."""
         switches = tuple(name for name in self.if_set if getattr(owner, name))
         if self.if_set and not switches:
             return []
@@ -45,8 +45,9 @@ _recorded: ContextVar[list[Requirement] | None] = ContextVar("requirements", def
 def learns_from(
     *names: RequirementName, if_set: str | Sequence[str] = ()
 ) -> Callable[[Method], Method]:
-    """Declares what a hook of an algorithm or a sampler needs. A run that lacks it warns once, in
-    its first rollout step, and names the setting to change.
+    """Declares which inputs a hook of an algorithm or a sampler needs.
+
+    A run that lacks one warns once, in its first rollout step, and names the setting to change.
 
     The declaration counts whenever the hook runs in the preparation of a rollout step, as `select`,
     `compute_advantages` and `observe` do, or is a callback's `on_boundary`. So an override keeps it
@@ -56,8 +57,8 @@ def learns_from(
         names: "verdicts" (a reward that calls responses correct or wrong), "solutions" (worked
             solutions in the data), "groups" (several responses to a prompt), "reward_parts" (a
             reward of several parts) or "turn_states" (episodes whose turns have states).
-        if_set: names of arguments that the object keeps as attributes. If any are given, the
-            declaration holds only while one of them is neither 0, False nor None.
+        if_set: names of constructor arguments that the object keeps as attributes. If any are
+            given, the declaration applies only while at least one of them is not 0, False or None.
     """
     if not names or any(name not in NAMES for name in names):
         raise UserError(
@@ -91,8 +92,10 @@ def record_requirements() -> Iterator[list[Requirement]]:
 
 
 def declared_requirements(owner: object) -> set[RequirementName]:
-    """Returns what an algorithm or a sampler learns from, without running its hooks. It misses the
-    declarations that an override only reaches through `super()`."""
+    """Returns the inputs that an algorithm or a sampler declares, without running its hooks.
+
+    It misses the declarations that an override only reaches through `super()`.
+    """
     hooks = inspect.getmembers_static(type(owner), inspect.isfunction)
     declarations = [x for _, hook in hooks for x in getattr(hook, "learns_from", ())]
     return {requirement.name for x in declarations for requirement in x.requirements(owner)}

@@ -66,8 +66,8 @@ class RequirementChecks:
         setting = "reward.correct_above"
         if unjudged and has_other_sources:
             if isinstance(owner, Sampler):
-                # If only some sources lack verdicts, samplers use `successes`, which counts their
-                # above-average rewards as correct.
+                # If only some data sources lack verdicts, a sampler needs no warning. It uses
+                # `successes`, which counts the above-average rewards of these sources as correct.
                 return None
             reward = f"the reward of {', '.join(unjudged)}"
             if isinstance(self.data.reward, RewardBySource):
@@ -127,7 +127,7 @@ def list_columns(prompt: Prompt) -> str:
 
 
 def further_advice(requirement: Requirement, is_replayed: bool) -> list[str]:
-    """Returns further advice: on replays, and on settings that turn the requirement off."""
+    """Returns extra sentences for a warning: on `replay=`, and on turning the requirement off."""
     sentences = []
     if is_replayed:
         sentences.append("With replay=, do so in the run that records the rollouts.")
