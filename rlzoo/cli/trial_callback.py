@@ -1,6 +1,4 @@
-"""The callback that measures a trial's rollout steps and generates extra responses for its
-checks.
-"""
+"""The callback that measures a trial's rollout steps and generates its extra responses."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -69,9 +67,7 @@ class StepClock:
         self.counts = ledger.counts.copy()
 
     def end_step(self, ledger: Ledger) -> tuple[dict[str, float], defaultdict[str, float]]:
-        """Counts a finished step, and returns the mean seconds by phase and mean counts per
-        step.
-        """
+        """Counts a finished step, and returns the mean seconds and counts per step."""
         self.steps += 1
 
         def means(now: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
