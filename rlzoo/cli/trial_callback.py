@@ -163,7 +163,8 @@ class Trial(Callback):
         result.seconds, result.counts = self.clock.end_step(ledger)
         once = [*START_PHASES]
         if is_first_step:
-            once.append("other")  # It includes the start of models, data and reward.
+            # In the first step, the phase "other" includes starting the models, data and reward.
+            once.append("other")
             passes = algo.logprob_passes
             if {*passes.read_scores} <= {"old_logprobs"} and not passes.must_score_old(first=False):
                 # Only the first step recomputes all log-probs to compare them with the engine's, so
