@@ -176,9 +176,7 @@ def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str
 
 
 def verifier_node() -> dict[str, Any]:
-    """Returns the verifier node of `reward=math`, for a sum in which "accuracy" is already
-    taken.
-    """
+    """Returns the verifier node of `reward=math`, for a sum in which its name is taken."""
     node: dict[str, Any] = to_container(compose_node("reward", "math"), resolve=False)
     return dict(node["parts"]["accuracy"])
 

@@ -1,8 +1,8 @@
-"""Compares every setting with the type of the argument that takes it, before anything is built.
+"""Validates every setting against the type of its argument, before anything is built.
 
-A key of conf/ is an argument of its `_target_` with the same name, so the annotations of that class
-are the schema (`rlzoo.config.signatures`). The keys of train.yaml and evaluate.yaml themselves are
-listed here.
+Each key in conf/ is an argument of its node's `_target_`, so the annotations of that class serve as
+the schema (see `rlzoo.config.signatures`). The types of the top-level keys of train.yaml and
+evaluate.yaml are listed here.
 """
 
 import inspect
@@ -44,7 +44,8 @@ from rlzoo.utils.values import (
     without_null,
 )
 
-GPU_NAMES = (  # in GPUS of rlzoo/models/flops.py
+# The names of the GPUs in `GPUS` of rlzoo/models/flops.py.
+GPU_NAMES = (
     "gb200",
     "gh200",
     "gh200_144gb",
@@ -67,7 +68,8 @@ GPU_NAMES = (  # in GPUS of rlzoo/models/flops.py
     "rtx5090",
     "rtx_pro_6000",
 )
-TOP: dict[str, Any] = {  # keys of train.yaml, and those that model= adds
+# The types of the top-level keys of train.yaml, and of those that model= adds.
+TOP: dict[str, Any] = {
     "run_dir": PathText,
     "seed": Seed,
     "num_threads": Threads | None,
@@ -85,7 +87,8 @@ TOP: dict[str, Any] = {  # keys of train.yaml, and those that model= adds
     "lr": LearningRate,
     "critic_lr": PositiveRate,
 }
-# Groups that are one node with a `_target_`, and groups that hold such nodes by name.
+# Each group in ONE is a single node with a `_target_`. Each group in NAMED maps names to such
+# nodes.
 ONE = (
     "model",
     "data",
@@ -100,10 +103,14 @@ ONE = (
     "reporter",
 )
 NAMED = ("callbacks", "logger")
-FACTORIES = {  # arguments of functions that are called later, whose annotations lack these types
+# Bounded types for the arguments of the optimizer and scheduler factories, whose own annotations
+# have no bounds.
+FACTORIES = {
     **{f"algo.{name}": arguments for name, arguments in FACTORY_ARGUMENTS.items()},
 }
-NOT_NULL = {  # a program may leave these to the model; a configuration has their values
+# In Python, these arguments may be None to get a default. In a configuration, they must have
+# values.
+NOT_NULL = {
     "datamodule.prompts_per_epoch",
     "datamodule.responses_per_step",
     "datamodule.max_prompt_tokens",
@@ -111,7 +118,9 @@ NOT_NULL = {  # a program may leave these to the model; a configuration has thei
     "datamodule.on_too_long",
     "datamodule.seed",
 }
-KINDS = {  # by a base class: the group that takes it, and what a message says
+# Maps a base class to the config group that accepts it, and to the advice for using it in the wrong
+# group.
+KINDS = {
     "PolicyModule": ("algo", "an algorithm. Write algo="),
     "Sampler": ("sampler", "a sampler. Write sampler="),
     "Callback": ("callbacks", "a callback. Write +callbacks.NAME._target_="),
@@ -119,20 +128,25 @@ KINDS = {  # by a base class: the group that takes it, and what a message says
 REWARD = ("reward", "a reward. Write reward=")
 RESPONSES = {*VERL_RESPONSES, *ONE_RESPONSE, *ALL_RESPONSES}
 REFERENCE = re.compile(r"\$\{(?:oc\.select:)?([a-zA-Z_][\w.]*)(?:,[^${}]*)?\}")
-MAX_PROBLEMS = 6  # in one message
+# An error message lists at most this many problems.
+MAX_PROBLEMS = 6
 
 
 class Value(NamedTuple):
-    """A value of the configuration."""
+    """A resolved config value, and the key that it comes from."""
 
-    key: str  # where it was set: the end of a chain of ${...}
-    value: Any  # resolved
-    is_direct: bool  # whether it was set at the requested key, not through ${...}
+    # The key where the value is defined, found by following `${...}` references to their end.
+    key: str
+    value: Any  # with all references resolved
+    # Whether the value is defined at the requested key itself, and not through `${...}`.
+    is_direct: bool
 
 
 def check_settings(cfg: DictConfig) -> None:
-    """Converts every value to its type. Expands `~` and `$NAME` in paths and the sources of a
-    mixture, and leaves a user's algorithm its own defaults, in place.
+    """Validates all settings, and converts each value to its type, in place.
+
+    It also expands `~` and `$NAME` in paths, expands the sources of a mixture, and removes
+    inherited defaults that would override those of a user's algorithm class.
 
     Raises:
         UserError: a value has a wrong type, a key is unknown, or a key is missing. One message
@@ -148,8 +162,10 @@ def check_settings(cfg: DictConfig) -> None:
     omit_unknown_discount(cfg)
     expand_sources(cfg)
     check_sizes(cfg)
-    problems: dict[str, str] = {}  # by key, so that each value is reported once
-    for key in TOP.keys() & cfg.keys():  # which other keys read
+    # Problems are stored by key, so that each value is reported once.
+    problems: dict[str, str] = {}
+    # Check the top-level keys first, because other keys refer to them.
+    for key in TOP.keys() & cfg.keys():
         value_at(cfg, key, problems)
     raise_problems(problems)
     check_values(cfg, expected_types(cfg, problems), problems)
@@ -159,7 +175,7 @@ def check_settings(cfg: DictConfig) -> None:
 
 
 def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
-    """`check_settings` for some groups alone, each of which is a node with a `_target_`."""
+    """Works like `check_settings` for some groups only. Each must be a node with a `_target_`."""
     omit_unknown_discount(cfg)
     problems: dict[str, str] = {}
     for group in groups:
@@ -168,7 +184,7 @@ def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
 
 
 def check_sizes(cfg: DictConfig) -> None:
-    """Raises a UserError if the file of conf/model lacks a size that other settings read."""
+    """Raises a UserError if the conf/model file lacks a size that other settings refer to."""
     references = set(re.findall(r"\$\{sizes\.(\w+)\}", str(to_container(cfg, resolve=False))))
     missing = sorted(references - set(map(str, cfg.get("sizes") or {})))
     if missing:
@@ -180,7 +196,7 @@ def check_sizes(cfg: DictConfig) -> None:
 
 
 def raise_problems(problems: Mapping[str, str]) -> None:
-    """Raises a UserError with the problem of each key, if there are any."""
+    """Raises a UserError that lists the problem of each key, if there are any."""
     if problems:
         lines = [f"{key}{'' if p[0] == '=' else ' '}{p}" for key, p in problems.items()]
         more = [f"... and {len(lines) - MAX_PROBLEMS} more."] if len(lines) > MAX_PROBLEMS else []
@@ -190,8 +206,9 @@ def raise_problems(problems: Mapping[str, str]) -> None:
 def check_values(
     cfg: DictConfig, types: Iterable[tuple[str, Any]], problems: dict[str, str]
 ) -> None:
-    """Converts each value to its type, or adds a problem for it."""
-    referenced: dict[str, str] = {}  # reported first: other keys read these values
+    """Converts each value to its type, or records in `problems` why it does not fit."""
+    # Problems of values that other keys refer to. They are reported first.
+    referenced: dict[str, str] = {}
     for key, annotation in types:
         setting = value_at(cfg, key, problems)
         if setting is None:
@@ -220,7 +237,7 @@ def check_values(
 
 
 def convert_setting(annotation: Any, value: object) -> Any:
-    """`convert_value`, which refuses NaN for an argument without an annotation too."""
+    """Works like `convert_value`, but also rejects NaN for arguments without an annotation."""
     converted = convert_value(annotation, value)
     if holds_nan(converted):
         raise WrongValueError(f"is {value}, which is not a number.")
@@ -228,7 +245,7 @@ def convert_setting(annotation: Any, value: object) -> Any:
 
 
 def expected_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple[str, Any]]:
-    """(key, annotation) of every value. Adds a problem for each unknown or missing key."""
+    """Yields (key, annotation) for every value, and adds unknown or missing keys to `problems`."""
     yield from top_level_types(cfg, problems)
     yield from limit_types(cfg, problems)
     nodes = [key for key in ONE if key in cfg and not (key == "environment" and cfg[key] is None)]
@@ -250,7 +267,8 @@ def top_level_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple
     groups = [*TOP, "limits", *ONE, *NAMED]
     builtin = {*groups, "eval", "sizes", REWARDS}
     for key in map(str, cfg):
-        if key not in builtin and key not in referenced:  # users may add keys that others ${read}
+        # Users may add their own top-level keys if other settings refer to them with `${...}`.
+        if key not in builtin and key not in referenced:
             problems[key] = f"is no setting that anything reads.{suggest(key, groups)}"
     for key in groups:
         if key not in cfg:
@@ -273,16 +291,17 @@ def limit_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple[str
 
 
 def unknown_key_hint(key: str, name: str, arguments: Collection[str]) -> str:
-    """What to do about a key that was added to a node whose class does not take it."""
+    """Returns advice for a key that was added to a node whose class does not accept it."""
     if translation := translate(f"{key}.{name}", "VALUE", keys=()):
         return f" {translation}"
     return suggest(name, arguments, key) or f" Leave it out: ~{key}.{name}."
 
 
 def node_types(cfg: DictConfig, key: str, problems: dict[str, str]) -> Iterator[tuple[str, Any]]:
-    """(key, annotation) of the arguments of a node with a `_target_`, and of the nodes in it."""
+    """Yields (key, annotation) for the arguments of a `_target_` node and of its nested nodes."""
     setting = value_at(cfg, key, problems)
-    if setting is None or not setting.is_direct:  # ${model} is checked where it is defined
+    # A reference such as `${model}` is checked where its value is defined.
+    if setting is None or not setting.is_direct:
         return
     node = setting.value
     signature = node_signature(key, node, problems)
@@ -299,7 +318,9 @@ def node_types(cfg: DictConfig, key: str, problems: dict[str, str]) -> Iterator[
             continue
         if (bounded := FACTORIES.get(key, {}).get(name)) is not None:
             yield f"{key}.{name}", bounded
-            if name == "lr":  # the optimizer gets a number in place of "auto"
+            # Skip the optimizer's own annotation: it does not allow "auto", which is replaced by a
+            # number before the call.
+            if name == "lr":
                 continue
         annotation = signature.arguments.get(name, Any)
         if f"{key}.{name}" in NOT_NULL:
@@ -310,7 +331,7 @@ def node_types(cfg: DictConfig, key: str, problems: dict[str, str]) -> Iterator[
 
 
 def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature | None:
-    """The settings that a node may have; None, with a problem added, if its `_target_` is wrong."""
+    """Returns the arguments that a node accepts, or adds a problem and returns None if invalid."""
     if not is_node(node):
         problems[key] = f"must be a mapping with a _target_, got {value_text(node)}."
         return None
@@ -330,15 +351,14 @@ def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature |
         missing = [name for name in REQUIRED if name not in node]
         problems |= {f"{key}.{name}": "is missing: it was deleted." for name in missing}
         return Signature(signature.arguments | TRAINER, signature.open)
-    if re.match(
-        rf"(reward|{REWARDS}\.[\w-]+)\.parts\.", key
-    ):  # the weighted sum reads these itself
+    # Every reward part also accepts the keys of PART, which `WeightedReward` reads itself.
+    if re.match(rf"(reward|{REWARDS}\.[\w-]+)\.parts\.", key):
         return Signature(signature.arguments | PART, signature.open)
     return signature
 
 
 def wrong_kind(key: str, path: str) -> str | None:
-    """The problem of a class or function that only another setting takes than that of `key`."""
+    """Returns an error text if the class or function at `path` belongs under another setting."""
     kinds = [KINDS[name] for name in ancestors(path) if name in KINDS]
     if not RESPONSES.isdisjoint(called_arguments(target_of({"_target_": path}))):
         kinds.append(REWARD)
@@ -349,13 +369,15 @@ def wrong_kind(key: str, path: str) -> str | None:
 
 
 def called_arguments(target: object) -> list[str]:
-    """The names of the arguments of a function, or of `__call__` if a class defines it."""
+    """Returns the argument names of a function, or of a class's `__call__` if it defines one."""
     function = vars(target).get("__call__") if isinstance(target, type) else target
     return [*inspect.signature(function).parameters] if inspect.isfunction(function) else []
 
 
 def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:
-    """Keys of nodes with a `_target_` in an argument: the argument itself, or its values."""
+    """Yields the keys of the `_target_` nodes in an argument: the argument itself, or its
+    values.
+    """
     value = node._get_node(name)
     if not isinstance(value, DictConfig) or value._is_none():
         return
@@ -368,7 +390,7 @@ def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:
 
 
 def check_node(cfg: DictConfig, key: str, node: DictConfig, signature: Signature) -> dict[str, str]:
-    """Problems of `_partial_`, `_recursive_` and `run_dir` in a node."""
+    """Returns the problems with the keys `_partial_`, `_recursive_` and `run_dir` of a node."""
     problems = {}
     if key in ONE or key.rpartition(".")[0] in NAMED:
         if key != "model" and node.get("_partial_"):
@@ -389,10 +411,12 @@ def check_node(cfg: DictConfig, key: str, node: DictConfig, signature: Signature
 def value_at(
     cfg: DictConfig, key: str, problems: dict[str, str], absent: object = ...
 ) -> Value | None:
-    """The value at a key; None, with a problem added, if it is missing or cannot be resolved.
+    """Returns the value at a key, or adds a problem and returns None if that fails.
+
+    It fails if the value is missing or cannot be resolved.
 
     Args:
-        absent: a value that counts as missing, without a problem.
+        absent: a value for which None is returned without adding a problem.
     """
     parent_key, _, name = key.rpartition(".")
     parent = OmegaConf.select(cfg, parent_key) if parent_key else cfg
@@ -410,7 +434,8 @@ def value_at(
             group, _, name = reference[1].rpartition(".")
             origin = OmegaConf.select(cfg, group) if group else cfg
             if not isinstance(origin, DictConfig) or name not in origin.keys():
-                break  # the fallback of oc.select
+                # The referenced key does not exist, so the value is the fallback of `oc.select`.
+                break
             key = reference[1]
             is_direct = False
             raw = raw_node(origin, name)
@@ -418,7 +443,8 @@ def value_at(
             value = OmegaConf.to_container(value, resolve=True, throw_on_missing=False)
     except OmegaConfBaseException as error:
         reason = f"cannot be resolved: {first_line(error)}{environment_hint(raw)}"
-        is_missing = "Missing mandatory value" in reason  # reported for that key itself
+        # A missing mandatory value is reported at its own key, not at the keys that refer to it.
+        is_missing = "Missing mandatory value" in reason
         if not is_missing and not any(reason in problem for problem in problems.values()):
             problems[key] = f"={raw._value()} {reason}"
         return None
@@ -426,21 +452,21 @@ def value_at(
 
 
 def environment_hint(node: Node) -> str:
-    """How to write ${HOME} and the like."""
+    """Returns a hint to write `${oc.env:HOME}` if a value has a reference such as `${HOME}`."""
     names = re.findall(r"\$\{(\w+)\}", str(node._value()))
     variable = next((name for name in names if name in os.environ), None)
     return f". The environment variable is ${{oc.env:{variable}}}" if variable else ""
 
 
 def raw_node(parent: DictConfig, name: str) -> Node:
-    """OmegaConf's node of an existing key, with ${...} unresolved."""
+    """Returns OmegaConf's node for an existing key, with `${...}` left unresolved."""
     node = parent._get_node(name)
     assert isinstance(node, Node)
     return node
 
 
 def is_node(value: object) -> bool:
-    """Whether a value, or an item of a list, has a `_target_`."""
+    """Returns whether a value, or any item of a list, is a mapping with a `_target_`."""
     if isinstance(value, list):
         return any(map(is_node, value))
     return isinstance(value, Mapping) and "_target_" in value

@@ -26,14 +26,18 @@ from rlzoo.utils.introspection import constructor_signature, constructors
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import target_of
 
-RUN_VALUES = ("temperature", "max_response_tokens", "seed")  # which the run gives the algorithm
-OPTIMIZATION = ("optimizer", "scheduler")  # a given optimizer has no default schedule
+# The run always passes these arguments to an algorithm that accepts them.
+RUN_VALUES = ("temperature", "max_response_tokens", "seed")
+# These two keys are handled together, because an explicitly passed optimizer gets no default
+# schedule.
+OPTIMIZATION = ("optimizer", "scheduler")
 
 
 def keep_only_set_arguments(cfg: DictConfig) -> None:
-    """Removes the defaults of an ancestor from `algo`, where the user's class may have others."""
+    """Removes inherited defaults from `algo`, so that a user's class can apply its own."""
     algorithm = class_with_defaults(cfg.get("algo"))
-    is_repeated = any(text.startswith("+algo={") for text in overrides_given())  # by `--config`
+    # `--config` adds the whole `algo` node this way when it repeats a saved run.
+    is_repeated = any(text.startswith("+algo={") for text in overrides_given())
     if algorithm is None or is_repeated:
         return
     parameters = constructor_signature(algorithm).parameters
@@ -54,10 +58,11 @@ def keep_only_set_arguments(cfg: DictConfig) -> None:
 
 
 def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
-    """Whether a key that has the default of an ancestor is left to the user's class.
+    """Returns whether a key that equals the inherited default should be left to the user's class.
 
-    A file may repeat that default, as recipes do for every algorithm. The class only gets it if its
-    constructor names the argument: otherwise it may not take it, or pass its own to its parent.
+    A config file may repeat that default, as recipes do for every algorithm. The class receives
+    such a value only if its constructor names the argument. Otherwise it may not accept the
+    argument, or may pass its own value to its parent.
     """
     if is_default(cfg.algo, key):
         return True
@@ -67,13 +72,15 @@ def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
 
 
 def inherited_keys(node: DictConfig, algorithm: type) -> set[str]:
-    """The keys of a node whose values are the defaults of the class's nearest ancestor."""
+    """Returns the keys of a node whose values equal the defaults of the class's nearest
+    ancestor.
+    """
     inherited = class_node(nearest_class(algorithm))
     return {key for key, value in written_values(node).items() if (key, value) in inherited.items()}
 
 
 def optimization_of_class(algorithm: type, unset: set[str]) -> set[str]:
-    """The keys of `OPTIMIZATION` that are left to the class, of those that nobody has set."""
+    """Returns which of the `unset` keys "optimizer" and "scheduler" the class chooses itself."""
     overridden = overridden_defaults(algorithm)
     may_have_schedule = has_constructor(algorithm) or "scheduler" in overridden
     if may_have_schedule and unset.issuperset(OPTIMIZATION):
@@ -82,17 +89,19 @@ def optimization_of_class(algorithm: type, unset: set[str]) -> set[str]:
 
 
 def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) -> None:
-    """Gives the run, its optimizer and the class one learning rate: the one that is set, or else
-    that of the class.
+    """Makes the run, its optimizer and the user's class agree on one learning rate.
+
+    This is the rate that the user set, or else the class's default.
 
     Args:
-        parameter: `lr` of the constructor; None if it has none.
+        parameter: the constructor's `lr` parameter, or None if it has none.
     """
     if cfg.algo.get("optimizer") is None:
         if has_lr:
             cfg.algo.lr = "${lr}"
         elif "lr" in cfg and "lr" not in placeholder_arguments(cfg, "default_lr"):
-            cfg.lr = f"${{unless_class_sets:{cfg.lr}}}"  # of a recipe
+            # This rate comes from a recipe, and applies only if the class does not set its own.
+            cfg.lr = f"${{unless_class_sets:{cfg.lr}}}"
     elif parameter is not None and isinstance(parameter.default, float):
         if not has_lr:
             cfg.lr = parameter.default
@@ -100,10 +109,12 @@ def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) 
 
 
 def class_with_defaults(node: Any) -> type | None:
-    """The class of the node `algo`, if it is a user's algorithm with a constructor, a
-    `default_optimizer` or a `default_scheduler` of the user's.
+    """Returns the class of the `algo` node if it is a user's algorithm with its own defaults.
 
-    None also for a node that is invalid, which the check of all settings reports.
+    Such a class defines a constructor, a `default_optimizer` or a `default_scheduler`.
+
+    Otherwise it returns None. That includes an invalid node, which the validation of all settings
+    reports.
     """
     path = node.get("_target_") if isinstance(node, DictConfig) else None
     if not isinstance(path, str) or is_listed(path):
@@ -118,7 +129,7 @@ def class_with_defaults(node: Any) -> type | None:
 
 
 def has_constructor(algorithm: type) -> bool:
-    """Returns whether a class has a constructor whose defaults no node of conf/ has."""
+    """Returns whether a class has a constructor whose defaults are not described in conf/."""
     owner = next(base for base in algorithm.__mro__ if "__init__" in vars(base))
     return not is_listed(class_path(owner))
 
@@ -129,8 +140,11 @@ def overridden_defaults(algorithm: type) -> set[str]:
 
 
 def is_set(cfg: DictConfig, rate: str) -> bool:
-    """Whether an override has set the learning rate of this name, or a file has given it another
-    value than the model's."""
+    """Returns whether the user has set the learning rate named `rate`.
+
+    It counts as set if an override names it, or if a file gives it a value other than the model's
+    default.
+    """
     is_given = not {rate, f"algo.{rate}"}.isdisjoint(names_given())
     if is_given or rate in placeholder_arguments(cfg, "default_lr"):
         return is_given
