@@ -375,9 +375,7 @@ def called_arguments(target: object) -> list[str]:
 
 
 def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:
-    """Yields the keys of the `_target_` nodes in an argument: the argument itself, or its
-    values.
-    """
+    """Yields the keys of the `_target_` nodes in an argument: itself, or its values."""
     value = node._get_node(name)
     if not isinstance(value, DictConfig) or value._is_none():
         return

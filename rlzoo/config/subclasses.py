@@ -72,9 +72,7 @@ def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
 
 
 def inherited_keys(node: DictConfig, algorithm: type) -> set[str]:
-    """Returns the keys of a node whose values equal the defaults of the class's nearest
-    ancestor.
-    """
+    """Returns the node's keys whose values equal the defaults of the class's nearest ancestor."""
     inherited = class_node(nearest_class(algorithm))
     return {key for key, value in written_values(node).items() if (key, value) in inherited.items()}
 
