@@ -1,7 +1,8 @@
-"""Fits the nodes `algo` and `sampler` to a user's class that has a constructor of its own.
+"""Adapts the `algo` and `sampler` nodes to a user's class with its own constructor or defaults.
 
-Hydra composes each from the node of an ancestor, so that all inherited keys can be set. The class
-gets the values that were set, and decides on the others as it does in a program.
+Hydra composes each node from that of an ancestor class, so that all inherited keys can be set. A
+user's algorithm class then receives only the values that were set explicitly. For the rest it uses
+its own defaults, as it would when constructed in Python.
 """
 
 import inspect
@@ -151,15 +152,17 @@ def is_set(cfg: DictConfig, rate: str) -> bool:
 
 
 def omit_unknown_discount(cfg: DictConfig) -> None:
-    """Removes the `discount` of `sampler=auto` if nobody sets it and the user's class does not take
-    it. Classes that were written for released versions know only `pool` and `power`."""
+    """Removes the default `discount` of `sampler=auto` if the user's class does not accept it.
+
+    Subclasses that were written for earlier rlzoo versions accept only `pool` and `power`.
+    """
     node = cfg.get("sampler")
     if not isinstance(node, DictConfig) or "discount" not in node:
         return
     path = node.get("_target_")
     if not isinstance(path, str) or is_listed(path):
         return
-    # The check of all settings reports a class that cannot be imported.
+    # If the class cannot be imported, the validation of all settings reports that later.
     with suppress(UserError):
         signature = signature_of({"_target_": path})
         is_taken = signature.open or "discount" in signature.arguments
@@ -168,7 +171,7 @@ def omit_unknown_discount(cfg: DictConfig) -> None:
 
 
 def unset_sampler_keys(cfg: DictConfig, preset: str) -> set[str]:
-    """Returns the sampler keys that nobody sets and that have the values of a preset."""
+    """Returns the sampler keys that are not overridden and match conf/sampler/PRESET.yaml."""
     defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
     given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
     return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given
