@@ -623,6 +623,8 @@
 
 # rlzoo/testing
 - [an explanation marks no row with an error, measurements.are_close, return False, return True, tests/testing/test_explain_algorithm.py -k marked]
+- [a notebook hides differences that are not plotted, Explanation._repr_png_, self._plot(self._describe_unplotted()), self._plot(), tests/testing/test_explain_algorithm.py -k notebook]
+- [a bad argument of beside fails after a measurement, check_constructors, beside is None, "True", tests/testing/test_explain_algorithm.py -k bad_argument]
 - [an explanation keeps the averaging in rows with A, ExampleStep.pushes, "1 / float(shares[i])", float(num_tokens), tests/testing/test_explain_algorithm.py -k dr_grpo]
 - [an advisory law fails the check, Findings.add, "self.warnings if law in ADVISORY else self.broken", self.broken, tests/testing/test_check_algorithm.py -k advisory_laws_warn]
 - [the law of the temperature compares a step with itself, advisory_laws.check_temperature, "update_with_scaled_logits(probe, 2)", "update_with_scaled_logits(probe, 1)", tests/testing/test_check_algorithm.py -k advisory_laws_warn]

@@ -80,7 +80,7 @@ def test_explanation_has_the_rows_of_the_page(tmp_path):
         for block in read_blocks(PAGE):
             if block.file or EXPLAINS in block.code:
                 reader.follow(block)
-    shown = re.search(r"```text\n(pass rate.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)[1]
+    shown = re.search(r"```text\n(Pass rate.*?)```", (ROOT / PAGE).read_text(), re.DOTALL)[1]
     assert shown in str(reader.scope["explanation"])
     assert (tmp_path / "push.pdf").is_file()
 

@@ -6,6 +6,7 @@ import pkgutil
 
 import pytest
 import torch
+from matplotlib.figure import Figure
 
 from rlzoo import CISPO, GRPO, GSPO, PPO, RAFTPlusPlus
 from rlzoo.errors import UserError
@@ -13,20 +14,23 @@ from rlzoo.learning.losses import LossOutput, clipped_surrogate_loss
 from rlzoo.loop.supervised import SFT
 from rlzoo.models.logprobs import response_scores
 from rlzoo.testing import explain_algorithm
+from rlzoo.testing.explanation import explain
 from rlzoo.testing.explanation.explain import Explanation
 from rlzoo.testing.explanation.measurements import Block
-from rlzoo.testing.explanation.table import Behavior
+from rlzoo.testing.explanation.table import LABEL_WIDTH, Behavior
 from tests.helpers.zoo import NAMES, options_of
 
-PASS_RATE = "pass rate, in a step of 5 groups of 4"
-GROUPS = "response, in a step of its own"
-LENGTH = "length, in one group of 10"
-RATIO = "ratio, policy / old policy"  # 0.5 0.9 1 1.1 2 8
-CLIPS = "ratios at which a push of 0 begins or ends"
-ENGINE = "old policy / engine in half precision"  # 0.25 0.8 1 1.5 4 8
-REFERENCE = "log(reference / policy)"  # -20 -1 0 1 5 20
-POSITION = "position of a token"
-CRITIC = "critic's value, token by token"
+PASS_RATE = "Pass rate"
+GROUPS = "Rewards and groups"
+NEARLY_EQUAL = "Nearly equal rewards"  # 0.1 0.35 0.7 0.9 0.95
+LENGTH = "Length"
+RATIO = "Ratio"  # 0.5 0.9 1 1.1 2 8
+CLIPS = "Clipping thresholds"
+ENGINE = "Engine mismatch"  # 0.25 0.8 1 1.5 4 8
+REFERENCE = "KL penalty"  # -20 -1 0 1 5 20
+POSITION = "Token position"
+CRITIC = "Critic"
+INEXACT = (0.1, 0.35, 0.7, 0.9, 0.95)
 
 # These are the standardized rewards of the groups 1 0 and 1 1 0 0, with the divisor n - 1.
 OF_TWO = 0.5 / math.sqrt(1 / 2)
@@ -34,17 +38,17 @@ OF_FOUR = 0.5 / math.sqrt(1 / 3)
 STANDARDIZED = {
     (PASS_RATE, "correct response"): [None, 1.5, OF_FOUR, 0.5, 0],
     (PASS_RATE, "wrong response"): [0, -0.5, -OF_FOUR, -1.5, None],
-    (GROUPS, "rewards 1 -1 -3"): [1, 0, -1],
+    (GROUPS, "rewards [1, -1, -3]"): [1, 0, -1],
 }
 CLIPPED = {
-    (RATIO, "A = +1"): [0.5, 0.9, 1, 1.1, 0, 0],
-    (RATIO, "A = -1"): [0, -0.9, -1, -1.1, -2, -8],
-    (RATIO, "A = +1, only this token has it"): [0.5, 0.9, 1, 1.1, 0, 0],
+    (RATIO, "A = +1, ratio on all tokens"): [0.5, 0.9, 1, 1.1, 0, 0],
+    (RATIO, "A = -1, ratio on all tokens"): [0, -0.9, -1, -1.1, -2, -8],
+    (RATIO, "A = +1, ratio on one token"): [0.5, 0.9, 1, 1.1, 0, 0],
     (CLIPS, "A = +1"): [1.2],
     (CLIPS, "A = -1"): [0.8],
 }
 # A mean over 2 responses gives a token 1 / (2 * length), and a mean over all tokens 1 / 10.
-MEAN_OF_RESPONSES = {(GROUPS, "rewards 1 0, lengths 2 8"): [OF_TWO * 10 / 4, -OF_TWO * 10 / 16]}
+MEAN_OF_RESPONSES = {(GROUPS, "[1, 0] with lengths 2 and 8"): [OF_TWO * 10 / 4, -OF_TWO * 10 / 16]}
 PAPERS = {
     # arXiv:2402.03300 Eq. 3 and 4. The KL term pushes by beta (p_ref / p - 1), up to rlzoo's clamp.
     "grpo": (
@@ -54,12 +58,12 @@ PAPERS = {
         | MEAN_OF_RESPONSES
         | {
             (LENGTH, "correct response"): [0.9**0.5 * 5 / n for n in (1, 3, 5, 7, 9)],
-            (GROUPS, "rewards 1 0, sampler weights 3 1"): [1.5 * OF_TWO, -0.5 * OF_TWO],
-            (ENGINE, "A = +1"): [0.25, 0.8, 1, 1.5, 2, 2],
+            (GROUPS, "[1, 0], weighted 3 and 1 by the sampler"): [1.5 * OF_TWO, -0.5 * OF_TWO],
+            (ENGINE, "A = +1, mismatch on all tokens"): [0.25, 0.8, 1, 1.5, 2, 2],
         }
         | {
             (REFERENCE, row): [0, *(0.04 * math.expm1(x) for x in (-1, 0, 1, 5)), 0]
-            for row in ("change for the first of 1 1 0 0", "A = 0, ratio 2")
+            for row in ("extra push on a correct response", "push at A = 0 and ratio 2")
         },
     ),
     # arXiv:2503.20783 section 3.2. It divides by the limit of 10, and the mean length is 5.
@@ -69,8 +73,10 @@ PAPERS = {
         | {
             (PASS_RATE, "correct response"): [None, 0.75 / 2, 0.5 / 2, 0.25 / 2, 0],
             (PASS_RATE, "wrong response"): [0, -0.25 / 2, -0.5 / 2, -0.75 / 2, None],
-            (GROUPS, "rewards 1 0, lengths 2 8"): [0.25, -0.25],
+            (GROUPS, "[1, 0] with lengths 2 and 8"): [0.25, -0.25],
             (LENGTH, "wrong response"): [-0.25] * 5,
+            (NEARLY_EQUAL, "the response with reward 0"): [-7 / 8 * x / 2 for x in INEXACT],
+            (NEARLY_EQUAL, "one of the other 7"): [1 / 8 * x / 2 for x in INEXACT],
         },
     ),
     # arXiv:2504.11343 Eq. 6. The mean is over the correct responses, which are half of all.
@@ -79,9 +85,9 @@ PAPERS = {
         {
             (PASS_RATE, "correct response"): [None, 2, 2, 2, 2],
             (PASS_RATE, "wrong response"): [0, 0, 0, 0, None],
-            (GROUPS, "rewards 10 2 0.5 0"): [2, 2, 0, 0],
-            (RATIO, "A = +1"): [0.5, 0.9, 1, 1.1, 0, 0],
-            (RATIO, "A = -1"): [None] * 6,
+            (GROUPS, "rewards [10, 2, 0.5, 0]"): [2, 2, 0, 0],
+            (RATIO, "A = +1, ratio on all tokens"): [0.5, 0.9, 1, 1.1, 0, 0],
+            (RATIO, "A = -1, ratio on all tokens"): [None] * 6,
             (CLIPS, "A = +1"): [1.2],
         },
     ),
@@ -90,9 +96,9 @@ PAPERS = {
         CISPO,
         STANDARDIZED
         | {
-            (GROUPS, "rewards 1 0, lengths 2 8"): [OF_TWO, -OF_TWO],
-            (RATIO, "A = +1"): [0.5, 0.9, 1, 1.1, 2, 5],
-            (RATIO, "A = -1"): [-0.5, -0.9, -1, -1.1, -2, -5],
+            (GROUPS, "[1, 0] with lengths 2 and 8"): [OF_TWO, -OF_TWO],
+            (RATIO, "A = +1, ratio on all tokens"): [0.5, 0.9, 1, 1.1, 2, 5],
+            (RATIO, "A = -1, ratio on all tokens"): [-0.5, -0.9, -1, -1.1, -2, -5],
             (CLIPS, "A = -1"): [None],
         },
     ),
@@ -102,10 +108,10 @@ PAPERS = {
         STANDARDIZED
         | MEAN_OF_RESPONSES
         | {
-            (RATIO, "A = +1"): [0.5, 0.9, 1, 0, 0, 0],
-            (RATIO, "A = -1"): [0, 0, -1, -1.1, -2, -8],
-            (RATIO, "A = +1, only this token has it"): [0.5**0.2, 0.9**0.2, 1, 0, 0, 0],
-            (RATIO, "A = -1, only this token has it"): [
+            (RATIO, "A = +1, ratio on all tokens"): [0.5, 0.9, 1, 0, 0, 0],
+            (RATIO, "A = -1, ratio on all tokens"): [0, 0, -1, -1.1, -2, -8],
+            (RATIO, "A = +1, ratio on one token"): [0.5**0.2, 0.9**0.2, 1, 0, 0, 0],
+            (RATIO, "A = -1, ratio on one token"): [
                 0,
                 0,
                 -1,
@@ -135,6 +141,8 @@ def assert_rows(explanation, rows):
 def test_pushes_are_those_of_the_paper(paper):
     assert_rows(explained(paper), PAPERS[paper][1])
     assert not explained(paper).behavior.notes
+    blocks = explained(paper).behavior.blocks
+    assert all(len(f"* {label}") <= LABEL_WIDTH for block in blocks for label in block.rows)
 
 
 @pytest.mark.slow
@@ -151,8 +159,33 @@ def test_figure_has_the_pushes_of_both_classes(tmp_path):
     assert explanation._repr_png_().startswith(b"\x89PNG")
 
 
-def made_up(name, rows, has_effect=True):
-    return Behavior(name, name, 10, [Block("ratio", (1, 2), rows, has_effect)], None, [])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("block", "label", "is_named"),
+    [
+        (GROUPS, "rewards [1]", True),
+        (RATIO, "A = +1, ratio on one token", True),
+        (RATIO, "A = +1, ratio on all tokens", False),
+    ],
+)
+def test_only_a_notebook_names_what_is_not_plotted(block, label, is_named, monkeypatch, tmp_path):
+    own = explained("cispo").behavior
+    blocks = [
+        x._replace(rows=x.rows | {label: (7,)}) if x.title == block else x for x in own.blocks
+    ]
+    explanation = Explanation(own, own._replace(blocks=blocks))
+    titles = []
+    monkeypatch.setattr(Figure, "savefig", lambda x, *_, **__: titles.append(x.get_suptitle()))
+    explanation._repr_png_()
+    explanation.save(tmp_path / "push.pdf")
+    in_notebook, in_paper = (" ".join(title.split()) for title in titles)
+    assert (f"print() the explanation, and see: {block}." in in_notebook) == is_named
+    assert in_paper == "CISPO"
+
+
+def made_up(title, rows, has_effect=True):
+    block = Block("ratio", "made up.", "ratio", (1, 2), rows, has_effect)
+    return Behavior(title, 10, [block], None, [])
 
 
 @pytest.mark.parametrize(
@@ -169,11 +202,18 @@ def made_up(name, rows, has_effect=True):
 )
 def test_row_is_marked_if_it_differs_visibly(own, other, is_marked):
     explanation = Explanation(made_up("Mine", {"row": own}), made_up("Other", {"row": other}))
-    lines = str(explanation).splitlines()
+    _, _, *rows = str(explanation).split("\n\n")[-1].splitlines()
     assert explanation.differences == [("ratio", "row")] * is_marked
-    assert [line.split()[0] for line in lines[lines.index("") + 2 :]] == (
-        ["*", "Other"] if is_marked else ["row"]
-    )
+    assert [row.split()[0] for row in rows] == (["*", "vs."] if is_marked else ["row"])
+    assert ("No row differs from Other." in str(explanation)) != is_marked
+
+
+@pytest.mark.parametrize("arguments", ["kl_coef=0.04", "kl_coef=0.04" + ", other=1" * 8])
+def test_compared_row_names_the_arguments(arguments):
+    other = made_up(f"GRPO({arguments})", {"row": (2, 2)})
+    *_, own_row, other_row = str(Explanation(made_up("GRPO", {"row": (1, 1)}), other)).splitlines()
+    assert "vs. GRPO(kl_coef=0.04" in other_row
+    assert len(other_row) == len(own_row)
 
 
 @pytest.mark.parametrize(("own", "other"), [(False, False), (False, True), (True, False)])
@@ -182,7 +222,7 @@ def test_block_is_left_out_unless_it_affects_a_class(own, other):
         Explanation(made_up("A", {"row": (1, 1)}, own), made_up("B", {"row": (2, 2)}, other))
     )
     assert ("* row" in text) == (own or other)
-    assert ("No push depends on: ratio." in text) != (own or other)
+    assert ("change no push: ratio." in text) != (own or other)
 
 
 @pytest.mark.parametrize("wrong", ["grpo", int, functools.partial(int)])
@@ -191,6 +231,27 @@ def test_what_is_no_algorithm_is_refused(wrong):
         explain_algorithm(wrong)
     with pytest.raises(UserError, match="beside=.*subclass of PolicyAlgorithm"):
         explain_algorithm(GRPO, beside=wrong)
+
+
+class Scaled(GRPO):
+    def __init__(self, *args, scale: float, **options):
+        super().__init__(*args, **options)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"besides": CISPO}, "no argument besides. Did you mean beside="),
+        ({"data_module": {}}, "Did you mean datamodule="),
+        ({"beside": functools.partial(GRPO, kl_coeff=0.1)}, "beside=GRPO.*Did you mean kl_coef="),
+        ({"beside": functools.partial(GRPO, kl_coef=-1)}, "beside=GRPO.*kl_coef"),
+        ({"beside": Scaled}, r"(?s)'scale'.*beside=functools\.partial\(Scaled, "),
+    ],
+)
+def test_bad_argument_fails_before_any_measurement(arguments, message, monkeypatch):
+    monkeypatch.setattr(explain, "measure", lambda _: pytest.fail("a class was measured"))
+    with pytest.raises(UserError, match=message):
+        explain_algorithm(Scaled, scale=2.0, **arguments)
 
 
 def test_supervised_training_gets_a_reason():
@@ -209,14 +270,14 @@ def test_ppo_has_the_advantages_of_gae():
     explanation = explain_algorithm(PPO, lam=0.5, whiten_advantages=False, entropy_coef=0.01)
     decayed = [0.5 * 0.5**n for n in (4, 3, 2, 1, 0)]
     rows = {
-        (POSITION, "correct response of 1 0"): decayed,
-        (POSITION, "correct, tool reply after token 2"): decayed,
-        ("entropy of a token", "push on the entropy"): [0.01] * 5,
+        (POSITION, "correct response"): decayed,
+        (POSITION, "correct, with a tool reply after token 2"): decayed,
+        ("Token entropy", "correct response, push on the entropy"): [0.01] * 5,
     }
     assert_rows(explanation, rows)
-    assert explanation.pushes[CRITIC]["push on its value"][-1] == pytest.approx(1 - 0.7)
-    assert (POSITION, "correct response of 1 0") in explanation.differences
-    assert (RATIO, "A = +1") not in explanation.differences
+    assert explanation.pushes[CRITIC]["push on the value"][-1] == pytest.approx(1 - 0.7)
+    assert (POSITION, "correct response") in explanation.differences
+    assert (RATIO, "A = +1, ratio on all tokens") not in explanation.differences
 
 
 class Unusual(GRPO):
@@ -252,15 +313,33 @@ class Noisy(GRPO):
 def test_state_own_scores_and_errors_are_shown():
     explanation = explain_algorithm(Unusual, beside=Noisy)
     rows = {
-        (GROUPS, "rewards 1"): [],
-        (GROUPS, "rewards 1 0"): [1, 0],
-        (GROUPS, "rewards 1 0, a step after 1 1 1 0"): [0.25, -0.75],
+        (GROUPS, "rewards [1]"): [],
+        (GROUPS, "rewards [1, 0]"): [1, 0],
+        (GROUPS, "[1, 0], after a step with [1, 1, 1, 0]"): [0.25, -0.75],
     }
     assert_rows(explanation, CLIPPED | rows)
     gradient, error = explanation.behavior.notes
     assert "gradient through self.policy" in gradient
     assert "`compute_advantages` raised" in error and "too few" in error
     assert "Noisy: its pushes also depend on" in str(explanation)
+
+
+class DividesByNoise(GRPO):
+    """Divides by the deviation of the other rewards, unless it is 0 (NVIDIA-NeMo/RL#4158)."""
+
+    def compute_advantages(self, rollouts):
+        is_other = (rollouts.group_ids[:, None] == rollouts.group_ids).fill_diagonal_(False)
+        count = is_other.sum(1).clamp(min=1)
+        mean = (is_other * rollouts.rewards).sum(1) / count
+        variance = (is_other * rollouts.rewards.square()).sum(1) / count - mean.square()
+        return (rollouts.rewards - mean) / torch.where(variance > 0, variance.sqrt(), 1)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_division_by_rounding_noise_is_shown():
+    pushes = explain_algorithm(DividesByNoise, beside=None).pushes
+    assert min(pushes[NEARLY_EQUAL]["the response with reward 0"]) < -100
 
 
 REASONS = {

@@ -28,6 +28,8 @@ from rlzoo.utils.overriding import overrides
 LENGTH = 5  # the default number of tokens in a response
 LENGTH_LIMIT = 10  # the default `max_response_tokens`
 PROBABILITY = 0.1
+ENTROPY = 1.0
+CRITIC_VALUE = 0.5
 REPLY_LENGTH = 3  # the number of tokens in a tool's reply
 PART_WEIGHTS = (1.0, 0.5)
 MODEL_SCORES = ("old_logprobs", "ref_logprobs", "entropy", "values")
@@ -75,8 +77,8 @@ class Response:
     engine_ratio: PerToken = 1.0
     reference: PerToken = 0.0
     teacher: PerToken = 0.0
-    entropy: PerToken = 1.0
-    value: PerToken = 0.5
+    entropy: PerToken = ENTROPY
+    value: PerToken = CRITIC_VALUE
     value_change: PerToken = 0.0
 
     @cached_property

@@ -6,6 +6,7 @@ import tempfile
 import textwrap
 from collections.abc import Mapping
 from dataclasses import replace
+from difflib import get_close_matches
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from rlzoo.testing.explanation.measurements import Measurements, Values
 from rlzoo.testing.explanation.table import Behavior, differing_rows, format_table
 from rlzoo.testing.runs import CheckedLoop, Probed, Subject, quiet_process
 from rlzoo.types import Rollouts, Update
+from rlzoo.utils.introspection import constructor_signature
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -57,12 +59,24 @@ class Explanation:
         Raises:
             UserError: the class cannot be measured.
         """
+        return self._plot()
+
+    def _plot(self, note: str = "") -> "Figure":
         # Imported lazily: matplotlib is slow to load, and the table does not need it.
         from rlzoo.testing.explanation.figure import plot_explanation
 
         if self.behavior.curves is None:
             raise UserError(" ".join(self.behavior.notes))
-        return plot_explanation(self.behavior, self.beside)
+        return plot_explanation(self.behavior, self.beside, note)
+
+    def _describe_unplotted(self) -> str:
+        """Returns a note on the differences that only the table shows, or "" if there are none."""
+        plotted = {(block.title, row) for block in self.behavior.blocks for row in block.plotted}
+        unplotted = [title for title, row in self.differences if (title, row) not in plotted]
+        if not unplotted:
+            return ""
+        titles = ", ".join(dict.fromkeys(unplotted))
+        return f"Not all differences are plotted. print() the explanation, and see: {titles}."
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Writes the figure to a .pdf, .png or .svg file, as wide as the page of a paper."""
@@ -84,7 +98,7 @@ class Explanation:
         if self.behavior.curves is None:
             return None
         image = io.BytesIO()
-        self.figure().savefig(image, format="png", dpi=NOTEBOOK_DPI)
+        self._plot(self._describe_unplotted()).savefig(image, format="png", dpi=NOTEBOOK_DPI)
         return image.getvalue()
 
 
@@ -114,11 +128,17 @@ def explain_algorithm(
     """
     subject = as_subject("cls", cls, arguments, datamodule or {})
     other = None if beside is None else as_subject("beside", beside, {}, datamodule or {})
+    check_constructors(subject, other)
     behavior = measure(subject)
     if other is None:
         return Explanation(behavior, None)
-    is_default = beside is GRPO and not datamodule
-    return Explanation(behavior, measure_grpo() if is_default else measure(other))
+    if beside is GRPO and not datamodule:
+        return Explanation(behavior, measure_grpo())
+    try:
+        return Explanation(behavior, measure(other))
+    except UserError as error:
+        # Some arguments, such as a teacher, are found missing only when a run starts.
+        raise beside_error(other, error) from error
 
 
 def as_subject(
@@ -133,6 +153,33 @@ def as_subject(
             " beside=partial(GRPO, kl_coef=0.04), clip_high=0.28)."
         )
     return Subject(cls, arguments, datamodule)
+
+
+def check_constructors(subject: Subject, beside: Subject | None) -> None:
+    """Builds both algorithms, so that a bad argument fails before either is measured."""
+    known = constructor_signature(subject.cls).parameters
+    for name in subject.arguments.keys() - known.keys():
+        if similar := get_close_matches(name, ["beside", "datamodule"], n=1, cutoff=0.8):
+            raise UserError(
+                f"explain_algorithm has no argument {name}. Did you mean {similar[0]}=?"
+            )
+    with quiet_process():
+        subject.build()
+        if beside is None:
+            return
+        try:
+            beside.build()
+        except (TypeError, UserError) as error:
+            raise beside_error(beside, error) from error
+
+
+def beside_error(beside: Subject, error: Exception) -> UserError:
+    """Returns an error that says that `beside` has failed, and how to give it arguments."""
+    return UserError(
+        f"explain_algorithm cannot use beside={describe_call(beside)}: {error}\n"
+        "Keyword arguments go only to the first class. Set those of the second with"
+        f" beside=functools.partial({beside.cls.__name__}, NAME=VALUE)."
+    )
 
 
 class MeasuringLoop(CheckedLoop):
@@ -152,14 +199,13 @@ class MeasuringLoop(CheckedLoop):
     def run_examples(self, rollouts: Rollouts) -> Behavior:
         runner = ExampleRunner(self.algo, rollouts, self.data.tokenizer.eos_token_id)
         measurements = Measurements(runner)
-        name = self.subject.cls.__name__
+        title = describe_call(self.subject)
         return Behavior(
-            name,
-            describe_call(self.subject),
+            title,
             length_limit=self.algo.max_response_tokens,
             blocks=measurements.blocks(),
             curves=measurements.curves(),
-            notes=[f"{name}: {note}" for note in list_notes(measurements)],
+            notes=[f"{title}: {note}" for note in list_notes(measurements)],
         )
 
     def find_obstacle(self, rollouts: Rollouts) -> str | None:
@@ -190,7 +236,7 @@ def measure(subject: Subject) -> Behavior:
 
 def unmeasured(subject: Subject, reason: str) -> Behavior:
     title = describe_call(subject)
-    return Behavior(subject.cls.__name__, title, 0, [], None, [f"{title} has no table: {reason}"])
+    return Behavior(title, 0, [], None, [f"{title} has no table: {reason}"])
 
 
 @cache

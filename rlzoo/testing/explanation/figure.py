@@ -12,7 +12,7 @@ from matplotlib.ticker import MaxNLocator, NullLocator
 
 from rlzoo.evaluation.report.comparison.figure import DPI, POINTS, add_height, wrap
 from rlzoo.evaluation.report.comparison.figure_options import WIDTHS
-from rlzoo.testing.explanation.measurements import Curve, Curves
+from rlzoo.testing.explanation.measurements import PLOTTED_GROUP_SIZE, Curve, Curves
 from rlzoo.testing.explanation.table import NOISE, Behavior
 
 STYLE: Any = {"font.size": POINTS, "axes.linewidth": 0.6, "text.parse_math": False}
@@ -22,7 +22,7 @@ CORRECT_LINE: dict[str, Any] = {"color": "#0072b2", "linewidth": 1.3}
 WRONG_LINE: dict[str, Any] = {"color": "#d55e00", "linewidth": 1.3, "dashes": (3, 1)}
 OTHER_LINE: dict[str, Any] = {"color": "#cfcfcf", "linewidth": 3.2}
 X_LABELS = {
-    "pass_rate": "pass rate of the group",
+    "pass_rate": f"pass rate (group of {PLOTTED_GROUP_SIZE})",
     "length": "length of the response",
     "ratio": "policy / old policy",
     "reference": "log(reference / policy)",
@@ -36,8 +36,12 @@ X_TICKS: dict[str, dict[float, str]] = {
 
 
 @rc_context(STYLE)
-def plot_explanation(behavior: Behavior, beside: Behavior | None) -> Figure:
-    """Plots the push on a token against pass rate, length, ratio and the reference model."""
+def plot_explanation(behavior: Behavior, beside: Behavior | None, note: str = "") -> Figure:
+    """Plots the push on a token against pass rate, length, ratio and the reference model.
+
+    Args:
+        note: a text to show below the title.
+    """
     assert behavior.curves is not None
     other = beside.curves if beside else None
     figure = Figure(figsize=(WIDTHS[2], 1.7), dpi=DPI, layout="constrained")
@@ -46,7 +50,8 @@ def plot_explanation(behavior: Behavior, beside: Behavior | None) -> Figure:
         plot_panel(axes, panel, behavior.curves, other)
     figure.axes[0].set_ylabel("push on a token")
     figure.axes[-1].set_ylabel("change of the push")
-    title = figure.suptitle(wrap(behavior.title, WIDTHS[2] - 0.2), fontsize=POINTS + 1)
+    heading = "\n".join(wrap(text, WIDTHS[2] - 0.9) for text in (behavior.title, note) if text)
+    title = figure.suptitle(heading, fontsize=POINTS + 1)
     add_height(figure, 0.16 * len(title.get_text().splitlines()))
     add_legend(figure, beside.title if beside and other else None)
     return figure

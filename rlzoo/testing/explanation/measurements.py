@@ -19,6 +19,7 @@ from rlzoo.testing.explanation.examples import (
     LENGTH,
     LENGTH_LIMIT,
     PROBABILITY,
+    REPLY_LENGTH,
     TEACHER_SCORES,
     Example,
     ExampleRunner,
@@ -28,6 +29,9 @@ from rlzoo.testing.explanation.examples import (
 
 CORRECT = Response(1)
 WRONG = Response(0)
+# Whether rounding leaves a variance above 0 depends on the number, so several are tried.
+INEXACT_REWARDS = (0.1, 0.35, 0.7, 0.9, 0.95)
+PLOTTED_GROUP_SIZE = 8
 RATIOS = (0.5, 0.9, 1, 1.1, 2, 8)
 ENGINE_RATIOS = (0.25, 0.8, 1, 1.5, 4, 8)
 DISTANCES = (-20, -1, 0, 1, 5, 20)  # values of log(reference / policy) for the table, in nats
@@ -52,16 +56,22 @@ class Block(NamedTuple):
     """A block of the table, which shows how the push on a token depends on one input.
 
     Attributes:
-        title: names the input that varies from column to column.
+        title: the name of the block.
+        description: the inputs of its examples. The table prints it after the title and a colon.
+        axis: names the input that varies from column to column.
         columns: the values of this input.
         rows: maps each row's label to its measured pushes.
         has_effect: False if the input changes no push, so that the table may leave the block out.
+        plotted: the labels of the rows whose whole range the figure shows.
     """
 
     title: str
+    description: str
+    axis: str
     columns: Sequence[float]
     rows: dict[str, Values]
     has_effect: bool = True
+    plotted: Sequence[str] = ()
 
 
 class Curves(NamedTuple):
@@ -111,6 +121,7 @@ class Measurements:
         return [
             self.pass_rate_block(),
             self.groups_block(),
+            self.nearly_equal_block(),
             self.length_block(),
             self.ratio_block(),
             self.clip_block(),
@@ -126,7 +137,7 @@ class Measurements:
     def curves(self) -> Curves:
         changes = self.changes_by("reference", PLOTTED_DISTANCES, group(1, 1, 0, 0))
         return Curves(
-            pass_rate=self.pass_rate_curves(8),
+            pass_rate=self.pass_rate_curves(PLOTTED_GROUP_SIZE),
             length=self.length_curves(range(1, LENGTH_LIMIT)),
             ratio=[self.ratio_curve(1)[0], self.ratio_curve(-1)[0]],
             reference=[dict(zip(PLOTTED_DISTANCES, changes, strict=False))],
@@ -206,35 +217,58 @@ class Measurements:
 
     def pass_rate_block(self) -> Block:
         rows = correct_and_wrong(self.pass_rate_curves(4))
-        return Block("pass rate, in a step of 5 groups of 4", (0, 0.25, 0.5, 0.75, 1), rows)
+        description = "one step has a group of 4 responses for each pass rate."
+        rates = (0, 0.25, 0.5, 0.75, 1)
+        return Block("Pass rate", description, "pass rate", rates, rows, plotted=[*rows])
 
     def groups_block(self) -> Block:
         steps = {
-            "rewards 1": [group(1)],
-            "rewards 1 0": [group(1, 0)],
-            "rewards 10 2 0.5 0": [group(10, 2, 0.5, 0)],
-            "rewards 1 -1 -3": [group(1, -1, -3)],
-            "rewards 0.0001 0": [group(0.0001, 0)],
-            "groups 1 0 and 1 0 0 0": [group(1, 0), group(1, 0, 0, 0)],
-            "rewards 1 0, lengths 2 8": [group(1, 0, length=(2, 8))],
-            "groups 1 0 of lengths 2 and 8": [group(1, 0, length=(x, x)) for x in (2, 8)],
-            "rewards 1 0 1 0, last two truncated": [
+            "rewards [1]": [group(1)],
+            "rewards [1, 0]": [group(1, 0)],
+            "rewards [10, 2, 0.5, 0]": [group(10, 2, 0.5, 0)],
+            "rewards [1, -1, -3]": [group(1, -1, -3)],
+            "rewards [0.0001, 0]": [group(0.0001, 0)],
+            "two groups, [1, 0] and [1, 0, 0, 0]": [group(1, 0), group(1, 0, 0, 0)],
+            "[1, 0] with lengths 2 and 8": [group(1, 0, length=(2, 8))],
+            "[1, 0] of length 2 and [1, 0] of length 8": [
+                group(1, 0, length=(x, x)) for x in (2, 8)
+            ],
+            f"[1, 0, 1, 0], last 2 truncated at length {LENGTH_LIMIT}": [
                 group(1, 0) + group(1, 0, length=[LENGTH_LIMIT] * 2, truncated=[True] * 2)
             ],
-            "rewards 1 0, sampler weights 3 1": [group(1, 0, weight=(3, 1))],
-            "parts 1 1 0 0 + 0.5 * (4 0 1 None)": [
-                group(1, 1, 0, 0, second_part=(4, 0, 1, math.nan))
-            ],
+            "[1, 0], weighted 3 and 1 by the sampler": [group(1, 0, weight=(3, 1))],
+            "two reward functions": [group(1, 1, 0, 0, second_part=(4, 0, 1, math.nan))],
         }
         rows: dict[str, Values] = dict.fromkeys(steps, (None,))
         if self.runner.algo.reward_scale == "plus_minus_one":
             # With `reward_scale="plus_minus_one"`, negative rewards for wrong responses are an
             # error.
-            del steps["rewards 1 -1 -3"]
+            del steps["rewards [1, -1, -3]"]
         rows |= {label: self.by_response(Example(tuple(groups))) for label, groups in steps.items()}
         second_step = Example((group(1, 0),), after=(group(1, 1, 1, 0),))
-        rows["rewards 1 0, a step after 1 1 1 0"] = self.by_response(second_step)
-        return Block("response, in a step of its own", range(1, 7), rows)
+        rows["[1, 0], after a step with [1, 1, 1, 0]"] = self.by_response(second_step)
+        description = (
+            "each row is a separate step. The two reward functions return [1, 1, 0, 0] and"
+            " [4, 0, 1, None], and have the weights 1 and 0.5."
+        )
+        return Block("Rewards and groups", description, "response number", range(1, 7), rows)
+
+    def nearly_equal_block(self) -> Block:
+        """Measures groups in which a leave-one-out variance is 0, except for rounding errors."""
+        size = 8
+        groups = tuple(group(0, *[reward] * (size - 1)) for reward in INEXACT_REWARDS)
+        pushes = self.by_response(Example(groups))
+        rows = {
+            "the response with reward 0": pushes[::size],
+            "one of the other 7": pushes[1::size],
+        }
+        description = (
+            "one step has a group of 8 for each column. One response has reward 0, and the other 7"
+            " have the same reward. A huge push suggests a division by a standard deviation that is"
+            " only rounding noise."
+        )
+        axis = "reward of the other 7"
+        return Block("Nearly equal rewards", description, axis, INEXACT_REWARDS, rows)
 
     def length_curves(self, lengths: Sequence[int]) -> list[Curve]:
         """Measures one group that has a correct and a wrong response of each length."""
@@ -245,18 +279,27 @@ class Measurements:
     def length_block(self) -> Block:
         lengths = (1, 3, 5, 7, 9)
         rows = correct_and_wrong(self.length_curves(lengths))
-        return Block("length, in one group of 10", lengths, rows)
+        description = "one group has a correct and a wrong response of each length."
+        axis = "tokens in the response"
+        return Block("Length", description, axis, lengths, rows, plotted=[*rows])
 
     # --- ratios -----------------------------------------------------------------------------
 
     def ratio_block(self) -> Block:
-        rows = {
-            "A = +1": self.by_factor("ratio", RATIOS, 1),
-            "A = -1": self.by_factor("ratio", RATIOS, -1),
-            "A = +1, only this token has it": self.by_factor("ratio", RATIOS, 1, one_token=True),
-            "A = -1, only this token has it": self.by_factor("ratio", RATIOS, -1, one_token=True),
+        measure = partial(self.by_factor, "ratio", RATIOS)
+        plotted = {
+            "A = +1, ratio on all tokens": measure(1),
+            "A = -1, ratio on all tokens": measure(-1),
         }
-        return Block("ratio, policy / old policy", RATIOS, rows)
+        rows = plotted | {
+            "A = +1, ratio on one token": measure(1, one_token=True),
+            "A = -1, ratio on one token": measure(-1, one_token=True),
+        }
+        description = (
+            "the policy has moved away from the old policy, on all tokens of a response or on just"
+            " one. In the second case, the row shows the push on that token."
+        )
+        return Block("Ratio", description, "policy / old policy", RATIOS, rows, plotted=[*plotted])
 
     def ratio_curve(self, sign: int) -> tuple[Curve, Values]:
         """Returns the curve of `Push` against the ratio, and the clipping thresholds.
@@ -282,16 +325,24 @@ class Measurements:
 
     def clip_block(self) -> Block:
         rows = {"A = +1": self.ratio_curve(1)[1], "A = -1": self.ratio_curve(-1)[1]}
-        return Block("ratios at which a push of 0 begins or ends", (), rows)
+        description = (
+            "the ratios at which clipping turns the gradient off or on. A dash means that there is"
+            f" none between {PLOTTED_RATIOS[0]:g} and {PLOTTED_RATIOS[-1]:g}."
+        )
+        return Block("Clipping thresholds", description, "", (), rows, plotted=[*rows])
 
     def engine_block(self) -> Block:
         measure = partial(self.by_factor, "engine_ratio", ENGINE_RATIOS)
         rows = {
-            "A = +1": measure(1),
-            "A = -1": measure(-1),
-            "A = +1, only this token has it": measure(1, one_token=True),
+            "A = +1, mismatch on all tokens": measure(1),
+            "A = -1, mismatch on all tokens": measure(-1),
+            "A = +1, mismatch on one token": measure(1, one_token=True),
         }
-        return Block("old policy / engine in half precision", ENGINE_RATIOS, rows)
+        description = (
+            "the inference engine, such as vLLM in half precision, sampled with probabilities that"
+            " differ from the old policy's. The rows show the correction by importance sampling."
+        )
+        return Block("Engine mismatch", description, "old policy / engine", ENGINE_RATIOS, rows)
 
     # --- other models -----------------------------------------------------------------------
 
@@ -313,52 +364,74 @@ class Measurements:
             Response(1, advantage=0.0, ratio=2, reference=x, probability=probability_at(x) / 2)
             for x in DISTANCES
         ]
+        changes = self.changes_by("reference", DISTANCES, group(1, 1, 0, 0))
         rows = {
-            "change for the first of 1 1 0 0": self.changes_by(
-                "reference", DISTANCES, group(1, 1, 0, 0)
-            ),
-            "A = 0, ratio 2": self.by_loss(off_policy),
+            "extra push on a correct response": changes,
+            "push at A = 0 and ratio 2": self.by_loss(off_policy),
         }
-        return Block("log(reference / policy)", DISTANCES, rows)
+        description = (
+            "the reference model differs from the policy on all tokens of one response. The extra"
+            " push is the change that this causes, in the group [1, 1, 0, 0]. In the last two"
+            " columns, the policy gives a token the probability exp(-5) and exp(-20)."
+        )
+        return Block("KL penalty", description, "log(reference / policy)", DISTANCES, rows)
 
     def teacher_block(self) -> Block:
         distances = (-1, 1, 20)
         measure = partial(self.changes_by, "teacher", distances)
         rows = {
-            "change for the first of 1 1 0 0": measure(group(1, 1, 0, 0)),
-            "change for the first of 0 0": measure(group(0, 0)),
+            "extra push, correct response in [1, 1, 0, 0]": measure(group(1, 1, 0, 0)),
+            "extra push, wrong response in [0, 0]": measure(group(0, 0)),
         }
+        description = (
+            "the teacher differs from the policy on all tokens of one response. The extra push is"
+            " the change that this causes. In the last column, the policy gives a token the"
+            " probability exp(-20)."
+        )
         has_effect = not all(is_constant(row, 0) for row in rows.values())
-        return Block("log(teacher / policy)", distances, rows, has_effect)
+        return Block("Teacher", description, "log(teacher / policy)", distances, rows, has_effect)
 
     def critic_block(self) -> Block:
         values = (0.2, 0.9, 0.4, 0.5, 0.7)
         responses = (replace(CORRECT, value=values), WRONG)
-        rows = {"correct response of 1 0": self.by_token(responses)}
-        rows["push on its value"] = self.by_token(responses, score="values")
+        rows = {
+            "push on the log-prob": self.by_token(responses),
+            "push on the value": self.by_token(responses, score="values"),
+        }
         for change in (0.25, 1):
             moved = (replace(responses[0], value_change=change), WRONG)
-            rows[f"the same after it rose by {change}"] = self.by_token(moved, score="values")
-        has_effect = not is_constant(rows["push on its value"], 0)
-        return Block("critic's value, token by token", values, rows, has_effect)
+            rows[f"push on the value, now {change} higher"] = self.by_token(moved, score="values")
+        description = (
+            "the columns are the tokens of the correct response in [1, 0], each with a different"
+            " value. In the last two rows, updates have raised the values since the advantages"
+            " were computed, which shows the value clip."
+        )
+        has_effect = not is_constant(rows["push on the value"], 0)
+        return Block("Critic", description, "critic's old value", values, rows, has_effect)
 
     # --- the tokens of a response -----------------------------------------------------------
 
     def position_block(self) -> Block:
         with_reply = (replace(CORRECT, reply_after=2), WRONG)
         rows = {
-            "correct response of 1 0": self.by_token(group(1, 0)),
-            "wrong response of 1 0": self.by_token(group(1, 0), 1),
-            "correct, tool reply after token 2": self.by_token(with_reply),
+            "correct response": self.by_token(group(1, 0)),
+            "wrong response": self.by_token(group(1, 0), 1),
+            "correct, with a tool reply after token 2": self.by_token(with_reply),
         }
         correct, wrong, replied = rows.values()
         has_effect = not (is_constant(correct + replied) and is_constant(wrong))
         change = self.change(group(1, 1, 0, 0), reference=on_middle_token(1, 0))
-        rows["change if reference +1 at token 3"] = change
+        rows["extra push from a KL penalty at token 3"] = change
         # A KL term in the loss affects only the changed token, which `reference_block` already
         # shows. So only an effect on the other tokens counts here.
         has_effect |= not is_constant(change[:2] + change[3:], 0)
-        return Block("position of a token", range(1, LENGTH + 1), rows, has_effect)
+        description = (
+            "the push on each generated token in the group [1, 0]. The tool reply has"
+            f" {REPLY_LENGTH} tokens. The last row is the change for a correct response in"
+            " [1, 1, 0, 0] if log(reference / policy) is 1 at its token 3."
+        )
+        positions = range(1, LENGTH + 1)
+        return Block("Token position", description, "token number", positions, rows, has_effect)
 
     def token_block(self, field: str, values: tuple[float, ...]) -> Block:
         """Measures responses whose tokens differ in their "probability" or their "entropy"."""
@@ -366,12 +439,16 @@ class Measurements:
         rows: dict[str, Values] = {}
         has_effect = False
         for i, name in enumerate(("correct", "wrong")):
-            row = rows[f"{name} response of 1 0"] = self.by_token(responses, i)
+            row = rows[f"{name} response"] = self.by_token(responses, i)
             has_effect |= not are_close(row, self.by_token(group(1, 0), i))
         if field == "entropy":
-            rows["push on the entropy"] = self.by_token(responses, score="entropy")
-            has_effect |= not is_constant(rows["push on the entropy"], 0)
-        return Block(f"{field} of a token", values, rows, has_effect)
+            bonus = self.by_token(responses, score="entropy")
+            rows["correct response, push on the entropy"] = bonus
+            has_effect |= not is_constant(bonus, 0)
+        description = (
+            f"the columns are the tokens of a response in [1, 0], each with a different {field}."
+        )
+        return Block(f"Token {field}", description, field, values, rows, has_effect)
 
 
 def correct_and_wrong(curves: Sequence[Curve]) -> dict[str, Values]:

@@ -4,11 +4,11 @@ import textwrap
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rlzoo.testing.explanation.examples import LENGTH, PROBABILITY
+from rlzoo.testing.explanation.examples import CRITIC_VALUE, ENTROPY, LENGTH, PROBABILITY
 from rlzoo.testing.explanation.measurements import Block, Curves, Values, are_close
 
-WIDTH = 96  # characters
-LABEL_WIDTH = 40
+WIDTH = 100  # characters
+LABEL_WIDTH = 46
 CELL_WIDTH = 9
 NOISE = 2e-6  # Smaller gradients are rounding errors, and print as 0.
 
@@ -17,7 +17,6 @@ class Behavior(NamedTuple):
     """The measurements of one algorithm, from which the table and the figure are made.
 
     Attributes:
-        name: the name of the class.
         title: the name of the class with its arguments.
         length_limit: the algorithm's `max_response_tokens`.
         blocks, curves: the content of the table and of the figure. They are empty and None if the
@@ -25,7 +24,6 @@ class Behavior(NamedTuple):
         notes: sentences on what the table does not show, or on why there is no table.
     """
 
-    name: str
     title: str
     length_limit: int
     blocks: Sequence[Block]
@@ -61,37 +59,46 @@ def format_table(behavior: Behavior, beside: Behavior | None) -> str:
     without_effect = []
     for block, other_block in zip(behavior.blocks, other.blocks, strict=True):
         if block.has_effect or other_block.has_effect:
-            paragraphs.append(format_block(block, other_block, other.name))
+            paragraphs.append(format_block(block, other_block, other.title))
         else:
             without_effect.append(block.title)
     if without_effect:
-        notes.insert(0, f"No push depends on: {'; '.join(without_effect)}.")
+        notes.insert(0, f"Left out because they change no push: {', '.join(without_effect)}.")
     footer = "\n".join(textwrap.fill(note, WIDTH) for note in notes)
     return "\n\n".join(filter(None, [format_header(behavior, other), *paragraphs, footer]))
 
 
 def format_header(behavior: Behavior, other: Behavior) -> str:
-    title = f"How strongly {behavior.title} raises the log-prob of a token"
-    legend = (
-        f"The push of GRPO is ratio * advantage. Responses have {LENGTH} tokens of probability"
-        f" {PROBABILITY}, and the length limit is {behavior.length_limit}. Rows with A set the"
-        " advantage, and leave out the averaging over tokens."
-    )
+    paragraphs = [
+        f"How strongly {behavior.title} raises the log-prob of a token",
+        "The numbers are pushes: the negative gradient of the loss with respect to a token's"
+        " log-prob, times the number of tokens in the step. GRPO's push is ratio * advantage. Rows"
+        " that set the advantage A show the gradient before the loss is averaged over tokens. A"
+        " dash is a response that does not exist or does not train.",
+        "Brackets hold the rewards of one group, and a reward of at least 1 counts as correct. By"
+        f" default, a response has reward 1 or 0 and {LENGTH} tokens. A token has probability"
+        f" {PROBABILITY} under all models, entropy {ENTROPY:g}, and a critic's value of"
+        f" {CRITIC_VALUE}. The length limit is {behavior.length_limit}.",
+    ]
     if other is not behavior:
         count = sum(map(len, map(differing_rows, behavior.blocks, other.blocks)))
-        title += f", beside {other.title}"
-        legend += f" Rows that differ have a *: {count or 'none'}."
-    return f"{textwrap.fill(title, WIDTH)}\n{textwrap.fill(legend, WIDTH)}"
+        marks = f"A * marks each row that differs from {other.title} ({count} in all)."
+        paragraphs.append(marks if count else f"No row differs from {other.title}.")
+    return "\n\n".join(textwrap.fill(paragraph, WIDTH) for paragraph in paragraphs)
 
 
-def format_block(block: Block, other: Block, other_name: str) -> str:
-    columns = "".join(f"{x:{CELL_WIDTH}g}" for x in block.columns)
-    lines = [f"{block.title:{LABEL_WIDTH}}{columns}".rstrip()]
+def format_block(block: Block, other: Block, other_title: str) -> str:
+    lines = textwrap.wrap(f"{block.title}: {block.description}", WIDTH)
+    if block.columns:
+        columns = "".join(f"{x:{CELL_WIDTH}g}" for x in block.columns)
+        lines.append(f"{block.axis}:".rjust(LABEL_WIDTH) + columns)
+    other_label = f"    vs. {other_title}"
+    if len(other_label) > LABEL_WIDTH:
+        other_label = other_label[: LABEL_WIDTH - 3] + "..."
     differing = differing_rows(block, other)
     for label, values in block.rows.items():
         mark = "*" if label in differing else " "
         lines.append(f"{mark} {label}".ljust(LABEL_WIDTH) + format_values(values, block))
         if label in differing:
-            name = other_name[: LABEL_WIDTH - 4].rjust(LABEL_WIDTH)
-            lines.append(name + format_values(other.rows[label], other))
+            lines.append(other_label.ljust(LABEL_WIDTH) + format_values(other.rows[label], other))
     return "\n".join(lines)
