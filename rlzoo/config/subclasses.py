@@ -171,7 +171,7 @@ def omit_unknown_discount(cfg: DictConfig) -> None:
 
 
 def unset_sampler_keys(cfg: DictConfig, preset: str) -> set[str]:
-    """Returns the sampler keys that are not overridden and match conf/sampler/PRESET.yaml."""
+    """Returns the sampler keys that are not overridden and match the preset in conf/sampler."""
     defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
     given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
     return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given

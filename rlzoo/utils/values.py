@@ -96,7 +96,7 @@ ClipLow = Annotated[
 ClipHigh = Annotated[Limit | None, Hint("The ratio is clipped at 1 + it; PPO uses 0.2")]
 DualClip = Annotated[
     Annotated[float, Gt(1), IS_LIMIT] | None,
-    Hint("It bounds a loss that is at least -A at ratio 1; official code uses 3"),
+    Hint("It bounds a loss that is at least -A at ratio 1; the code of Minimalist and GVM uses 3"),
 ]
 GroupSize = Annotated[
     Annotated[int, Ge(2)] | None, Hint("A group of one has nothing to be compared with")
