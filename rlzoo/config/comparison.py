@@ -226,9 +226,6 @@ def digest_differences(old: Record, new: Record) -> Iterator[Difference]:
 
     A file that only one record has counts if both records have other files from its folder. It does
     not count if a setting names it, because the run itself may write that file.
-
-    A file that only one record has counts if both records have other files from its folder. It does
-    not count if a setting names it, because the run itself may write that file.
     """
     common = old.digests.keys() & new.digests.keys()
     named = {str(value) for record in (old, new) for _, value in leaves(record.settings)}

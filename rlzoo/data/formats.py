@@ -364,7 +364,8 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
 _THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"
 # Matches a number with an optional decimal comma, such as 1.209.600,50.
 _COMMA_NUMBER = rf"^[+-]?([0-9]{{1,3}}({_THOUSANDS}[0-9]{{3}})+|[0-9]+)(,[0-9]+)?$"
-# Matches only where a comma must be decimal. In 1,209 it could be a thousands separator.
+# Matches a number that shows that its column uses decimal commas, such as 1,5 or 1.209.600. It does
+# not match 1,209, where the comma could be a thousands separator.
 _DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"
 # Matches a comma that must be decimal because of the digits before it: 0,125; 1209,500; 1 209,500.
 _NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"

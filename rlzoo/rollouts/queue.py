@@ -400,7 +400,10 @@ class RolloutQueue:
             self.shared.close()
 
     def resume(self, steps: list[QueuedStep]) -> None:
-        """Takes over the queued steps of an earlier run, without their failed groups."""
+        """Takes over the queued steps of an earlier run.
+
+        `QueuedStep.drop_failed_groups` decides which of their groups are generated again.
+        """
         self.steps = steps
         for step in steps:
             step.drop_failed_groups(self.generator.reward)

@@ -63,8 +63,8 @@ def keep_trainer_defaults(
 ) -> None:
     """Restores old defaults like `keep_released_settings`, for a checkpoint of a user's Trainer.
 
-    Only some defaults are restored. Such a checkpoint omits many settings, so a missing setting
-    does not reveal which rlzoo version wrote it.
+    It restores only the defaults that a Trainer also keeps when it resumes. Such a checkpoint omits
+    many settings, so a missing setting does not reveal which rlzoo version wrote it.
 
     Args:
         resumed: the settings recorded in the checkpoint.
