@@ -40,9 +40,10 @@ from rlzoo.utils.values import (
     Threads,
 )
 
-# These top-level settings apply to every evaluation suite.
+# These top-level settings apply to every benchmark of the evaluation.
 SHARED_SETTINGS = ("k", "temperature", "top_p", "top_k", "max_response_tokens", "stop")
-# `compare=` and `rescore=` generate no responses. This lists the settings that each still reads.
+# The settings that `compare=` and `rescore=` use. These two modes generate no responses, so they
+# need only a few.
 READ_BY = {"compare": ("reference", "format"), "rescore": ("reward", "k")}
 # The evaluation sets these keys itself. Each maps to the advice for a user who tries to set it.
 DERIVED = {
@@ -164,7 +165,7 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
 
 
 def check_unused(cfg: DictConfig, overrides: Sequence[str]) -> None:
-    """Refuses overrides of keys that the evaluation sets, and warns of those without effect."""
+    """Raises for overrides of keys that the evaluation sets itself, and warns of unused ones."""
     action = next((name for name in READ_BY if cfg[name] is not None), None)
     for override in overrides:
         key = override.lstrip("+~").partition("=")[0]
@@ -178,7 +179,7 @@ def check_unused(cfg: DictConfig, overrides: Sequence[str]) -> None:
 
 
 def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
-    """Searches a folder and its subfolders for the local copy of a suite's questions.
+    """Searches a folder and its subfolders for the local copy of a benchmark's questions.
 
     Args:
         name: the name of the suite.
@@ -242,7 +243,7 @@ def check_evaluation(cfg: DictConfig) -> None:
 
 
 def evaluate(cfg: DictConfig) -> None:
-    """Generates the missing responses of each suite, and writes and prints the metrics."""
+    """Generates the missing responses of each benchmark, and writes and prints the metrics."""
     if not cfg.eval:
         names = ", ".join(suite_names())
         raise UserError(f"eval= is missing: 'eval=[math500,aime24]'. Suites: {names}.")

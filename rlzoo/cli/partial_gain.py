@@ -18,8 +18,8 @@ from rlzoo.types import Rollouts
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import derive_seed
 
-# Partial rollouts train on older tokens, so they are advised only if they make a rollout step at
-# least this many times as fast.
+# Partial rollouts are advised only if they speed up a rollout step by at least this factor, because
+# they come at the price of training on tokens from older weights.
 MIN_SPEEDUP = 1.25
 
 
@@ -151,7 +151,9 @@ def steady_groups(rollouts: Rollouts, segment_tokens: int) -> list[Group]:
 def generation_seconds(
     generator: RolloutGenerator, rollouts: Rollouts, segment_tokens: int
 ) -> float:
-    """Generates one segment for all `steady_groups`, and returns the slowest rank's seconds.
+    """Times the generation of one typical step with partial rollouts, on the slowest rank.
+
+    The step generates one segment for each response of `steady_groups`.
 
     All ranks must call it, and the engine must have the policy's weights. The generated tokens are
     counted as pilot tokens.

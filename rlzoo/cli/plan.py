@@ -69,12 +69,13 @@ HOST_BYTES = 2e12
 class Plan(NamedTuple):
     memory: Forecast
     gpu: flops.Gpu | None
-    # One entry for each assumed mean response length. Empty if the run generates no responses.
+    # The run's counts of steps and responses, one entry for each assumed mean response length.
+    # Empty if the run generates no responses.
     work: list[Work]
     # For each entry of `work`, the hours by phase. The dictionaries are empty on a CPU.
     hours: list[dict[str, float]]
-    # The number of passes over the data that end the run, if the size of the data is unknown.
-    # Otherwise 0.
+    # The number of passes over the data after which the run ends. It is set only if the size of the
+    # data is unknown, and is 0 otherwise.
     passes: int = 0
     # The speedup of a rollout step from partial rollouts, at each mean response length.
     speedups: Sequence[float] = ()
@@ -85,12 +86,13 @@ class Plan(NamedTuple):
     # The errors that would stop the run at its start, from `PlanChecks`.
     refusals: Sequence[str] = ()
     unchecked: Sequence[str] = ()
-    # The GPU layouts that fit into memory, sorted by their hours at the middle response length.
+    # The ways to distribute the run over GPUs that fit into memory, fastest first. They are
+    # compared at the middle one of the assumed response lengths.
     layouts: Sequence[LayoutHours] = ()
 
     @property
     def middle_hours(self) -> float | None:
-        """The run's total hours at the middle response length, or None without an estimate."""
+        """The run's hours at the middle one of the assumed response lengths, or None."""
         if not self.hours or not self.hours[0]:
             return None
         return sum(self.hours[len(self.hours) // 2].values())
@@ -136,8 +138,8 @@ def assume_machine(cfg: DictConfig) -> Assumptions:
     gpu = planned_gpu(cfg)
     size = local_data(cfg)
     if gpu is not None and not (cfg.plan is True and torch.cuda.is_available()):
-        # On a GPU without bfloat16, which has no `peak`, engine=auto chooses transformers and not
-        # vLLM.
+        # `gpu.peak` is None for a GPU without bfloat16. On such a GPU, engine=auto chooses
+        # transformers and not vLLM.
         has_vllm = gpu.peak is not None
         return Assumptions(gpu.memory, has_vllm, read_config, size, gpu, HOST_BYTES)
     return Assumptions(

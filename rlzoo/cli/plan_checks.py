@@ -44,7 +44,8 @@ from rlzoo.types import Prompt
 from rlzoo.utils.server_split import check_one_machine, configured_split
 from rlzoo.utils.targets import build, is_kind, target_of
 
-# A plan can build the rewards of these modules, because their constructors load nothing.
+# `plan=true` may instantiate the rewards from these modules, because their constructors load
+# nothing.
 PLAIN_REWARDS = ("rlzoo.rewards.math.", "rlzoo.rewards.parts.")
 
 
@@ -220,7 +221,7 @@ class PlanChecks:
 
 
 def highest_temperature(cfg: DictConfig) -> float:
-    """Returns the highest sampling temperature of training, validation and evaluation suites."""
+    """Returns the highest sampling temperature used in training, validation or a benchmark."""
     temperatures = [cfg.datamodule.temperature, cfg.datamodule.get("val_temperature")]
     temperatures += [
         suite.get("temperature") for suite in (cfg.get("eval") or {}).values() if suite

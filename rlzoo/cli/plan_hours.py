@@ -57,7 +57,7 @@ class HoursEstimate(NamedTuple):
         return seconds
 
     def calls(self, work: Work) -> dict[str, tuple[int, GenerationWork]]:
-        """Returns the number of engine calls and their total work, by phase that generates."""
+        """Returns, for each phase that generates, the number of engine calls and their workload."""
         data = self.cfg.datamodule
         limit = data.max_response_tokens
         whole = GenerationWork(0, self.prompt, work.mean, limit)
@@ -87,13 +87,13 @@ class HoursEstimate(NamedTuple):
         passes = trainer_work(self.algo, self.model, forecast.inputs, step)
         of_step = trainer_seconds(forecast, self.gpu, passes)
         seconds = {name: work.steps * value for name, value in of_step.items()}
-        # This assumes a forward pass for every pilot response. It is an upper bound, since only
-        # correct pilots are scored.
+        # Pilot responses are sampled to estimate a prompt's difficulty. This estimate charges a
+        # forward pass for each, which is an upper bound, since only the correct ones need one.
         operations = passes.forward * work.pilots
         seconds["planning"] = passing_seconds(operations, self.gpu, forecast.inputs.setting.ranks)
         return seconds
 
 
 def step_hours(hours: dict[str, float]) -> float:
-    """Returns the total hours of the rollout steps, without the phases in BETWEEN_STEPS."""
+    """Returns the total hours of the rollout steps, without the work done between steps."""
     return sum(value for name, value in hours.items() if name not in BETWEEN_STEPS)

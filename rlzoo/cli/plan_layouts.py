@@ -26,7 +26,7 @@ class LayoutHours(NamedTuple):
 def rank_layouts(
     estimate: HoursEstimate, forecasts: Iterable[Forecast], work: Work
 ) -> list[LayoutHours]:
-    """Estimates the hours of each forecast's GPU layout, and sorts the fastest first."""
+    """Estimates the run's hours for each way to distribute it over GPUs, fastest first."""
     ranking = []
     for forecast in forecasts:
         hours = sum(estimate.by_phase(forecast, work).values())
@@ -37,7 +37,10 @@ def rank_layouts(
 def layout_rows(
     ranking: Sequence[LayoutHours], forecast: Forecast, hours: float
 ) -> Iterator[list[str]]:
-    """Yields the rows of a table of the fastest layouts and the run's own, which takes `hours`."""
+    """Yields table rows with the hours of the fastest GPU layouts and of the run's layout.
+
+    `hours` is the estimate for the run's layout.
+    """
     own = layout_of(forecast.inputs)
     shown = {x.layout: x.hours for x in ranking[:NUM_SHOWN]} | {own: hours}
     decimals = 1 if min(shown.values()) >= 1 else 2

@@ -33,13 +33,17 @@ class Work(NamedTuple):
     steps: int  # The number of rollout steps.
     updates: int  # An upper bound, since updates without a gradient are skipped.
     responses: int  # The number of responses for training.
-    plans: int  # How often the sampler allocates responses to prompts.
-    pilots: int  # The number of pilot responses.
-    # The number of pilot responses that are also trained on, and so also count in `responses`.
+    # How many times the sampler decides the number of responses for each prompt.
+    plans: int
+    # The number of pilot responses, which are sampled to estimate a prompt's difficulty.
+    pilots: int
+    # How many pilot responses (sampled to estimate a prompt's difficulty) are also trained on.
+    # These count in `responses` too.
     reused: int
     validations: int
     validated: int  # The number of responses in all validations.
-    # The limit that ends the run. None if there is no limit, and the counts are for one epoch.
+    # The name of the limit that ends the run. If the run has no limit, this is None and the counts
+    # are for one epoch.
     ended_by: str | None
     added: int = 0  # The number of responses that `extend_rollouts` generates.
     # The mean number of newly generated tokens in a response that `extend_rollouts` adds.
@@ -131,8 +135,8 @@ def validations(
             x.get("num_val") or x.get("val_prompts") or 0 for x in data_nodes(cfg).values()
         )
     limit = cfg.datamodule.get("val_max_response_tokens") or cfg.datamodule.max_response_tokens
-    # Each validation set has one entry: its interval in steps (None for the default), its number of
-    # responses, and their length limit.
+    # One tuple per validation set: (steps between validations or None for the default, number of
+    # responses, maximum response length).
     costs: list[tuple[int | None, int, int]] = [(None, prompts * k, limit)]
     for name, suite in suites(cfg).items():
         responses = (questions(name, suite) or 0) * (suite.k or k)

@@ -23,7 +23,10 @@ WATCH_SECONDS = 0.5  # the interval at which `watch` checks that the servers sti
 
 
 def read_settings(arguments: Sequence[str]) -> DictConfig:
-    """Composes a run's settings, changed to start local servers instead of using addresses."""
+    """Composes a run's settings, changed so that the vLLM servers start on this machine.
+
+    The server addresses in the settings are dropped.
+    """
     from rlzoo.config.composition import compose_config
     from rlzoo.config.schema import check_settings
     from rlzoo.run import expand_arguments

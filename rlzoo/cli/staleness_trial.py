@@ -29,7 +29,7 @@ MAX_STEPS = 256
 
 
 class Outlook(NamedTuple):
-    """The simulated timings of a run's rollout steps without staleness, to predict a speedup."""
+    """A run's simulated on-policy step times, for predicting the gain from `max_staleness`."""
 
     steps: list[StepSeconds]
     has_server: bool
@@ -104,7 +104,7 @@ def simulated_steps(
 
 
 def speedup_of_setting(cfg: DictConfig, outlook: Outlook | None) -> float:
-    """Returns the predicted speedup of the rollout steps from the run's `max_staleness`."""
+    """Predicts how much the run's `max_staleness` setting speeds up its rollout steps."""
     if outlook is None:
         return 1.0
     return predict(outlook.steps, cfg.datamodule.max_staleness, outlook.has_server).speedup

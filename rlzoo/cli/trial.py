@@ -41,8 +41,8 @@ from rlzoo.utils.cluster import is_first
 MIN_SECONDS = 20.0
 # On a CPU, a full rollout step may take hours if the model has more parameters than this.
 TINY = 5e7
-# The trial of such a model on a CPU uses smaller steps, with the sizes below. The number of
-# responses per prompt stays that of the run.
+# On a CPU, the trial of a model with more than TINY parameters uses smaller rollout steps, with the
+# sizes below. The number of responses per prompt is unchanged.
 MIN_PROMPTS = 4
 MAX_PROMPTS = 8
 RESPONSES = 32
@@ -139,7 +139,8 @@ def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig
         prompts = min(prompts, MAX_PROMPTS, max(MIN_PROMPTS, RESPONSES // group))
         data.max_response_tokens = min(sizes.max_response_tokens, MAX_TOKENS)
     data.responses_per_step = prompts * group
-    # With an epoch of one step, a sampler generates pilot responses for that step only.
+    # The epoch is shortened to one step. A sampler that estimates each prompt's difficulty from
+    # extra (pilot) responses then generates them only for that step's prompts.
     data.prompts_per_epoch = prompts
     data.refresh_every = None
     data.partial_rollout_tokens = None
@@ -147,8 +148,8 @@ def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig
     step.limits = {"max_seconds": MIN_SECONDS}
     for name in ("validation", "checkpoint", "preemption", "export"):
         step.callbacks[name] = None
-    # The full run's validation size is copied. Otherwise the trial's short limit would shrink the
-    # validation split and log a message about it.
+    # The trial takes over the validation size of the full run. Otherwise its short time limit would
+    # shrink the validation split, and a message about that would be logged.
     for name in {"num_val", "val_prompts"} & {*step.data}:
         step.data[name] = whole.data[name]
     step.logger = {name: node for name, node in step.logger.items() if name == "csv"}

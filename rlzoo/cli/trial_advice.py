@@ -18,12 +18,13 @@ from rlzoo.memory.workload import on_gpu
 from rlzoo.rewards.incentives.watch import describe_harm
 
 FOLDER = "trial"  # The trial writes to this folder of the run directory.
-# If a smaller share of responses ends before the length limit, a higher limit is advised.
+# A higher length limit is advised if less than this share of the responses ends before the limit.
 ENOUGH_ENDED = 0.7
-# If `Signal.worth` (usually the share of prompts that give a learning signal) is below this, the
-# trial tries other prompt templates.
+# The trial tries other prompt templates if the run's template scores below this. The score,
+# `Signal.worth`, is usually the share of prompts that give a learning signal.
 LITTLE = 0.5
-# Another template is advised only if it is better, or its responses are shorter, by this factor.
+# Another prompt template is advised only if it beats the run's template by this factor, either in
+# learning signal or in shorter responses.
 CLEARLY = 1.5
 # The short run that is advised on a CPU has at most this many responses per rollout step.
 SMALL_STEP = 64
@@ -73,8 +74,8 @@ def advice_lines(
 def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) -> Iterator[Advice]:
     """Yields the recommendations that follow from a trial's measurements."""
     yours = trial.signals[YOURS]
-    # Most episodes ended without a result, so the measured rewards and times say nothing about a
-    # working run.
+    # `fact` is set if most episodes ended without a result. No advice is given then, since the
+    # measured rewards and times say nothing about a run that works.
     if yours.fact:
         return
     for incentive in trial.incentive_watch.harmful() if trial.incentive_watch else ():
@@ -109,8 +110,9 @@ def best_template(signals: Mapping[str, Signal], basis: Basis, counts_tokens: bo
             CPU.
     """
     yours = signals[YOURS]
-    # If most responses are already correct, another template can give more groups of mixed rewards
-    # only by misleading the policy. So templates with a lower accuracy are ruled out.
+    # If most responses are already correct, templates with a lower accuracy are ruled out. They
+    # could give more groups with both correct and wrong responses, but only by misleading the
+    # policy.
     least_correct = (yours.correct or 0) if yours.is_mostly_correct else 0
     names = [name for name, signal in signals.items() if (signal.correct or 0) >= least_correct]
     name = max(names, key=lambda x: (signals[x].worth(basis), -signals[x].tokens))
@@ -150,7 +152,8 @@ def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
     if basis is Basis.TEACHER or signal.worth(basis) >= LITTLE / 2:
         return None
     if signal.correct is None and basis is not Basis.CONTRAST:
-        # The reward has no verdicts, and the run already warns of what the algorithm is missing.
+        # No advice is needed. The reward does not mark responses as correct or wrong, and the run
+        # already warns of what the algorithm is missing.
         return None
     if signal.correct is None:
         return (

@@ -107,15 +107,20 @@ class Trial(Callback):
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         if not self.result.signals:
             start_reward(pl_module.loop.run.generator)
-            # Otherwise the step's `time/idle_share` would be a share of that start too.
+            # Restarts the step's clock, so that the time to start the reward does not count in the
+            # step's `time/idle_share`.
             pl_module.loop.mark_step_start()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        # A trial's few steps do not show which prompts a run trains on, so its summary omits that.
+        # Clears the counts of trained prompts, so that the trial's summary omits them. A trial has
+        # too few steps to show which prompts the full run would train on.
         pl_module.loop.run.prompt_counts = PromptCounts()
 
     def print_round(self, rollouts: Rollouts) -> None:
-        """Prints the first graded responses, then a line for each later sampling round."""
+        """Prints the first graded responses, or one summary line for each later batch.
+
+        A batch is one round of generation by the sampler.
+        """
         assert self.data is not None
         if not len(rollouts):
             return
@@ -244,15 +249,16 @@ class Trial(Callback):
         sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
         whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
         saved = (whole - partial) * result.counts["responses/train"]
-        # Without partial rollouts, the run can use the engine's log-probs. With them, tokens from
-        # older weights would need an extra forward pass, which reduces the saving.
+        # Partial rollouts would cost this run an extra forward pass for the tokens from older
+        # weights, so its time is subtracted from the saving. Without them, the run can use the
+        # engine's log-probs.
         if algo.logprob_passes.engine_is_exact:
             saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
         return Gain(tokens, longest, step, saved)
 
 
 def start_reward(generator: RolloutGenerator) -> None:
-    """Checks the reward and starts its verifiers; collective.
+    """Checks the reward and starts its verifier processes. All ranks must call it.
 
     A run does so within its first rollout step. That may be the only step of a trial, whose time
     then stands for every step.
@@ -262,14 +268,15 @@ def start_reward(generator: RolloutGenerator) -> None:
         for part in generator.reward.parts.values():
             if isinstance(part.reward, WorkerPool):
                 part.reward.start()
-    # The ranks wait for each other here, and not in the step.
+    # A barrier, so that the time spent waiting for other ranks does not count in the timed rollout
+    # step.
     all_gather(None)
 
 
 def longest_validation(
     cfg: DictConfig, data: RolloutDataModule, max_tokens: int | None
 ) -> SamplingParams:
-    """Returns validation's sampling settings, with the highest length limit of any of its sets."""
+    """Returns the validation sampling settings, with the longest limit of any validation set."""
     limit = max(data.val_params.max_response_tokens, val_response_tokens(cfg))
     params = data.val_params._replace(max_response_tokens=min(limit, max_tokens or limit))
     return within_context(params, data.tokenizer)

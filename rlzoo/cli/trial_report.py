@@ -29,7 +29,7 @@ def first_result(rollouts: Rollouts, tokenizer: Any) -> Iterator[str]:
 
 
 def describe_grades(rollouts: Rollouts) -> str:
-    """Returns a text such as "70% correct", or the mean reward if there are no verdicts."""
+    """Returns a text such as "70% correct", or the mean reward if correctness is not graded."""
     correct = accept_rate(rollouts).get("accept_rate")
     if correct is None:
         return f"mean reward {float(rollouts.rewards.mean()):.3g}"
@@ -76,7 +76,7 @@ def teaching_rule(trial: TrialResult) -> str:
 
 
 def source_lines(sources: Sources, basis: Basis) -> Iterator[str]:
-    """Yields lines on which reward parts give the learning signal, and if it tracks length."""
+    """Yields lines on which reward functions give the learning signal, and on length bias."""
     subject = "The reward's signal" if basis is Basis.TEACHER else "The signal"
     active = [f"{name} ({format_count(n, 'prompt')})" for name, n in sources.parts.items() if n]
     origin = " and ".join(active)

@@ -69,19 +69,22 @@ class Signal(NamedTuple):
     prompts: int
     # The number of prompts that give a learning signal for the task; None if it is unknown.
     teaching: int | None
-    correct: float | None  # The share of correct responses; None if the reward has no verdicts.
+    # The share of correct responses. None if the reward does not mark responses as correct or
+    # wrong.
+    correct: float | None
     ended: float  # The share of responses that ended before the length limit.
     tokens: float  # The mean length of a response.
     # The length of the longest correct response, in tokens; 0 if there is none.
     longest_correct: int
-    # The message from `main_fact` if most episodes ended without a result, and otherwise None.
+    # If most episodes ended without a result, a message with the cause and the fix (from
+    # `main_fact`). Otherwise None.
     fact: str | None = None
     # The mean number of image tokens per prompt; 0 if the run already limits images to SMALL_IMAGE.
     image_tokens: float = 0.0
 
     @classmethod
     def of(cls, step: Rollouts, basis: Basis, trains: Tensor | None = None) -> Signal:
-        """Computes the statistics of the policy's own responses in a rollout step.
+        """Computes the statistics of a rollout step, without responses the algorithm added.
 
         Responses that the algorithm has added count only towards `teaching`.
 
@@ -118,22 +121,22 @@ class Signal(NamedTuple):
 
 
 class Sources(NamedTuple):
-    """Describes which parts of the reward cause the advantages in a rollout step."""
+    """Describes which of the reward's functions cause the advantages in a rollout step."""
 
     # The number of prompts that were trained on: those with a nonzero advantage or a teacher.
     trained: int = 0
-    # For each part of the reward, the number of trained prompts whose responses differ in its
-    # score.
+    # For each reward function, the number of trained prompts whose responses got different scores
+    # from that function.
     parts: Mapping[str, int] = {}
-    # Whether rewards differ, although no compared responses differ in correctness.
+    # True if rewards differ within some group, but no group has both correct and wrong responses.
     ignores_correctness: bool = False
-    # If the rewards track the response length: the mean length of the responses with above-average
-    # reward, and that of the others.
+    # The mean lengths of the responses with an above-average reward, and of the other responses.
+    # None unless reward and length are strongly correlated.
     lengths: tuple[float, float] | None = None
 
 
 def training_mask(step: Rollouts, algo: PolicyAlgorithm) -> Tensor:
-    """Returns a mask [N] of a trained step's responses that had an advantage or a teacher."""
+    """Marks the responses that were trained on, with an advantage or by a teacher, [N]."""
     assert step.advantages is not None and step.needs_forward is not None, "set by prepare_updates"
     if algo.traits.compares_distributions:
         return step.needs_forward
@@ -143,7 +146,7 @@ def training_mask(step: Rollouts, algo: PolicyAlgorithm) -> Tensor:
 
 
 def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
-    """Returns a mask [N] of the responses from which an algorithm of this kind learns the task."""
+    """Marks the responses that give a task learning signal to this kind of algorithm, [N]."""
     if basis is Basis.CORRECT:
         return step.correct & ~step.excluded
     grades = torch.where(step.judged, step.correct.float(), step.rewards)
@@ -151,7 +154,7 @@ def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
 
 
 def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tensor:
-    """Returns a mask [N] of the `counted` responses whose group has unequal `values` [N].
+    """Marks the `counted` responses in groups whose `values` are not all equal, [N].
 
     Only the counted responses of a group are compared.
     """
@@ -161,7 +164,7 @@ def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tenso
 
 
 def count_prompts(step: Rollouts, mask: Tensor) -> int:
-    """Counts the step's original prompts that have a response in `mask` [N].
+    """Counts the step's prompts for which `mask` [N] marks at least one response.
 
     If the algorithm has derived a prompt with the id `PARENT/NAME`, it counts for its parent.
     """
@@ -172,7 +175,7 @@ def count_prompts(step: Rollouts, mask: Tensor) -> int:
 
 
 def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, float]) -> Sources:
-    """Finds the parts of the reward whose scores differ among the responses that were trained on.
+    """Finds the reward functions whose scores differ among the responses that were trained on.
 
     Args:
         weights: the weight of each part of the reward.

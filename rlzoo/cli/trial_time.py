@@ -16,12 +16,13 @@ from rlzoo.logs.progress import format_count
 
 # These timed phases take equally long, whatever the size of the rollout step.
 FIXED_PHASES = ("weight_sync", "offload", "other")
-# The kinds of responses that the sampler requests: those for training, and pilots.
+# The kinds of responses that the sampler requests: "train" to train on, and "pilot" to estimate a
+# prompt's difficulty.
 GENERATED = ("train", "pilot")
 
 
 def sampled_share(trial: TrialResult) -> float:
-    """Returns the measured responses per step as a multiple of `responses_per_step`.
+    """Returns the responses generated per trial step, divided by `responses_per_step`.
 
     It differs from 1 if the sampler replaces prompts or stops early.
     """
@@ -29,7 +30,9 @@ def sampled_share(trial: TrialResult) -> float:
 
 
 def added_responses(trial: TrialResult) -> AddedResponses:
-    """Returns the relative number and length of the responses that `extend_rollouts` generated.
+    """Returns the number and length of the responses that `extend_rollouts` generated.
+
+    Both are relative to the ordinary training responses.
 
     Responses that the hook generated but did not return are included.
     """

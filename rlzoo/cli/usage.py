@@ -46,7 +46,8 @@ EXAMPLES = """
   rlzoo run run_dir=outputs/mine ckpt_path=last limits.max_responses=4096
   rlzoo run trainer=gpu model=Qwen/Qwen2.5-Math-1.5B data=numina_math
 """
-# A setting's full key, its value, and the comment or docstring that explains it in each file.
+# A tuple of a setting's full key, its value, and a mapping from each file that explains the setting
+# to that comment or docstring.
 Description = tuple[str, str, dict[Path, str]]
 
 
@@ -206,7 +207,7 @@ def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
 
 
 def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
-    """Returns the scalar defaults in a user's algorithm's signature, for keys that are not set."""
+    """Returns the scalar default arguments of a custom algorithm that the config leaves unset."""
     algorithm = class_with_defaults(node)
     parameters = constructor_signature(algorithm).parameters if algorithm else {}
     return {
@@ -219,7 +220,9 @@ def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
 
 
 def describe_default_lr(cfg: DictConfig) -> float | str:
-    """Returns the default learning rate, or a text with both if it depends on the model's size.
+    """Returns the default learning rate, or a text if that depends on the model's size.
+
+    The text gives both possible rates.
 
     The size is not looked up, because that is slow.
     """

@@ -27,14 +27,15 @@ from rlzoo.rewards.math.spelling import normalise
 # Wrong answers are cut to this many characters before the majority vote compares them.
 MAX_ANSWER_CHARS = 200
 NUMBER = re.compile(r"(\d+(?:\.\d+)?)")
-# A verifier takes reference answers and responses, and returns a verdict for each pair.
+# A verifier takes reference answers and responses, and says for each pair whether the response is
+# correct, wrong or unverifiable.
 Verify = Callable[[Sequence[str], Sequence[str]], Sequence[Verdict]]
 
 
 def suite_metrics(
     responses: SuiteResponses, verify: Verify, by: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Computes all metrics of a suite: scores with intervals, shares, and lengths in tokens.
+    """Computes all metrics of a benchmark: scores with intervals, shares, and token lengths.
 
     Each score is an `Estimate` as a dictionary. If the reward does not say which responses are
     correct, the mean `reward` replaces the accuracies.
@@ -159,7 +160,7 @@ def merge_equal_answers(votes: Sequence[Counter[str]], verify: Verify) -> None:
 
 
 def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Formats the `suite_metrics` of each suite as Markdown, with the breakdowns in `by`."""
+    """Formats each benchmark's metrics as Markdown, also grouped by the columns in `by`."""
     with_rewards = {name: metrics for name, metrics in suites.items() if "reward" in metrics}
     others = {name: metrics for name, metrics in suites.items() if name not in with_rewards}
     tables = [reward_table(with_rewards)] if with_rewards else []
@@ -175,7 +176,7 @@ def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def reward_table(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Formats a table of each suite's mean reward, with a row for each group in `by`."""
+    """Formats a table of each benchmark's mean reward, with a row for each group in `by`."""
     head = ["suite", "questions", "k", "mean reward", "95% interval"]
     rows = [[*head, "tokens", "truncated", "unverifiable"]]
     for name, metrics in suites.items():
@@ -196,7 +197,7 @@ def reward(metrics: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def accuracy_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Formats a table of the suites' accuracies in percent, and one for each column in `by`."""
+    """Formats a table of benchmark accuracies in percent, and one more per column in `by`."""
     head = ["suite", "questions", "k", "avg@k", "95% interval", "one response", "pass@k", "maj@k"]
     rows = [[*head, "tokens", "truncated", "unverifiable"]]
     groups = []

@@ -170,8 +170,8 @@ def candidate(
             if reads_images(policy) and (follow := capabilities(engine).follow):
                 follow(policy)
             engine.wake()
-            # Checked again, since a server reveals speculative decoding only once the engine is
-            # awake.
+            # The check for speculative decoding is repeated here, since a server reveals that it
+            # uses it only after the engine has woken up.
             refuse_drafts(engine, NO_SAMPLING_TEST)
             engine.load_weights(merged_weights(policy), 0)
             del policy  # The engine has its own copy of the weights.

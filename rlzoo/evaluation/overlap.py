@@ -1,4 +1,4 @@
-"""Warns if the questions of an evaluation suite are also in the training data.
+"""Warns if the questions of a benchmark are also in the training data.
 
 Questions are matched by the keys of `rlzoo.data.question_keys`.
 """
@@ -22,7 +22,9 @@ EXAMPLE_LENGTH = 70  # characters
 def overlap_warning(
     suite: str, questions: Sequence[Prompt], keys: Array, is_lower_bound: bool = False
 ) -> LoggedWarning | None:
-    """Returns a warning if any question of a suite matches the `keys` of the training data.
+    """Returns a warning if any question of a benchmark is in the training data.
+
+    `keys` holds the hashes of the training questions.
 
     Args:
         is_lower_bound: whether `keys` covers only a part of the training data.
@@ -44,8 +46,8 @@ def overlap_warning(
             f" For generated questions, give eval.{suite}.data the settings of the run's data, also"
             " its num_test."
         )
-    # Reports merge warnings of the same `kind`. Using the whole message as the kind keeps the
-    # warnings of variants with different counts separate.
+    # Reports merge warnings that have the same `kind`. The whole message is used as the kind, so
+    # that warnings with different numbers of overlapping questions stay separate.
     return LoggedWarning(message, log.name, kind=message)
 
 
@@ -62,7 +64,7 @@ def warn_of_overlap(
 
 
 def warn_of_trained_questions(suites: Mapping[str, Sequence[Prompt]], run_dir: Path | None) -> None:
-    """Warns about each suite whose questions a run has trained on.
+    """Warns about each benchmark whose questions a run has trained on.
 
     Runs of a plain Trainer or of an earlier rlzoo version have not stored the keys of their
     training questions. Their rollout files then give a lower bound on the overlap.

@@ -64,7 +64,8 @@ log = logging.getLogger(__name__)
 
 # A file holds about this many responses per rank. A killed process loses at most one file.
 PER_FILE = 1024
-# Responses get the seeds of the validation stream, which training and pilot responses never use.
+# Sampling seeds are derived under the label "val", as in validation, so they differ from all seeds
+# used to sample during training.
 STREAM = "val"
 
 T = TypeVar("T")
@@ -75,12 +76,15 @@ class SuiteResponses(NamedTuple):
 
     ids: list[str]  # [Q]
     rows: list[Mapping[str, Any]]  # [Q] each question's row in the data set
-    verdicts: Tensor  # [Q, k] int8, rlzoo.rewards.base.Verdict
+    # [questions, k] int8: whether each response is correct, wrong or unverifiable
+    # (rlzoo.rewards.base.Verdict).
+    verdicts: Tensor
     lengths: Tensor  # [Q, k] int64, tokens
     truncated: Tensor  # [Q, k] bool
     # [Q][k] the answer extracted from each response, or None if it has none.
     answers: list[list[str | None]]
-    rewards: Tensor | None = None  # [Q, k], set only if the reward gives no verdicts
+    # [questions, k] rewards. Set only if the reward does not mark responses as correct or wrong.
+    rewards: Tensor | None = None
     # [Q, k] bool: responses left without a grade because a judge, a reward's server or the
     # environment failed. None means that all are graded.
     ungraded: Tensor | None = None
@@ -98,7 +102,9 @@ class SuiteResponses(NamedTuple):
 
     @property
     def scores(self) -> Tensor:
-        """Each question's mean grade, or its mean reward if there are no verdicts, [Q] float64.
+        """Each question's accuracy, or its mean reward if correctness is not graded.
+
+        The tensor is [Q] float64.
 
         A question without any scored response gets NaN.
         """
@@ -108,10 +114,11 @@ class SuiteResponses(NamedTuple):
 
 
 class StoredResponses(NamedTuple):
-    """A summary of the responses that a suite's folder already contains."""
+    """A summary of the responses that a benchmark's folder already contains."""
 
     counts: dict[str, int]  # the number of responses to each question id
-    # For each question id, a hash of the prompt's input key and the reference answer.
+    # For each question id, a hash of the model's input (tokens and images) and the reference
+    # answer.
     digests: dict[str, str]
     rows: dict[str, str]  # maps each question id to its data row as JSON
     lengths: list[int]  # the number of tokens of each response
@@ -123,7 +130,7 @@ Missing = tuple[Prompt, int, int]
 
 
 def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
-    """Reads the stored responses to the questions that the suite currently has.
+    """Reads the stored responses to the questions that the benchmark currently has.
 
     Args:
         k: how many responses to read for each question. None uses the smallest number that any
@@ -287,7 +294,7 @@ def is_complete(
 
 
 def set_current_questions(folder: Path, prompts: Iterable[Prompt]) -> None:
-    """Stores which questions of a folder `read_responses` returns."""
+    """Saves the current question ids, so that `read_responses` ignores all other questions."""
     write_json(folder / CURRENT, [prompt.id for prompt in prompts])
 
 
@@ -325,8 +332,8 @@ def rescore(
     stop = json.loads((source / CONDITIONS).read_text()).get("stop") or ()
     for path in response_files(source):
         rollouts = replace(read_rollouts(path, 0), episodes=read_episodes(path))
-        # If the policy used tools, a response has several answers, and the reward gets the last
-        # one.
+        # With tools, a response consists of several turns of the policy. Only the last turn is
+        # passed to the reward as the answer.
         answers = [
             response[slice(*answer_spans(mask)[-1])]
             for response, mask in zip(rollouts.responses, rollouts.masks, strict=True)
@@ -362,7 +369,7 @@ def rescore(
 
 
 def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:
-    """Restores the grader of the reasoning-gym tasks among the prompts of a file.
+    """Reattaches the grader to each prompt of a file that is a reasoning-gym task.
 
     A task's grader may evaluate the question or reference answer as Python. So a prompt's data row,
     which may come from any file, never decides whether the prompt is a task.
@@ -468,7 +475,8 @@ def find_missing(
 
 def changed_column(stored_row: str, prompt: Prompt) -> str | None:
     """Returns a column of the prompt's data row that changed since its responses were stored."""
-    # A generated task derives its row from the question, so the row needs no comparison.
+    # A prompt with a `grader` is a generated task. Its data row is derived from the question, so
+    # the row needs no comparison.
     if not stored_row or prompt.grader is not None:
         return None
     old = json.loads(stored_row)

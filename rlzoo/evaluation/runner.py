@@ -92,7 +92,7 @@ FILES = ("environment.json", LOG, WARNINGS, "figures.json", "figures.txt", "resp
 @restored_process()
 @recording_warnings()
 def evaluate_model(cfg: DictConfig) -> None:
-    """Generates the missing responses of each suite, and writes and prints the metrics."""
+    """Generates the missing responses of each benchmark, and writes and prints the metrics."""
     source = find_model(cfg.model.path, cfg.untrusted)
     cfg.run_dir = evaluation_dir(cfg)
     cfg.model.path = source.path
@@ -138,7 +138,8 @@ def evaluate_model(cfg: DictConfig) -> None:
         warn_of_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
         save_warnings(run_dir, lasting_warnings(run_dir))
         if is_first():
-            # The other ranks write to `responses/` only after the collective call below.
+            # Rank 0 reserves `responses/` before the other ranks write there, since they first wait
+            # at the collective call below.
             reserve(run_dir, "responses")
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         generate_responses(cfg, suites, tokenizer, bars, environment)
@@ -158,7 +159,8 @@ def check_folder(run_dir: Path) -> None:
     recorded = read_record(run_dir)
     if (run_dir / "metrics.csv").exists() or "status.json" in recorded:
         raise UserError(f"run_dir={run_dir} is the directory of a training run. Set another one.")
-    # A resumed evaluation never rewrites `config.yaml`, so the user may have edited that file.
+    # When an evaluation resumes, `config.yaml` is not checked. A resume never overwrites that file,
+    # so the user is free to edit it.
     settings = [] if "responses" in recorded else ["config.yaml"]
     require_own(run_dir, [*settings, *FILES], "run_dir")
 
@@ -175,7 +177,7 @@ def lasting_warnings(run_dir: Path) -> list[LoggedWarning]:
 def resolve_images(
     cfg: DictConfig, suites: Mapping[str, PreparedSuite], source: ModelSource
 ) -> None:
-    """Enables `model.images` if a suite has images, or if the checkpoint has a vision tower."""
+    """Enables `model.images` if a benchmark has images or the checkpoint has a vision tower."""
     if any(has_images(suite.prompts) for suite in suites.values()):
         if cfg.model.get("images") is False:
             raise UserError(IMAGES_REFUSED)
@@ -197,7 +199,7 @@ def generate_responses(
     bars: ProgressBars,
     environment: Environment | None = None,
 ) -> None:
-    """Generates and stores the missing responses of all suites. All ranks must call it."""
+    """Generates and stores the missing responses of all benchmarks. All ranks must call it."""
     run_dir = Path(cfg.run_dir)
     about = {"dtype": cfg.model.dtype} | reward_conditions(cfg)
     about |= generation_conditions(cfg, tokenizer)
@@ -260,13 +262,16 @@ def reward_of_run(run: StoredRun) -> DictConfig | None:
 def choose_reward(
     cfg: DictConfig, suites: Mapping[str, PreparedSuite], trained: DictConfig | None
 ) -> None:
-    """Uses the training run's reward if the configured one needs missing reference answers.
+    """Switches to the training run's reward if questions lack reference answers.
+
+    It does so only if the configured reward needs them.
 
     Raises:
         UserError: reference answers are missing, and the run has no reward that works without them.
     """
     if not reads_answers(cfg.reward) or all(
-        # A reference answer that is an object or a list is meant for the run's own reward.
+        # `ground_truth` is set if the reference answer is an object or a list. Such an answer
+        # counts as missing here, since it is meant for the training run's reward.
         prompt.answer.strip() and prompt.ground_truth is None
         for suite in suites.values()
         for prompt in suite.prompts
@@ -280,7 +285,7 @@ def choose_reward(
 
 
 def choose_templates(cfg: DictConfig, source: ModelSource) -> None:
-    """Gives each suite the prompt template that the model trained with, unless it has its own."""
+    """Gives the training prompt template to each benchmark that does not set a template."""
     trained = source.run.component("data.template")
     if trained is None:
         trained = trained_template(source.init_from, source.path)

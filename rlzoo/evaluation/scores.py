@@ -15,19 +15,19 @@ import pyarrow.parquet as pq
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import scored_mean
 
-# This file lists the ids of the suite's current questions. The folder may also have responses to
-# other questions.
+# This file lists the ids of the benchmark's current questions. The folder may also have responses
+# to other questions.
 CURRENT = "_asked.json"
 # A response is ungraded if either of these optional columns is set.
 FAILURES = ("ungraded", "environment_error")
 
 
 class Scores(NamedTuple):
-    """The scores of a model on a suite."""
+    """The scores of a model on a benchmark."""
 
-    # Maps each kind of score to its values by question id. `reward` is always present, `avg` and
-    # `pass` only with verdicts. `unscored`, the share of responses that these scores leave out, is
-    # present only if there are any.
+    # The scores as {kind of score: {question id: value}}. The kind `reward` is always present.
+    # `avg` and `pass` are present if responses are graded for correctness. `unscored`, the share of
+    # responses left out of the scores, is present only if some were left out.
     by_question: dict[str, dict[str, float]]
     k: int  # the number of responses to each question
 
@@ -47,7 +47,7 @@ class Ungraded(NamedTuple):
 
 
 def suite_folder(run_dir: Path, suite: str) -> Path:
-    """Returns the folder of a suite's responses.
+    """Returns the folder of a benchmark's responses.
 
     Parquet readers turn its name, `suite=NAME`, into a column `suite`.
     """
@@ -55,7 +55,7 @@ def suite_folder(run_dir: Path, suite: str) -> Path:
 
 
 def evaluated_suites(run_dir: Path) -> list[str]:
-    """Returns the names of the suites for which an evaluation has responses."""
+    """Returns the names of the benchmarks for which an evaluation has responses."""
     names = [path.name for path in sorted((run_dir / "responses").glob("suite=*"))]
     if not names:
         raise UserError(
@@ -101,7 +101,8 @@ def read_graded(folder: Path, *columns: str) -> pyarrow.Table:
 def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[Ungraded]]:
     """Lists, by file, the ungraded responses among the first k to each question in `ids`."""
     rows = iter(read_graded(folder, "prompt_id").to_pylist())
-    earlier = Counter[str]()  # Counts the responses to each question that came earlier.
+    # For each question, the number of its responses that have been read so far.
+    earlier = Counter[str]()
     ungraded: dict[Path, list[Ungraded]] = {}
     for path in response_files(folder):
         in_file = enumerate(islice(rows, pq.read_metadata(path).num_rows))
@@ -118,7 +119,7 @@ def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[
 
 
 def read_scores(folder: Path, k: int | None = None) -> Scores:
-    """Reads the scores of the suite's current questions, from the first k responses to each.
+    """Reads the scores of a benchmark's current questions, from the first k responses to each.
 
     If `k` is None, it is the smallest number of responses that any question has.
     """

@@ -76,7 +76,7 @@ def std_over_runs(correct: Tensor) -> float:
 
 
 def mean_of_suites(estimates: Sequence[Estimate]) -> Estimate:
-    """Averages the scores of several suites with equal weights, assuming independent errors.
+    """Averages the scores of several benchmarks equally, assuming independent errors.
 
     The interval uses the normal distribution, because it is based on many questions.
     """
@@ -112,7 +112,8 @@ def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
     if count == 1:
         return Estimate(mean, 0.0, 1.0, math.nan)
     stderr = standard_error(values)
-    # This ranges from 0, if every score is 0 or 1, up to 1, if every score is 0.5.
+    # Measures how much the responses to the same question disagree: 0 if every question's score is
+    # 0 or 1, and 1 if every score is 0.5.
     uncertain = 4 * float((values * (1 - values)).mean())
     most = count * (1 + (num_responses - 1) * uncertain)
     independent = min(most, mean * (1 - mean) / stderr**2) if stderr else most
@@ -179,7 +180,7 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
 
 
 def mean_difference(differences: Sequence[Difference]) -> Difference:
-    """Averages the differences of several suites equally, assuming independent errors.
+    """Averages the differences of several benchmarks equally, assuming independent errors.
 
     The half-widths of the suites' intervals are combined like standard errors. The p-value uses the
     normal distribution.
@@ -205,7 +206,9 @@ def holm(p_values: Sequence[float]) -> list[float]:
 
 
 def student_quantile(count: int) -> float:
-    """Returns the half-width, in standard errors, of the 95% interval of `count` values' mean.
+    """Returns Student's t quantile for the 95% interval of a mean of `count` values.
+
+    This is the interval's half-width in standard errors.
 
     It is 0 for fewer than two values.
     """

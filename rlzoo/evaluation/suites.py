@@ -1,4 +1,4 @@
-"""Evaluation suites: questions with reference answers, and how responses to them are sampled."""
+"""Benchmarks ("suites"): questions with reference answers, and their sampling settings."""
 
 import logging
 import math
@@ -39,17 +39,19 @@ from rlzoo.utils.values import AtLeast0, AtLeast1, NonNegative, PathText, ShareA
 
 log = logging.getLogger(__name__)
 
-# A suite with fewer questions counts as small: one answer changes its score by over a point.
+# A benchmark with fewer questions than this counts as small: one answer changes its score by over a
+# percentage point.
 SMALL = 100
-# The default number of responses per question in a small suite. SOBER asks for 30 seeds on AIME.
+# The default number of responses per question in a small benchmark. The paper SOBER
+# (arXiv:2504.07086) asks for 30 seeds on AIME.
 MANY = 32
-FEW = 4  # the default number of responses per question in a larger suite
+FEW = 4  # the default number of responses per question in a larger benchmark
 # The sampling settings that the paper SOBER recommends (arXiv:2504.07086).
 SOBER = SamplingParams(temperature=0.8, max_response_tokens=32768, top_p=0.9)
 
 
 class PreparedSuite(NamedTuple):
-    """A suite with all settings resolved for a model."""
+    """A benchmark with all its settings resolved for one model."""
 
     prompts: list[Prompt]  # tokenized
     k: int  # the number of responses to each prompt
@@ -62,7 +64,7 @@ class PreparedSuite(NamedTuple):
         return max(len(prompt.token_ids) for prompt in self.prompts)
 
     def metrics(self, rollouts: Rollouts) -> dict[str, float]:
-        """Computes the suite's metrics, which metrics.csv stores under `val/NAME/`."""
+        """Computes the benchmark's metrics, which metrics.csv stores under `val/NAME/`."""
         metrics: dict[str, float] = {}
         if rollouts.has_verdicts:
             scores = question_scores(grades(rollouts).view(-1, self.k))
@@ -198,7 +200,7 @@ class Suite:
         return defaults._replace(**self.sampling)
 
     def prepare(self, name: str, data: RolloutDataModule) -> PreparedSuite:
-        """Prepares the suite for validation during training.
+        """Prepares the benchmark for validation during training.
 
         It also reserves enough context in the engine for the suite's sequences.
         """
@@ -210,7 +212,8 @@ class Suite:
         params = within_context(params, data.tokenizer)
         if self.stop is not None:
             params = params._replace(stop=make_stop_strings(self.stop, data.tokenizer))
-        # If the run's validation prompts have reference answers, the reward needs them here too.
+        # If the run's validation prompts have reference answers, the reward is assumed to need
+        # them, so the benchmark must have them too.
         if any(prompt.answer for prompt in data.val_prompts):
             check_answers(name, prompts)
         k = distinct_responses(name, self.k, data.val_responses, params)
@@ -220,7 +223,7 @@ class Suite:
 
 
 def warn_of_own_template(name: str, own: Template, trained: Template | None) -> None:
-    """Warns if a suite's prompt template differs from the one used in training."""
+    """Warns if a benchmark's prompt template differs from the one used in training."""
     if is_first() and (change := difference(own, trained)):
         log.warning(
             f"{name}: the prompt template has {change}. For the template of the training, set"
@@ -229,7 +232,7 @@ def warn_of_own_template(name: str, own: Template, trained: Template | None) -> 
 
 
 def check_answers(name: str, prompts: Sequence[Prompt]) -> None:
-    """Raises a UserError if questions of a suite have no reference answer."""
+    """Raises a UserError if questions of a benchmark have no reference answer."""
     if unanswered := [prompt.id for prompt in prompts if not prompt.answer.strip()]:
         raise UserError(
             f"eval.{name}: {len(unanswered)} of {len(prompts)} questions have no reference answer"
@@ -239,7 +242,7 @@ def check_answers(name: str, prompts: Sequence[Prompt]) -> None:
 
 
 def make_suite(name: str, node: DictConfig) -> Suite:
-    """Instantiates a suite. Errors of its data source cite the settings under `eval.NAME`."""
+    """Instantiates a benchmark. Errors of its data source cite the settings under `eval.NAME`."""
     try:
         suite: Suite = build(node)
     except UserError as error:
@@ -248,7 +251,7 @@ def make_suite(name: str, node: DictConfig) -> Suite:
 
 
 def use_suite_keys(suite: str, message: str) -> str:
-    """Replaces the keys `data.*` in a message by those of the suite: `eval.NAME.data.*`."""
+    """Rewrites the keys `data.*` in a message to a benchmark's keys, `eval.NAME.data.*`."""
     message = re.sub(r"(?<![\w./-])data\.(test_)?path\b", f"eval.{suite}.path", message)
     return re.sub(r"(?<![\w./-])data\.(?=[a-z]+[_=])", f"eval.{suite}.data.", message)
 
@@ -260,7 +263,7 @@ def ask(
     stop: str | Sequence[str] | None = None,
     shared_limit: bool = False,
 ) -> PreparedSuite:
-    """Prepares a suite for `rlzoo evaluate`, with the sampling defaults of the paper SOBER.
+    """Prepares a benchmark for `rlzoo evaluate`, with the paper SOBER's sampling defaults.
 
     If the model's context is too short for `max_response_tokens`, each response is limited to the
     context that its question leaves, and a warning says so.
@@ -287,7 +290,7 @@ def ask(
 def limit_by_longest(
     name: str, prepared: PreparedSuite, tokenizer: PreTrainedTokenizerBase
 ) -> PreparedSuite:
-    """Lowers the suite's response limit, so that it fits the context after the longest question."""
+    """Lowers the response length limit, so that the longest question still fits the context."""
     params = prepared.params
     limits = limits_of(tokenizer)
     longest = prepared.longest_prompt

@@ -57,29 +57,33 @@ NUM_PERMUTATIONS = 128
 PAIRS_AT_ONCE = 1 << 16
 # Two questions are near duplicates only if they have the same numbers and the same operators.
 OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}
-# These signs count as operators only between two operands, so not in "x-axis" or "90^\circ". "/" is
-# in neither set because division has many spellings. A division still differs from every other
-# operation, since those are counted.
+# "-" and "^" count as operators only between two operands, so not in "x-axis" or "90^\circ". "/"
+# never counts as an operator, because a division can be written in many ways. A division is still
+# told apart from the other operations, since their operators do count.
 INFIX_OPERATORS = {"-", "^"}
 
 NGRAM = 5  # words in an n-gram
 # A question is a copy if it contains at least this share of an evaluation question's n-grams.
 COPIED = 0.5
-# A question is a rewording of an evaluation question if both have the same reference answer, and it
-# reaches either PARTLY_COPIED or all three thresholds after that.
-# The share of the evaluation question's n-grams that it contains, for example from a formula.
+# A training question counts as a rewording of an evaluation question if both have the same
+# reference answer and their texts are similar. The texts are similar if the training question
+# contains this share of the evaluation question's n-grams (for example from a formula), or if they
+# reach all three thresholds below.
 PARTLY_COPIED = 0.2
-# The share of all numbers in the two questions that occur in both.
+# For one question to count as a rewording of another, at least this share of their numbers must
+# occur in both.
 SAME_NUMBERS = 0.75
-# The weight of the words in both questions, as a share of the larger of their total weights. A
-# word's weight is its inverse document frequency.
+# For one question to count as a rewording of another, their common words must make up at least this
+# share of each question's total word weight. A word's weight is its inverse document frequency.
 SAME_WEIGHT = 0.2
-# The absolute weight of the words in both questions. Words this rare match with a chance of e^-15.
+# For one question to count as a rewording of another, the weights (inverse document frequencies) of
+# their common words must sum to at least this. Words this rare coincide with a chance of e^-15.
 MIN_WEIGHT = 15.0
 
 # About this many rows are sampled to find shared phrases and to estimate how rare each word is.
 NUM_BACKGROUND = 20_000
-# A sentence of at most this many characters may have fewer words than an n-gram.
+# Sentences of at most this many characters are also compared as a whole, since they may have too
+# few words to form an n-gram.
 MAX_SHORT_CHARS = 80
 QUESTIONS_AT_ONCE = 512
 
@@ -154,7 +158,10 @@ def is_number(word: str) -> bool:
 
 
 def numbers_and_operators(tokens: Sequence[str]) -> list[str]:
-    """Returns a question's numbers and operators, sorted. Near duplicates must agree in them."""
+    """Returns a question's numbers and operators, sorted, for finding near duplicates.
+
+    Two questions are near duplicates only if this result is equal for both.
+    """
     found = [word for word in tokens if is_number(word) or word in OPERATORS]
     for left, sign, right in zip(tokens, tokens[1:], tokens[2:], strict=False):
         if sign in INFIX_OPERATORS and is_operand(left) and is_operand(right):
@@ -194,7 +201,7 @@ def answer_keys(rows: Dataset) -> list[str]:
 
 
 def row_hashes(rows: Dataset) -> Array:
-    """Returns the `Prompt.row_hash` of each row, as an array of shape [R].
+    """Returns each data row's `Prompt.row_hash`, as an array with one entry per row.
 
     The hash tells apart rows that have the same question but differ in their tools, in a column of
     system prompts, or in data that an environment reads.
@@ -230,7 +237,7 @@ def exact_duplicates(rows: Dataset) -> list[str | None]:
 def near_duplicates(
     rows: Dataset, *, likeness: ShareAbove0 = 0.5, together: AtLeast1 = 3
 ) -> list[str | None]:
-    """Removes questions that have the numbers, answer and nearly the words of an earlier one.
+    """Removes questions that nearly repeat an earlier one and have its numbers and answer.
 
     Sentences and phrases that many questions share, such as an instruction, are ignored. Similarity
     is transitive: the first question of each connected group is kept. The MinHash sketches and the
@@ -283,7 +290,7 @@ def near_duplicates(
 def warn_of_possible_copies(
     rows: Dataset, exact: Array, sentences: SharedParts, phrases: SharedParts
 ) -> None:
-    """Warns about kept questions that may be copies whose text was mistaken for an instruction.
+    """Warns about duplicates that may have been missed since their text looks like boilerplate.
 
     Such questions have equal numbers and answers, and most of their text is in
     `SharedParts.ambiguous`.
@@ -324,7 +331,9 @@ def keep_different_questions(
     shared: set[int],
     differ: Callable[[str, str], bool],
 ) -> None:
-    """Keeps rows that resemble earlier ones but ask something else, by changing `first` in place.
+    """Unmarks rows as duplicates if they resemble an earlier row but ask something else.
+
+    It changes `first` in place.
 
     A row leaves its group of near duplicates if its answer has no digit and its text differs from
     that of the rows kept so far. Unlike a number, an equal answer such as "yes" or "B" is no
@@ -336,7 +345,8 @@ def keep_different_questions(
     """
     grouped = np.flatnonzero(np.bincount(first)[first] > 1).tolist()
     doubtful = [i for i in grouped if not any(map(str.isdigit, answers[i]))]
-    # Maps each group to the indices and texts of the rows that are kept from it.
+    # For each group of near duplicates, the rows that are kept, as a mapping from row index to
+    # text.
     kept = defaultdict[int, dict[int, str]](dict)
     for i, question in zip(doubtful, split_questions(rows.select(doubtful), ""), strict=True):
         text = question.without(shared)
@@ -374,7 +384,7 @@ def ngrams(tokens: Sequence[str], size: int, mask: Sequence[bool]) -> set[str]:
 def first_of_group(
     sketches: Array, exact: Array, bands: list[tuple[int, int]], likeness: float
 ) -> Array:
-    """Groups similar rows, and returns for each row the index of its group's first row, as [R].
+    """Groups similar rows, and returns for each row the index of its group's first row.
 
     Args:
         sketches: [R, NUM_PERMUTATIONS] MinHash values.
@@ -384,7 +394,8 @@ def first_of_group(
     """
     pairs = []
     for start, end in bands:
-        # [R] hashes that are equal for rows that agree in both `exact` and this band.
+        # One hash per row. Two rows get the same hash if they have the same `exact` value and the
+        # same MinHash values in this band (a range of the MinHash columns).
         keys = exact.copy()
         with np.errstate(over="ignore"):
             for column in sketches[:, start:end].T:
@@ -443,7 +454,7 @@ def short_sentences(question: str) -> set[str]:
 
 
 class EvaluationIndex:
-    """Finds training questions that repeat one of Q evaluation questions.
+    """Finds training questions that repeat an evaluation question, of which there are Q.
 
     Args:
         prompts: [Q] the evaluation questions.
@@ -475,10 +486,10 @@ class EvaluationIndex:
         )
         self.num_ngrams, self.num_numbers, self.weights = (
             np.asarray(matrix.sum(1)).ravel() for matrix in (by_ngram, by_number, by_weight)
-        )  # each has shape [Q]
+        )  # each has one entry per evaluation question
 
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
-        """Returns a 0/1 matrix [B, V] for each kind of feature of B questions.
+        """Returns 0/1 matrices [questions, vocabulary] of the n-grams, numbers and words.
 
         The V columns are the features that occur in an evaluation question; all others are left
         out.
@@ -491,7 +502,7 @@ class EvaluationIndex:
     def matches(
         self, questions: Sequence[str], answers: Sequence[str | None]
     ) -> list[Match | None]:
-        """Returns, for each of B questions, the evaluation question that it repeats, or None.
+        """Returns, for each question, the evaluation question that it repeats, or None.
 
         If several match, the most similar one is chosen. A copy always counts as more similar than
         a rewording.
@@ -607,7 +618,10 @@ class Overlap:
 
 
 def find_matches(index: EvaluationIndex, rows: Dataset, shared: set[int]) -> list[Match | None]:
-    """Returns each row's match in `index`, or None, ignoring the `shared` sentences."""
+    """Returns the evaluation question that each row repeats, or None if it repeats none.
+
+    The `shared` sentences, which many questions have in common, are ignored.
+    """
     texts = (question.without(shared) for question in split_questions(rows, "overlap"))
     pairs = zip(texts, cells(rows, "answer"), strict=True)
     matches: list[Match | None] = []
@@ -623,7 +637,9 @@ def confirm_matches(
     shared: set[int],
     phrases: set[int],
 ) -> list[Match | None]:
-    """Returns `matches` with None for those that rest only on text that training questions share.
+    """Replaces a match by None if only boilerplate makes its two questions look alike.
+
+    Boilerplate is text that many training questions share.
 
     An example is an instruction that many training questions have, but only a few evaluation
     questions.
@@ -646,8 +662,9 @@ def confirm_matches(
         replace(p, question=split_question(p.question, None).without(all_shared)) for p in prompts
     ]
     index = EvaluationIndex(own, background["question"], phrases)
-    # Each row is matched both with and without the sentences that training questions share, because
-    # an evaluation question that consists only of such sentences has kept them.
+    # Each row is compared twice: with and without the boilerplate sentences that training questions
+    # share. The first comparison is needed because boilerplate is not removed from an evaluation
+    # question that consists of nothing else.
     results = [find_matches(index, rows.select(matched), x) for x in (shared, all_shared)]
     confirmed: list[Match | None] = [None] * len(matches)
     for i, *pair in zip(matched, *results, strict=True):

@@ -28,9 +28,11 @@ from rlzoo.errors import UserError, atomic_write
 
 log = logging.getLogger(__name__)
 
-# The first column of a stage's result file, which holds the index of the row.
+# The name of the column that holds the row index. It is the first column of a curation stage's
+# result file.
 ROW = "place"
-# The second column, which holds the reason why the row was removed, or null if it was kept.
+# The name of the column that says why a row was removed, or is null if the row was kept. It is the
+# second column of a curation stage's result file.
 WHY = "why"
 # The report shows this many removed rows for each stage.
 NUM_EXAMPLES = 5
@@ -99,7 +101,8 @@ def run_stages(
             seconds = time.perf_counter() - started
             write_result(path, indices, result, records[name], seconds)
         table = pyarrow.parquet.read_table(path)
-        # The check is repeated here so that it also covers a result that was saved earlier.
+        # The names of the new columns are checked again here, since the stage's result may have
+        # been loaded from an earlier attempt.
         check_new_columns(name, table.column_names[2:], taken)
         results.append(StageResult(name, table, read_metadata(path)["seconds"]))
         for column in table.column_names[2:]:
@@ -134,7 +137,7 @@ def check_folder(folder: Path, expected: Mapping[Path, tuple[str, Record]]) -> N
 
 
 def refused_changes(path: Path, name: str, now: Record) -> str:
-    """Describes the changes since a stage's result was saved that make it invalid, if any.
+    """Describes the changes, if any, that invalidate a curation stage's saved result.
 
     Changes that only might affect the result are logged as a warning.
     """

@@ -165,7 +165,9 @@ def graded(
     highest: Sequence[float],
     into: Text = "level",
 ) -> Sifted:
-    """Adds a column that assigns each row to a level, based on a number. Removes no rows.
+    """Adds a column that bins a numeric column into levels, such as easy and hard.
+
+    It removes no rows.
 
     Args:
         column: the column that holds the number.

@@ -20,13 +20,16 @@ import numpy as np
 from rlzoo.data.messages import message_text
 from rlzoo.types.prompts import text_hash
 
-# A sentence of the last message must be in at least this many questions to count as shared.
+# A sentence in a question's last chat message counts as boilerplate only if at least this many
+# questions contain it.
 FEW = 3
-# A sentence in this many questions counts as shared, even if all of them have the same answer.
+# A sentence counts as boilerplate if this many questions contain it, even if all those questions
+# have the same answer.
 MANY = 20
 # Templates within a sentence are detected as repeated phrases of this many consecutive words.
 PHRASE = 8
-# A phrase counts as shared if it is in this many questions and their answers are not all equal.
+# A phrase counts as boilerplate if this many questions contain it and their answers are not all
+# equal.
 SEVERAL = 5
 FIGURE = re.compile(r"\[asy\].*?\[/asy\]|!\[[^\]]*\]\([^)]*\)", re.DOTALL)
 SENTENCE_END = re.compile(r"(?<=[.?!:]\s)|(?<=[\n。？！：])")
@@ -47,9 +50,9 @@ class SharedParts(NamedTuple):
     """The hashes of sentences or phrases that questions share."""
 
     hashes: set[int]
-    # The subset of `hashes` whose questions all have the same answer. Such text may be an
-    # instruction, or it may be one question that was copied many times. The text alone does not
-    # tell which.
+    # The subset of `hashes` for text that occurs only in questions with one and the same answer.
+    # Such text may be an instruction, or a single question that was copied many times. The text
+    # alone does not tell which.
     ambiguous: set[int]
 
 

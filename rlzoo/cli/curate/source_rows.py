@@ -34,7 +34,8 @@ SCALAR_TYPES = {
     frozenset({int}): pyarrow.int64(),
     frozenset({float}): pyarrow.float64(),
 }
-# A row, and the names of the columns that hold its question, answer and other prompt fields.
+# A data row, paired with the names of the columns that hold its question, answer and other prompt
+# fields.
 Cells = tuple[Row, Columns]
 
 
@@ -100,7 +101,10 @@ class SourceRows:
         return rows
 
     def select(self, indices: Sequence[int]) -> Iterator[pyarrow.RecordBatch]:
-        """Yields the rows at the ascending `indices` in batches, adding the column RECORDED."""
+        """Yields the rows at the ascending `indices`, in batches.
+
+        It adds the column RECORDED, which names the columns that hold each row's prompt fields.
+        """
         chosen = np.array(indices)
         starts = np.cumsum([0, *self.sizes])
         bounds = np.searchsorted(chosen, starts)

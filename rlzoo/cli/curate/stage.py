@@ -24,15 +24,16 @@ from rlzoo.types import Prompt
 BATCH = 4096  # the number of rows that are read at a time
 # Only the stages use these columns. They are not written to the output.
 STAGE_ONLY = ("turns", "row_hash", "fault")
-# `load_rows` gives every source these text columns.
+# The rows that `load_rows` returns have these text columns, whatever the data source.
 TEXTS = ("prompt_id", "question", "answer", "solution", *STAGE_ONLY)
 SOURCE_ROW = "source_row"
-# A further column of the source is hidden from the stages if it has a text longer than this.
+# Any other column of the data source is hidden from the curation stages if one of its texts has
+# more characters than this.
 MAX_CELL_CHARS = 200
 
 
 class Sifted(NamedTuple):
-    """The result of a stage for R rows."""
+    """The result of a curation stage that was given R rows."""
 
     why: Sequence[str | None]  # [R] why each row is removed, or None to keep it
     # The columns that the stage adds, by name. Each has R values.
@@ -46,7 +47,7 @@ class Stage(Protocol):
     """
 
     def __call__(self, rows: Dataset, /) -> Sifted | Sequence[str | None]:
-        """Decides which of R rows to remove. R is at least 1.
+        """Decides which rows to remove. There are R rows, and R is at least 1.
 
         Args:
             rows: a data set with the columns `prompt_id`, `question`, `answer` (the reference
@@ -133,7 +134,7 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
 
 
 def column_settings(columns: Columns) -> list[Any]:
-    """Returns the fields of `columns` that identify the data in the cache file.
+    """Returns the column settings by which the cache file is matched to its data.
 
     `parser_version` is left out, so that a curation begun by an earlier version of rlzoo can
     continue.
@@ -173,8 +174,8 @@ def without_last_nulls(description: bytes) -> bytes:
 
 def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
     """Yields each row of a table with the columns in TEXTS and the source's remaining columns."""
-    # The content of these source columns is already in TEXTS. Answer options are part of the
-    # question.
+    # The source columns that are not copied again, because the standard columns (TEXTS) already
+    # hold their content. Answer options are part of the question.
     used = {
         name.partition(".")[0]
         for columns in reader.layout.variants

@@ -20,14 +20,15 @@ from rlzoo.utils.values import leaves
 
 # The suffix of the file beside a run directory that records the run's settings, data and code.
 FINGERPRINT = ".fingerprint.json"
-# Studies of rlzoo 0.3.0 wrote a file with this suffix instead of the fingerprint.
+# Studies of rlzoo 0.3.0 saved only a run's overrides, in a file with this suffix, and wrote no
+# `.fingerprint.json`.
 OVERRIDES = ".overrides"
 # `--changed rerun` moves outdated runs into this folder, beside the run directories.
 REPLACED = "replaced"
 
 
 def variant_record(variant: Variant) -> Record:
-    """Records the current settings, data and code of a variant's runs, apart from the seed.
+    """Returns a snapshot of a variant's current settings, data and code, without the seed.
 
     Raises:
         UserError: the variant's overrides are invalid.
@@ -37,7 +38,7 @@ def variant_record(variant: Variant) -> Record:
 
 
 def record_start(job: Job, run_dir: Path) -> None:
-    """Writes the fingerprint file of a run that is about to start or to resume."""
+    """Saves a snapshot of a run's settings, data and code before it starts or resumes."""
     try:
         record = variant_record(job.variant)
     except UserError:
@@ -107,7 +108,7 @@ def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:
 
 
 def changed_overrides(job: Job, run_dir: Path) -> list[str]:
-    """Describes how the overrides of a finished run without a fingerprint have changed."""
+    """Describes how a finished run's overrides changed, if it has no `.fingerprint.json`."""
     file = Path(f"{run_dir}{OVERRIDES}")
     if not has_ended(run_dir) or not file.exists():
         return []

@@ -172,7 +172,7 @@ def run(
 def run_module(
     job: Job, run_dir: Path, slot: tuple[int, int], prefix: Sequence[str], *arguments: str
 ) -> int:
-    """Runs `python -m ARGUMENTS` on a slot's GPUs, and appends its output to `RUN_DIR.out`."""
+    """Runs `python -m ARGUMENTS` on one worker's GPUs, appending output to `RUN_DIR.out`."""
     command = [*prefix, sys.executable, "-m", *arguments]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     if not prefix and torch.cuda.device_count():
@@ -182,7 +182,9 @@ def run_module(
 
 
 def slot_gpus(slot: int, slot_size: int, count: int) -> str:
-    """Returns CUDA_VISIBLE_DEVICES for a run that needs `count` GPUs, in the given slot.
+    """Returns CUDA_VISIBLE_DEVICES for a run that needs `count` GPUs.
+
+    Each of the runs that train in parallel has a `slot`, which is a range of `slot_size` GPUs.
 
     The GPUs are chosen from those that this process may use.
     """

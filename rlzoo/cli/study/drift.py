@@ -103,7 +103,8 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     sizes = config.datamodule
     tokenizer = load_tokenizer(path, tokenizer_path=OmegaConf.select(config, "tokenizer"))
     source = build(config.data)
-    # Asks for the same columns as `SFTDataModule` does, so that the files are read as in the run.
+    # Requests the same data columns as `SFTDataModule` does, so that the files are read exactly as
+    # they were in training.
     if is_supervised(config) and hasattr(source, "require"):
         source.require(solution=sizes.get("corpus") is None and sizes.get("rollouts") is None)
     apply_on_too_long(source, sizes.on_too_long)

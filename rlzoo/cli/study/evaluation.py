@@ -21,14 +21,15 @@ from rlzoo.evaluation.report.comparison.folders import FIGURES
 
 SET_BY_STUDY = ("model", "model.path", "run_dir", "compare", "rescore")
 KEEPS_RESPONSES = re.compile(r"(eval|(eval\.\w+\.)?k|trainer\.devices)=")
-# This file in an evaluation's folder holds the overrides with which it was last requested.
+# The file in an evaluation's folder that stores the command-line overrides of the latest evaluation
+# there.
 REQUEST = "request.txt"
 
 
 class Evaluation(NamedTuple):
     overrides: tuple[str, ...]  # the arguments for `rlzoo evaluate`
     files: tuple[str, ...]  # digests of the local question files and of the user's code
-    # The name to show in the table for a suite, where it differs from the suite's own name.
+    # Maps a benchmark's name to the name shown in the results table, if the two differ.
     suites: dict[str, str]
     # Extra overrides that keep the evaluation of new runs comparable with the stored evaluations.
     inherited: tuple[str, ...] = ()
@@ -45,14 +46,19 @@ class Evaluation(NamedTuple):
         return f"evaluation/study-{short_digest(content.encode())}"
 
     def continued_in(self, runs: Path) -> "Evaluation":
-        """Returns this evaluation with the folder and length limits of those stored in `runs`."""
+        """Returns this evaluation, adapted to continue the ones already stored in `runs`.
+
+        It takes over their folder name and their way of limiting the response length.
+        """
         evaluation = self.with_stored_folder(runs)
         if any(map(has_shared_limit, runs.glob(f"*/{evaluation.folder}"))):
             return evaluation._replace(inherited=("shared_limit=true",))
         return evaluation
 
     def with_stored_folder(self, runs: Path) -> "Evaluation":
-        """Returns this evaluation with an older rlzoo's folder name, if `runs` has that folder.
+        """Returns a copy that uses an older rlzoo version's folder name, if that exists.
+
+        The folder is looked for in the run directories under `runs`.
 
         The names differ between versions if a setting names local weights, such as those of a
         reward model.
@@ -64,8 +70,8 @@ class Evaluation(NamedTuple):
         return self
 
     def arguments(self, run_dir: Path) -> list[str]:
-        # Without an exported policy, the last checkpoint is named explicitly, since a run directory
-        # would select its best checkpoint.
+        # If the run exported no policy, the path of its last checkpoint is passed. Passing the run
+        # directory would evaluate the best checkpoint instead.
         is_exported = (run_dir / "policy").exists()
         model = text(str(run_dir if is_exported else run_dir / "checkpoints" / "last.ckpt"))
         folder = text(str(run_dir / self.folder))
@@ -79,7 +85,7 @@ class Evaluation(NamedTuple):
         return not any(suite.get("ungraded") for suite in json.loads(file.read_bytes()).values())
 
     def forget_other_request(self, run_dir: Path) -> None:
-        """Deletes the saved scores if they are for other suites or another k.
+        """Deletes the saved scores if they are for other benchmarks or another sample count k.
 
         The responses are kept.
         """

@@ -16,7 +16,7 @@ from rlzoo.utils.values import leaves
 
 # The classes of these packages log only the metrics of metrics.yaml.
 KNOWN_PACKAGES = ("rlzoo.", "torch.", "transformers.", "lightning.Trainer")
-# In a column `val/NAME/...`, NAME is an evaluation suite unless it is one of these words.
+# In a metric column `val/NAME/...`, NAME is a benchmark's name unless it is one of these words.
 NO_SUITES = ("reward", "task", "source")
 
 

@@ -52,8 +52,8 @@ class StudyOutput:
     evaluation: Evaluation | None
     figure: FigureOptions
     results: dict[tuple[Labels, int | None], Result] = field(default_factory=dict)
-    # Only one thread at a time may add a run, since threads share the global settings of
-    # transformers.
+    # Lets only one thread at a time add a run's results, since the threads share the global
+    # settings of transformers.
     lock: Lock = field(default_factory=Lock)
     # The keys of the warnings that have already been printed.
     printed_warnings: set[str] = field(default_factory=set)
@@ -97,7 +97,7 @@ class StudyOutput:
                 self.results[job.key] = read_result(run_dir, job.variant.values)
 
     def lacks(self, job: Job) -> bool:
-        """Returns whether a job still lacks its run, its evaluation or its drift measurement."""
+        """Returns whether a job still needs training, evaluation, or measuring entropy and KL."""
         run_dir = self.runs / job.name
         if not has_ended(run_dir):
             return job.key not in self.results
@@ -112,8 +112,8 @@ class StudyOutput:
                     read_drift(run_dir)
             self.results[job.key] = read_result(run_dir, job.variant.values)
             self.write()
-            # After the last run, this is skipped, because the final table follows at once and lists
-            # all warnings.
+            # Warnings are printed here only while runs remain. After the last run, the final table
+            # follows at once and lists all warnings.
             if any(map(self.lacks, self.jobs)):
                 self.print_new_warnings([self.results[job.key]])
 

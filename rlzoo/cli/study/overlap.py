@@ -50,7 +50,10 @@ DATA_SETTINGS = (
 
 
 class Overlap(NamedTuple):
-    """A run's and its evaluation's overlap warnings, and the hashes of its training questions."""
+    """Warnings that test questions occur in a run's training data, and that data's hashes.
+
+    The run and its evaluation each have a list of warnings.
+    """
 
     of_training: list[LoggedWarning]
     of_evaluation: list[LoggedWarning]
@@ -60,7 +63,9 @@ class Overlap(NamedTuple):
 def compare_with_training_data(
     jobs: Sequence[Job], runs: Path, evaluation: Evaluation | None, outdated: Collection[Job]
 ) -> list[Result]:
-    """Returns, for each job that will train, a `Result` that holds only its overlap warnings.
+    """Checks, for each job that will train, whether test questions are in its training data.
+
+    Returns one `Result` per job, which holds only the resulting warnings.
 
     Finished runs of earlier rlzoo versions are checked too, and the overlap count in their files is
     corrected.
@@ -105,7 +110,10 @@ def try_to_find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overl
 
 
 def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
-    """Loads the training data and the suites as the run would, and finds their common questions."""
+    """Finds the questions that are in both a run's training data and its benchmarks.
+
+    Both are loaded as the run would load them.
+    """
     check_settings(cfg)
     adapt_to_rewards(cfg)
     model = load_config(cfg.model.path, cfg.model.trust_remote_code)
@@ -155,7 +163,7 @@ def suite_warnings(
 
 
 def read_questions(name: str, node: DictConfig, cfg: DictConfig) -> Sequence[Prompt]:
-    """Loads the questions of an evaluation suite, as a run with the settings `cfg` would."""
+    """Loads the questions of a benchmark, as a run with the settings `cfg` would."""
     if cfg.get("reward") is not None:
         accept_missing_answers(node.data, cfg.reward, OmegaConf.select(cfg, "environment"))
     suite = make_suite(name, node)
@@ -166,7 +174,7 @@ def read_questions(name: str, node: DictConfig, cfg: DictConfig) -> Sequence[Pro
 
 
 def lacks_count(run_dir: Path, evaluation: Evaluation | None) -> bool:
-    """Returns whether a finished run's overlap count comes from an old version and is incomplete.
+    """Returns whether an old rlzoo version may have undercounted a run's train/test overlap.
 
     Old versions compared test questions only with the questions in the run's rollout files. A run
     without a fingerprint gives False, since its data may have changed.
@@ -183,7 +191,7 @@ def has_only_log(folder: Path) -> bool:
 def correct_count(
     run_dir: Path, evaluation: Evaluation, keys: Array, warnings: Sequence[LoggedWarning]
 ) -> None:
-    """Saves an old run's question hashes, and replaces its evaluation's overlap warnings."""
+    """Updates an old run's warnings about train/test overlap, and saves its question hashes."""
     write_keys(run_dir, keys)
     folder = run_dir / evaluation.folder
     if (folder / LOG).exists():

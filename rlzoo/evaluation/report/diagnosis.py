@@ -31,12 +31,13 @@ from rlzoo.rewards.incentives.analysis import CAUTION
 LAST = 5
 # Updates are too large if the KL within a rollout step reaches this many nats per token.
 LARGE_KL = 0.1
-# This lower limit replaces `LARGE_KL` if the validation score has fallen.
+# If the validation score has fallen, this stricter KL threshold is used instead of `LARGE_KL`.
 SUSPECT_KL = 0.01
-# The learning rate needs no advice if the rate that `lr=auto` would choose, divided by the run's
-# rate, is in this range.
+# No change of the learning rate is advised if this ratio is within the range: the rate that
+# `lr=auto` would choose, divided by the run's rate.
 SOUND_CORRECTIONS = (0.4, 2.5)
-# This replaces the lower bound of `SOUND_CORRECTIONS` if the validation score has fallen.
+# If the validation score has fallen, a lower learning rate is advised sooner: this value replaces
+# the lower bound of `SOUND_CORRECTIONS`.
 SUSPECT_CORRECTION = 0.6
 # A finding is reported if at least this fraction of episodes ends without a result.
 SOME_EARLY = 0.1
@@ -117,7 +118,7 @@ def episodes_without_result(run: Run) -> Iterator[Finding]:
 
 
 def shares_without(run: Run, name: str, part: str) -> list[float]:
-    """Returns the metric `name` minus the metric `part` for each rollout step, at least 0."""
+    """Returns the metric `name` minus the metric `part` for each rollout step, clipped at 0."""
     shares = run.metrics.get(name, [])
     parts = run.metrics.get(part, [None] * len(shares))
     pairs = zip(shares, parts, strict=True)
@@ -134,9 +135,9 @@ def cut_off_shares(run: Run) -> list[float]:
 
 
 def misleading_reward(run: Run) -> Iterator[Finding]:
-    """Reports a reward that rose while accuracy fell, and parts of it that harm correctness."""
+    """Reports if reward rose while accuracy fell, and reward functions that harm accuracy."""
     explanation = explain(run)
-    # Maps the name of each harmful reward part to the evidence and the fix.
+    # Maps the name of each harmful reward function to the evidence and the fix.
     harmful: dict[str, tuple[str, str]] = {}
     for x in explanation.incentives if explanation else ():
         if explanation and x.is_harmful:
@@ -212,7 +213,9 @@ def few_correct(run: Run) -> Iterator[Finding]:
 
 
 def last_verdicts(run: Run) -> tuple[Counter[str], int]:
-    """Counts the verdicts of the last stored rollout step that has any.
+    """Counts the correct, wrong and unverifiable responses of the last stored rollout step.
+
+    Steps in which no response has such a grade are skipped.
 
     Also returns the number of responses without an answer. Responses that `extend_rollouts` added
     do not count.
@@ -228,8 +231,9 @@ def response_problems(run: Run) -> Iterator[Finding]:
     """Reports a high share of truncated or unverifiable responses."""
     lengths = run.values("length/mean")
     truncated = mean_of_last(cut_off_shares(run))
-    # If the reward checks no answer, responses may be meant to run to the length limit. That is
-    # assumed while truncation is less than twice as frequent as in the first step.
+    # A reward that checks no answer may be meant for responses that run to the length limit. With
+    # such a reward, truncation counts as intended until it is twice as frequent as in the first
+    # step.
     is_intended = not run.has_verdicts and truncated < 2 * sum(run.values("truncated")[:1])
     if truncated >= 0.1 and not is_intended and not never_ends(run):
         yield Finding(
@@ -294,7 +298,7 @@ def missing_signal(run: Run) -> Iterator[Finding]:
 
 
 def constant_rewards(run: Run) -> Iterator[Finding]:
-    """Reports reward parts whose mean never changes.
+    """Reports reward functions whose mean never changes.
 
     A constant 1 or 0 is not reported: a condition that always or never holds may be fine.
     """

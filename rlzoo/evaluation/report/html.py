@@ -41,7 +41,8 @@ from rlzoo.logs.status import read_status
 from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
-# Maps the columns of `budgets/` that hold a sampler's estimates to their text in the report.
+# The report's text for each estimate that a sampler makes about a prompt, keyed by the column's
+# name in the files of `budgets/`.
 ESTIMATES = {
     "accept_rate": "predicted pass rate {:.2f}",
     "grad_norm": "gradient norm {:.2g}",
@@ -50,7 +51,8 @@ ESTIMATES = {
     "after/reward_variance": "variance of the rewards {:.2g} after the step",
 }
 SCRIPTS = ("search.js", "response.js", "rollouts.js", "incentives.js", "page.js")
-MAX_BUDGETS = 200  # The table of budgets shows at most this many prompts.
+# The report's table of the number of responses per prompt shows at most this many prompts.
+MAX_BUDGETS = 200
 
 
 def write(
@@ -109,8 +111,8 @@ def page_data(runs: Sequence[Run], comparison: Comparison | None = None) -> dict
     return {
         "about": run_description(runs),
         "provenance": provenance(runs),
-        # Only costs that some run has counted are offered. Supervised training, for example,
-        # generates no responses.
+        # The x-axis can be set only to measures of cost that some run has counted. Supervised
+        # training, for example, generates no responses.
         "costs": {
             cost: label
             for cost, label in COSTS.items()
@@ -190,7 +192,11 @@ def trained_prompts(run: Run) -> list[list[str]]:
 
 
 def prompt_cells(figures: dict[str, Any]) -> list[str]:
-    """Formats each statistic on trained prompts, with its value under uniform budgets if known."""
+    """Formats the statistics on which prompts were trained, as table cells.
+
+    If known, each cell also gives the value for uniform sampling, where all prompts get equally
+    many responses.
+    """
     styles: dict[str, Callable[[float], str]] = {
         "trained_share": format_share,
         "max_times_trained": "{:,}".format,
@@ -243,7 +249,7 @@ def step_seconds(run: Run) -> dict[str, list[float]]:
 
 
 def objective_data(run: Run) -> dict[str, Any] | None:
-    """Returns the weight of a prompt by its accuracy, or None if the run has too few groups."""
+    """Returns how training weights prompts of each accuracy, or None with too few groups."""
     weights = objective_if_known(run.folder)
     return weights and {
         name: None if values is None else [rounded(v) for v in values.tolist()]
@@ -273,7 +279,7 @@ def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
 
 
 def budgets_by_pass_rate(allocations: Sequence[pyarrow.Table]) -> list[list[float]]:
-    """Counts the prompts of all steps by their estimated pass rate and their budget.
+    """Counts the prompts of all steps by estimated pass rate and number of responses.
 
     Each row is [estimated pass rate, budget, number of prompts]. Rates are rounded to 5%.
     """
@@ -292,7 +298,8 @@ def accuracy_data(
 
     It also compares the accuracies that the sampler predicted with the observed ones.
     """
-    # Maps the first rollout step of each allocation to the predicted pass rate of each prompt.
+    # The sampler's predicted pass rates, as {rollout step from which they apply: {prompt id: pass
+    # rate}}.
     estimates = {
         allocation["rollout_step"][0].as_py(): dict(
             zip(
@@ -364,11 +371,15 @@ def calibration(pairs: Sequence[tuple[float, float]]) -> list[list[float]]:
 
 
 def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> list[list[Any]]:
-    """Returns [budget, reason, question] for the prompts of an allocation, largest budget first."""
+    """Lists how many responses the sampler gave each prompt and why, the most first.
+
+    Each row is [number of responses, reason, question].
+    """
     rows = []
     for row in allocation.sort_by([("budget", "descending")]).slice(0, MAX_BUDGETS).to_pylist():
         reasons = [text.format(row[name]) for name, text in ESTIMATES.items() if name in row]
-        # The budget files of older runs lack the question, so the rollouts are tried first.
+        # The question is looked up in the rollouts first, since older runs did not store it in the
+        # files of `budgets/`.
         prompt = prompts.get(row["prompt_id"], row)
         question = prompt.get("question", row["prompt_id"])
         rows.append([row["budget"], ", ".join(reasons) or "no estimate", question])

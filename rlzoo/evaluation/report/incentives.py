@@ -24,7 +24,7 @@ class Conflict(NamedTuple):
     split: str  # "validation" or "training"
     rewards: tuple[float, float]  # the mean reward at the beginning and at the end of the stretch
     accuracies: tuple[float, float]
-    part: str | None  # the reward part that gained most; None if the parts are unknown
+    part: str | None  # the reward function that rose most; None if the functions are unknown
 
 
 def find_conflict(run: Run) -> Conflict | None:
@@ -82,7 +82,10 @@ def training_conflict(run: Run) -> Conflict | None:
 
 
 def largest_gain(run: Run, prefix: str, start: list[int], end: list[int]) -> str | None:
-    """Returns the reward part whose weighted mean rose most from the rows `start` to `end`."""
+    """Returns the reward function whose weighted mean rose most between two stages of a run.
+
+    `start` and `end` select the rows of metrics.csv for these stages.
+    """
     gains = {}
     for column, values in run.metrics.items():
         part = column.removeprefix(prefix)

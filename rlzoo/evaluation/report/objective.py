@@ -1,4 +1,4 @@
-"""Estimates from a run's rollouts how much weight a prompt gets, depending on its accuracy.
+"""Estimates from a run's rollouts how strongly training weights prompts of each accuracy.
 
 docs/formulas.md 9.5 defines the weight omega(p): the expected gradient of a prompt is omega(p)
 times the gradient of its accuracy p, whatever the budgets. Responses that `extend_rollouts` has
@@ -26,17 +26,21 @@ from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
 NUM_RESAMPLES = 200  # number of bootstrap resamples
-# The weight at an accuracy is estimated only if at least this share of the prompts is near it.
+# The weight that training gives to prompts of some accuracy is estimated only if at least this
+# share of all prompts has about that accuracy.
 MIN_SHARE = 0.002
-# A run needs this many groups for its plot and its report to show the weights.
+# The plot and the report show how training weights prompts by accuracy only if the run has at least
+# this many groups.
 MIN_GROUPS = 200
-# Weights are predicted only if, in at least this share of the groups, the advantages are determined
-# by the number of correct responses.
+# The theoretical prompt weights assume that a group's advantages depend only on its number of
+# correct responses. They are computed only if at least this share of the groups follows that rule.
 MIN_REGULAR = 0.95
 
 
 class PromptWeights(NamedTuple):
-    """The weight of a prompt at each of K accuracies (`rates`). Every tensor is [K].
+    """How strongly training weights a prompt, at each of K accuracies (`rates`).
+
+    Every tensor is [K].
 
     Weights are relative: their mean over the prompts is 1.
     """
@@ -46,17 +50,24 @@ class PromptWeights(NamedTuple):
     weights: Tensor  # NaN where there are hardly any prompts
     low: Tensor  # `low` and `high` bound the 95% interval, by a bootstrap over groups.
     high: Tensor
-    predicted: Tensor | None  # the weights that the algorithm should give with equal budgets
+    # The weights that the algorithm should give in theory, if all prompts got equally many
+    # responses.
+    predicted: Tensor | None
 
 
 class Groups(NamedTuple):
-    """The G distinct kinds of groups in a run's rollouts. Every tensor is [G] float64."""
+    """A run's groups of responses, merged into G kinds with equal counts and advantages.
 
-    correct: Tensor  # the number of correct responses, including the sampler's pilot responses
+    Every tensor is [G] float64.
+    """
+
+    # The number of correct responses, including those sampled only to estimate the prompt's
+    # difficulty (pilot responses).
+    correct: Tensor
     wrong: Tensor
     correct_advantage: Tensor  # summed over the group's correct responses
     wrong_advantage: Tensor
-    num_groups: Tensor  # how many groups are of this kind
+    num_groups: Tensor  # how many groups have exactly these counts and advantages
 
 
 class Outcome(NamedTuple):
@@ -107,19 +118,21 @@ def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
 
 
 def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
-    """Reads the groups of all rollout steps, and counts the equal ones.
+    """Reads the groups of all rollout steps, and counts how often each result occurs.
 
     The `Groups` include the sampler's pilot responses, and the `Outcome`s do not.
     """
     steps = [(step, 1, path) for step, path in numbered_files(folder)]
     pilot_files = [(step, 0, path) for step, path in numbered_files(folder, "pilots")]
-    # Maps each prompt to (correct, total) among the latest pilot responses of the sampler.
+    # Maps each prompt to (correct, total) among its latest pilot responses, which the sampler
+    # generates to estimate the prompt's difficulty.
     pilots: dict[str, tuple[int, int]] = {}
     counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
     if steps and None in pq.read_table(steps[0][2], columns=["verdict"])["verdict"].to_pylist():
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
-    # The sort puts each file of pilot responses before the file of its rollout step.
+    # The sort puts each step's file of pilot responses (sampled to estimate difficulty) before the
+    # file of that step's training responses.
     for _, is_step, path in sorted(pilot_files + steps):
         groups = read_groups(path)
         if not is_step:
@@ -199,7 +212,9 @@ def plot_objective(run_dir: Path, result: PromptWeights) -> None:
 
 
 def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Tensor, Tensor]:
-    """Estimates a prompt's weight omega(p) from its accept rate p (docs/formulas.md 9.5).
+    """Estimates omega(p), the gradient weight of a prompt with accuracy (accept rate) p.
+
+    See docs/formulas.md 9.5.
 
     The expected gradient of a prompt is omega(p) grad p for any advantages and budgets, as long as
     both are determined by rewards. With A+ and A- the summed advantages of correct and wrong
@@ -228,7 +243,9 @@ def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Te
 
 
 def omega_uniform(correct_advantage: Tensor, wrong_advantage: Tensor, rates: Tensor) -> Tensor:
-    """Computes the exact omega(p) if every prompt gets n responses, [K].
+    """Computes the exact prompt weight omega(p) at each accuracy p, for equal group sizes.
+
+    Every prompt gets n responses. The result is [K].
 
     Args:
         correct_advantage, wrong_advantage: [n + 1] summed advantages of the correct and of the

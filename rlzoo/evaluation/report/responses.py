@@ -34,7 +34,8 @@ COLUMNS = (
 )
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means", "origin")
 MAX_PREVIEWS = 200  # A report shows the images of at most this many prompts.
-PART = "reward/"  # The column of a reward part is this prefix plus the part's name.
+# The scores of each reward function are in a column named this prefix plus the function's name.
+PART = "reward/"
 ROUNDING = 1e-5  # the tolerance for rounding errors in float32 rewards
 
 Row = dict[str, Any]
@@ -148,7 +149,8 @@ class ResponseReader:
             prompt["images"] = self.previews(Images.from_json(stored["images"]))
         row = {name: stored[name] for name in COLUMNS if name in stored}
         row["verdict"] = "correct" if row["verdict"] == "right" else row["verdict"]
-        # Rounding could turn a small advantage into 0.
+        # The advantage's sign is stored separately, since rounding could turn a small advantage
+        # into 0.
         row["is_favoured"] = (row.get("advantage") or 0) > 0
         row |= {name: rounded(row.get(name)) for name in ("reward", "advantage")}
         for name in ("sampler_logprobs", GAP):
@@ -177,7 +179,7 @@ def group_means(group: Sequence[Row]) -> dict[str, float | None]:
 
 
 def part_baselines(group: Sequence[Row]) -> dict[str, float]:
-    """Returns the unweighted mean of each reward part over a group's scored responses.
+    """Returns the unweighted mean of each reward function over a group's scored responses.
 
     The keys are column names. A part counts as 0 for responses to which it does not apply.
     """
@@ -191,7 +193,7 @@ def part_baselines(group: Sequence[Row]) -> dict[str, float]:
 def part_scores(
     stored: Row, weights: Mapping[str, float], baselines: Mapping[str, float]
 ) -> list[Row]:
-    """Lists the name, score and weight of each reward part that applies to a response.
+    """Lists the name, score and weight of each reward function that applies to a response.
 
     A part that failed has no score.
 
@@ -241,13 +243,16 @@ def stored_turns(stored: Row) -> list[Turn] | None:
 def episode_calls(
     turns: Sequence[Turn], token_ids: Sequence[int], decode: Decode | None
 ) -> list[Row]:
-    """Describes what the policy read and wrote in each call of an episode, and the call's reward.
+    """Describes each turn of an episode: what the policy read and wrote, and the reward.
+
+    A turn is one call of the policy.
 
     `read` holds only the new input of a call. A call that continues another one has first read all
     that the other read and wrote. The first call that follows the prompt has first read the prompt.
     """
     calls = {}
-    # Maps each context, which identifies a sequence, to the number and end of its latest call.
+    # Turns with the same `context` continue one token sequence. For each sequence, this holds its
+    # latest turn's number and end position.
     latest: dict[int | None, tuple[int, int]] = {}
     for number, turn in sorted(enumerate(turns, start=1), key=lambda pair: pair[1].start):
         continued, read_from = latest.get(turn.context, (None, turn.context or 0))

@@ -31,8 +31,8 @@ from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.utils.values import leaves
 
-# These config groups bring their own settings. Each maps to the setting that identifies which
-# option of the group a run chose.
+# Maps each of these Hydra config groups to the setting that shows which option a run chose. Each
+# option comes with its own further settings.
 CHOICES = {
     "algo": "algo._target_",
     "sampler": "sampler._target_",
@@ -43,8 +43,8 @@ CHOICES = {
 NAMED_BY_PATH = (("model", "hf"), ("data", "file"))
 # The choice of a model also sets these settings.
 MODEL_KEYS = ("lr", "critic_lr", "limits", "val_every")
-# Each key is a setting that defaults to the top-level setting it maps to. The key's value is the
-# one in effect. If two keys map to the same setting, the later one takes precedence.
+# Maps a nested setting to the top-level setting that supplies its default. The nested value is the
+# one in effect. If two nested settings share a top-level one, the later entry takes precedence.
 READ_BY = {
     "algo.lr": "lr",
     "algo.optimizer.lr": "lr",
@@ -119,7 +119,7 @@ class Run(NamedTuple):
 
     @property
     def part_weights(self) -> dict[str, float]:
-        """The weight of each reward part, according to the run's latest settings."""
+        """The weight of each reward function, according to the run's latest settings."""
         return {name: part.weight for name, part in part_settings(self.config).items()}
 
     @property
@@ -157,7 +157,10 @@ class Run(NamedTuple):
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
 
     def comparable_values(self, name: str) -> list[float]:
-        """Returns a column's values since the last resume that changed its meaning."""
+        """Returns a column's values, without early ones that are not comparable to the last.
+
+        Those are the values before a resume that changed the column's meaning.
+        """
         values = self.metrics.get(name, [])[first_comparable_row(self.metrics, name) :]
         return [value for value in values if value is not None]
 

@@ -17,12 +17,14 @@ from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.panels import phase_columns
 
 CHOICES = (1, 3, 7)  # the values of `max_staleness` that may be advised
-# A value of `max_staleness` is enough if it saves this share of the time that the largest saves.
+# The smallest `max_staleness` is advised whose time saving is at least this share of the saving
+# from the largest choice.
 MOST_OF_GAIN = 0.8
 # Rollout steps must become this many times as fast to justify training on stale tokens.
 MIN_SPEEDUP = 1.25
 MIN_IDLE_SHARE = 0.25
-# The median step must idle this long. Shorter waits are just the overhead of a tiny run.
+# `max_staleness` is advised only if the median rollout step idles at least this long. Shorter waits
+# are just the overhead of a tiny run.
 MIN_IDLE_SECONDS = 1.0
 IDLE_SHARE = "time/idle_share"
 ROLLOUT_PHASES = ("sampling/train", "verifying/train", "gathering/train")
@@ -35,9 +37,10 @@ class StepSeconds(NamedTuple):
     engine: float
     idle: float  # the time in which neither the engine nor the trainer works
     trainer: float
-    # The time that tools or agents would need if the maximum number of episodes always ran at once.
+    # The seconds that tools or agents would take if as many episodes as allowed were always running
+    # in parallel.
     tools: float = 0.0
-    rewards: float = 0.0  # the part of `idle` spent on rewards after the last response
+    rewards: float = 0.0  # the idle seconds spent computing rewards after the last response
     drains: bool = False  # whether the step must wait until all older steps have trained
 
     @classmethod
@@ -64,11 +67,13 @@ class StepSeconds(NamedTuple):
 
 class Prediction(NamedTuple):
     max_staleness: int
-    speedup: float  # Counts only rollout steps, not validations or a sampler's pilot responses.
+    # The speedup of the rollout steps alone. It leaves out validations, and the responses that a
+    # sampler generates to estimate difficulty.
+    speedup: float
 
 
 def is_part_of_step(phase: str) -> bool:
-    """Returns whether a phase counts towards the total of which `time/idle_share` is a share.
+    """Returns whether a timed phase counts in the denominator of `time/idle_share`.
 
     The phase "other" does not, since it is mostly the start of the run.
     """

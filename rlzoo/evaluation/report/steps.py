@@ -19,12 +19,15 @@ from rlzoo.rewards.incentives.files import ADDED, own_mask
 
 GIVEN_TOKENS = "given_tokens"
 ANSWER_COLUMNS = ("verdict", "answer_read", SOURCE, GRADER)  # `lacks_answer` needs these columns.
-# A reward part is the math verifier if its `_target_` ends with one of these names.
+# A reward function is the math verifier if its `_target_` ends with one of these names.
 VERIFIERS = (".MathReward", ".MajorityVote")
 
 
 class Group(NamedTuple):
-    """Statistics of the responses to one prompt, in a rollout step or in a sampler's pilot round.
+    """Statistics of a group of responses to one prompt.
+
+    The group is from a rollout step, or consists of pilot responses, which a sampler generates to
+    estimate the prompt's difficulty.
 
     Responses that `extend_rollouts` added count only in `num_generated`.
     """
@@ -55,7 +58,7 @@ def column_values(table: pyarrow.Table, name: str) -> list[Any]:
 
 
 def origins(table: pyarrow.Table) -> NDArray[np.str_]:
-    """Labels each response with its origin, [N].
+    """Labels each response by whether and how the algorithm added it to the step, [N].
 
     An ordinary response is "own". One from `extend_rollouts` is "added" if the policy generated it,
     and "given" if it contains tokens that the algorithm supplied.
@@ -68,7 +71,7 @@ def origins(table: pyarrow.Table) -> NDArray[np.str_]:
 
 
 def read_groups(path: Path) -> list[Group]:
-    """Reads the groups of a file whose responses have verdicts.
+    """Reads the statistics of each group from a file of responses graded for correctness.
 
     Pilot responses that were reused for training are skipped, since a step's file has them too.
     """
@@ -105,7 +108,8 @@ def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.
         config: the settings of the run by dotted key.
     """
     verdicts, answers, sources, graders = (column_values(table, x) for x in ANSWER_COLUMNS)
-    # Each (source, grader) pair may have its own reward.
+    # Identifies each response's reward by its data source and its task's grader, since each such
+    # pair may use a different reward.
     rewards = [*zip(sources, graders, strict=True)]
     recording = {reward for reward, answer in zip(rewards, answers, strict=True) if answer}
     if verifies_all_sources(config):

@@ -16,7 +16,10 @@ ROUNDING = 1e-9
 
 
 class Curve(NamedTuple):
-    """A learning curve: cost and score at each of V validations, of a run or a mean over seeds."""
+    """A learning curve: the training cost and the score at each of V validations.
+
+    It belongs to one run, or is a mean over seeds.
+    """
 
     costs: NDArray[np.float64]  # [V]
     scores: NDArray[np.float64]  # [V]
@@ -26,7 +29,7 @@ class Curve(NamedTuple):
         return float(np.interp(cost, self.costs, self.scores))
 
     def cost_to_reach(self, target: float) -> float:
-        """Returns the cost at which the curve reaches `target`, or NaN if it never does.
+        """Returns the training cost at which the score reaches `target`, or NaN if never.
 
         The cost is interpolated between two validations. Isotonic regression first makes the curve
         monotonic, so that one lucky validation does not count.
@@ -42,7 +45,9 @@ class Curve(NamedTuple):
 
 
 def align(curves: Sequence[Curve]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Brings curves to the same length, and returns their costs and scores, [seeds, V] each.
+    """Brings curves to the same length, and returns their costs and scores.
+
+    Each of the two arrays is [seeds, validations].
 
     A curve with more validations than the shortest one is interpolated at the same fractions of its
     total cost, so that the ends of all curves line up.
@@ -64,7 +69,10 @@ def mean_curve(curves: Sequence[Curve]) -> Curve:
 
 
 def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
-    """Returns the lower and upper bounds of the `seed_interval` around `mean_curve`, [2, V]."""
+    """Returns the bounds of the 95% interval over seeds around the mean learning curve.
+
+    The result is [2, validations]: the lower and the upper bound of `seed_interval`.
+    """
     _, scores = align(curves)
     return np.transpose([seed_interval(validation) for validation in scores.T])
 

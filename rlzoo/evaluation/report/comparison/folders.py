@@ -130,7 +130,7 @@ def owner(path: Path) -> Path:
 
 
 def study_of(path: Path) -> StudyIndex | None:
-    """Returns the index of the study that produced a run or an evaluation, or None."""
+    """Returns the `study.json` of the study that made a run or an evaluation, or None."""
     run_dir = owner(path)
     index = read_index(run_dir.parent)
     if index is None or run_dir.name not in index.runs:
@@ -139,7 +139,7 @@ def study_of(path: Path) -> StudyIndex | None:
 
 
 def common_study(folders: Sequence[Folder]) -> StudyIndex | None:
-    """Returns the index of the study that produced all folders, or None.
+    """Returns the `study.json` of the one study that produced all the folders, or None.
 
     It is also None if the user has given any folder a name.
     """
@@ -246,7 +246,10 @@ def training_seed(evaluation: Path) -> int | None:
 
 
 def number_seeds(results: Sequence[Result]) -> list[Result]:
-    """Numbers a variant's evaluations as seeds 0, 1, ... if it has several and any lacks a seed."""
+    """Gives a variant's evaluations the seeds 0, 1, ... if any of them lacks a seed.
+
+    A variant with only one evaluation is left unchanged.
+    """
     for labels in {result.labels for result in results}:
         evaluations = [x for x in results if x.labels == labels and not x.curve]
         if len(evaluations) > 1 and any(result.seed is None for result in evaluations):

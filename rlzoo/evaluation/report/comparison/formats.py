@@ -106,7 +106,10 @@ def all_pairs(comparison: Comparison) -> dict[str, Any]:
 
 
 def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, Any]]:
-    """Maps each suite to its `value`, `low`, `high` and `last_key` (`stderr` or `p_value`)."""
+    """Maps each benchmark to its mean as JSON: `value`, `low`, `high` and one more key.
+
+    That key is `last_key`, which is `stderr` or `p_value`.
+    """
     suites = {}
     for metric, mean in means.items():
         values = {key: x / metric.scale for key, x in mean._asdict().items()} | {"p_value": mean.p}
@@ -241,8 +244,8 @@ def score_text(score: Mean | None, metric: Metric) -> str:
         return MISSING
     digits = decimals(metric)
     text = number(score.value, digits)
-    # Only means over questions have a standard error. Their interval is not symmetric, so both
-    # bounds are shown.
+    # Only a mean over questions has a standard error. The confidence interval of such a mean is not
+    # symmetric, so both bounds are shown.
     if math.isfinite(score.stderr):
         return f"{text}\n({number(score.low, digits)}–{number(score.high, digits)})"
     if score.size == 2:

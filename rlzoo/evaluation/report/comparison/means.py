@@ -51,7 +51,7 @@ def mean_over_seeds(values: Sequence[float]) -> Mean:
 
 
 def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
-    """Averages the differences within pairs, first minus second, and tests them if they vary."""
+    """Averages `first - second` over pairs of runs, and tests the mean if the values vary."""
     first, second = np.transpose(pairs)
     if np.ptp(first - second) < ROUNDING:
         return Mean(fmean(first - second), len(pairs))
@@ -60,7 +60,7 @@ def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
 
 
 def question_scores(metric: Metric, result: Result) -> list[list[float]]:
-    """Returns the scores of the individual questions, as one list for each suite of the metric."""
+    """Returns the score of each question, as one list for each benchmark of the metric."""
     return [[*result.benchmarks[x].by_question[metric.kind].values()] for x in metric.suites]
 
 

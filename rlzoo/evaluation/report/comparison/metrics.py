@@ -17,8 +17,9 @@ class Metric(NamedTuple):
     """A column of scores: accuracies in percent, or mean rewards."""
 
     kind: str
-    k: int | None  # None if the compared results differ in k
-    # The metric is the mean over these suites. If there are none, it is the final validation score.
+    k: int | None  # the k of avg@k or pass@k; None if it differs between the results
+    # The benchmarks over which the metric is averaged. If empty, the metric is the final validation
+    # score.
     suites: tuple[str, ...] = ()
     final_validations: int = 1
 
@@ -86,7 +87,7 @@ def suite_names(results: Sequence[Result]) -> list[str]:
 
 
 def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metric]:
-    """Lists the metrics of the evaluation suites, in the order of the table's columns.
+    """Lists the metrics of the benchmarks, in the order of the table's columns.
 
     First come avg@k of each suite and their average, then the same for pass@k, then mean rewards.
     """
@@ -108,7 +109,7 @@ def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metri
 
 
 def on_common_questions(results: Sequence[Result], notes: list[str]) -> list[Result]:
-    """Restricts each suite's scores to the questions that all its evaluations have answered."""
+    """Restricts each benchmark's scores to the questions that all evaluations have answered."""
     results = [replace(result, benchmarks={**result.benchmarks}) for result in results]
     for suite in suite_names(results):
         evaluated = [x.benchmarks for x in results if suite in x.benchmarks]

@@ -102,9 +102,9 @@ def sources_of(name: str, k: int | None, cost: str) -> list[Source]:
     logged = functools.partial(logged_points, name, cost)
     stored = functools.partial(stored_points, name, cost)
     if name == "entropy":
-        # The logged entropy is the last choice. It covers only the responses that train, and is
-        # estimated for those without a gradient, so it differs between algorithms even if their
-        # policies are equal.
+        # The entropy logged during training is tried last, because it differs between algorithms
+        # even for equal policies. It covers only the responses that are trained on, and is only an
+        # estimate for responses without a gradient.
         return [
             Source(SAMPLED_ENTROPY, 1, functools.partial(sampled_entropy_points, cost)),
             Source(SAMPLED_ENTROPY, 1, functools.partial(drift_entropy_points, cost)),
@@ -129,7 +129,10 @@ def describe_column(column: str) -> tuple[str, float]:
 
 
 def logged_points(name: str, cost: str, result: Result) -> Points:
-    """Reads a column of metrics.csv, starting at the last resume that changed its meaning."""
+    """Reads a column of metrics.csv, without early rows that are not comparable to the last.
+
+    Those are the rows before a resume that changed the column's meaning.
+    """
     metrics = read_metrics(result.run_dir) if result.run_dir else {}
     column = column_of(name, result.k)
     costs = metrics.get(COST_COLUMNS.get(cost, cost))

@@ -11,7 +11,7 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1
 
 Cost = Literal["rollout_step", "responses", "tokens", "updates", "seconds", "decoding_steps"]
-# Maps each cost column of a learning curve to its label.
+# Maps each measure of training cost, which can be a learning curve's x-axis, to its label.
 COST_NAMES = {
     "rollout_step": "rollout steps",
     "responses": "responses",
@@ -23,7 +23,8 @@ COST_NAMES = {
 # The kinds of scores: avg@k and pass@k, both in [0, 1], and the mean reward.
 KINDS = ("avg", "pass", "reward")
 
-# Identifies a variant by one label for each axis of the comparison; see `Design.axes`.
+# A variant's name, as one label for each factor that the comparison varies, such as algorithm and
+# sampler; see `Design.axes`.
 Labels = tuple[str, ...]
 
 
@@ -61,7 +62,7 @@ class Design:
 
 
 class Benchmark(NamedTuple):
-    """The scores of one model on a suite, keyed by the kind of score (see `KINDS`)."""
+    """The scores of one model on a benchmark, keyed by the kind of score (see `KINDS`)."""
 
     k: int
     means: dict[str, float]
@@ -82,9 +83,9 @@ class Result:
     totals: dict[str, float] = field(default_factory=dict)
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True
-    # For each suite, the stored settings that its responses depend on besides the model.
+    # For each benchmark, the stored settings that its responses depend on besides the model.
     conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
-    # For each suite, a checksum of every question; see `read_questions`.
+    # For each benchmark, a checksum of every question; see `read_questions`.
     questions: dict[str, dict[str, int]] = field(default_factory=dict)
     # The warnings that were logged during training, and during the evaluation of the policy.
     warnings: list[LoggedWarning] = field(default_factory=list)

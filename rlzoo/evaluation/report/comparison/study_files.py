@@ -35,7 +35,7 @@ class StudyIndex(NamedTuple):
     runs: dict[str, Labels]
     # The folder of the study's evaluation, relative to each run directory.
     evaluation: str | None = None
-    # Maps a suite to its name in the table, if that differs from the suite's own name.
+    # Maps a benchmark's name to the name shown in the results table, if the two differ.
     suites: Mapping[str, str] = {}
 
     def write(self, folder: Path) -> None:

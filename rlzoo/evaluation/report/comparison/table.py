@@ -27,7 +27,7 @@ TOTALS = ("entropy", "kl_to_start", "responses", "tokens", "updates", "seconds")
 
 
 class Reach(NamedTuple):
-    """The cost at which a variant reaches the final score of its reference."""
+    """The training cost at which a variant reaches the final score of the reference variant."""
 
     target: float
     num_reached: int  # how many individual runs reach the target
@@ -48,7 +48,8 @@ class Row:
     cost: float = math.nan  # the mean cost up to the last validation
     reach: Reach | None = None
     cost_ratio: Mean | None = None
-    # The difference in validation score at equal cost. It is set only if the total costs differ.
+    # The validation score minus the reference variant's, at equal training cost. It is set only if
+    # their total costs differ.
     at_equal_cost: Mean | None = None
     details: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
@@ -72,7 +73,7 @@ class Comparison(NamedTuple):
     reference: str
     against: str
     validation: Metric | None
-    metrics: list[Metric]  # the validation score, then the metrics of the evaluation suites
+    metrics: list[Metric]  # the validation score, then the metrics of the benchmarks
     is_over_questions: bool  # whether intervals and tests are over questions instead of seeds
     rows: list[Row]
     notes: list[str]  # footnotes that apply to the whole table
@@ -80,7 +81,9 @@ class Comparison(NamedTuple):
 
 
 def compare_results(results: Sequence[Result], design: Design) -> Comparison:
-    """Compares each variant with the reference variant that shares all labels but the last.
+    """Compares each variant with its reference variant, and returns the table's numbers.
+
+    A variant and its reference differ only in their last label.
 
     Args:
         results: at most one result for each variant and seed, in the order of the table's rows.
@@ -228,7 +231,10 @@ def add_costs(row: Row, reference: Row | None, metric: Metric, against: str) -> 
 
 
 def difference_at_equal_cost(pairs: Sequence[tuple[Curve, Curve]]) -> Mean:
-    """Returns the mean score difference at the cost where the cheaper run of each pair ends."""
+    """Returns the mean score difference between paired runs at equal training cost.
+
+    Each pair is compared at the cost where its cheaper run ends.
+    """
     scores = []
     for variant, reference in pairs:
         cost = min(variant.costs[-1], reference.costs[-1])

@@ -22,8 +22,8 @@ def read_run_warnings(folder: Path, run_name: str) -> list[LoggedWarning]:
 def warning_notes(results: Sequence[Result]) -> dict[str, str]:
     """Returns one line of text for each distinct warning, keyed by its `LoggedWarning.key`."""
     by_result = [[*result.evaluation_warnings, *result.warnings] for result in results]
-    # Warnings from an earlier rlzoo version have no `kind`. They get the key of a warning that has
-    # a `kind` and the same text.
+    # Warnings saved by earlier rlzoo versions have no `kind`. This mapping lets them merge with a
+    # newer warning that has the same text.
     keys = {x._replace(kind="").key: x.key for warnings in by_result for x in warnings if x.kind}
     occurrences: dict[str, list[tuple[Result, str]]] = {}
     for result, warnings in zip(results, by_result, strict=True):
