@@ -131,8 +131,8 @@ def run_episodes(
     for episode in (record.episode for record in records):
         if episode.failed is not None:
             raise UserError(f"environment: {episode.failed}.")
-        # An aborted agent has no answer. An aborted game (no `sequences`) still has its last
-        # answer.
+        # Raise an error only for an aborted agent, which has no answer. An aborted game, whose
+        # `sequences` is None, still has its last answer.
         if episode.is_aborted and episode.sequences is not None:
             reason = episode.error or f"it has reached environment.{episode.limit}"
             raise UserError(f"The agent has no answer: {reason}")

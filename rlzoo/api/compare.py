@@ -22,7 +22,9 @@ def compare(
     against: Cost | None = None,
     final_validations: int | None = None,
 ) -> pd.DataFrame:
-    """Compares runs and evaluations. A study supplies its own variant names and options.
+    """Compares runs and evaluations in a table.
+
+    A study supplies its own variant names and options.
 
         rlzoo.compare("outputs/study")
         rlzoo.compare({"GRPO": [a0, a1, a2], "Ours": [b0, b1, b2]}, reference="GRPO")

@@ -191,7 +191,7 @@ def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> Trained
 
 
 def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
-    """Returns the `TrainedRun` for `train`, with the caller's objects that it needs later.
+    """Builds the `TrainedRun` that `train` returns, and attaches the caller's Python objects.
 
     These are objects such as tools and rewards, which generation and evaluation use.
     """
@@ -324,8 +324,8 @@ def save_model(
                 f"model= has other weights than {path}, which the run in this run_dir began with"
                 " and keeps using. To train the given model, choose a new run_dir."
             )
-        # The run already has checkpoints, so keep its model. It will resume, or be refused as
-        # finished.
+        # The run already has checkpoints, so keep the model that it saved earlier. The run will
+        # either resume, or be refused because it is finished.
         return path
     reserve(folder.parent, f"{folder.name}/{path.name}")
     with staged(path, [path]) as (new,):

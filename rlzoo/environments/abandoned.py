@@ -15,7 +15,7 @@ log = logging.getLogger(__name__)
 
 
 class AbandonedInstances:
-    """Collects abandoned environment instances, and later closes them in parallel.
+    """Collects the environment objects of interrupted episodes, and closes them in parallel.
 
     Args:
         threads: how many instances are closed at the same time.
@@ -27,14 +27,15 @@ class AbandonedInstances:
     """
 
     def __init__(self, threads: int, seconds: float) -> None:
-        # Closing has its own thread pool, since running tools may occupy all threads of theirs.
+        # Environments are closed in a separate thread pool, since running tools may occupy every
+        # thread of the tools' pool.
         self.pool = PriorityPool(threads, "rlzoo-close")
         self.seconds = seconds
         self.releases: list[Callable[[], None]] = []
         self.is_deferring = True
 
     def add(self, releases: list[Callable[[], None]]) -> None:
-        """Adds instances, each given as a function that closes it."""
+        """Adds environment objects to close, each given as a function that closes it."""
         self.releases.extend(releases)
         if not self.is_deferring:
             self.close()

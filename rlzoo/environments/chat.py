@@ -46,7 +46,7 @@ INSTRUCTIONS = (
 
 
 def after_answer(text: str, index: int, stops: Sequence[str]) -> str:
-    """Returns the text after the end token of answer `index` in a dummy conversation.
+    """Returns the text that follows answer number `index` in a rendered dummy conversation.
 
     `text` comes from `ToolFormat._conversation`. The result is "" if the answer has no end token.
     """
@@ -172,8 +172,8 @@ class ToolFormat:
         """
         for stop in self.stops:
             text = text.removesuffix(stop)
-        # Thoughts are removed below, but text that matches `call` is kept, since a call's arguments
-        # may contain think tags. The default pattern matches nothing.
+        # `call` is a regex for a tool call; the default matches nothing. Tool calls are skipped
+        # when thoughts are removed below, since their arguments may contain think tags.
         call = "(?!)"
         if self.is_xml:
             call = XML_CALL.pattern
@@ -292,7 +292,8 @@ class ToolFormat:
         try:
             once = self._conversation([results])
             twice = self._conversation([results, results])
-            # The common prefix leaves out whatever a template adds after the last message.
+            # Render the prompt with and without the generation prompt. Their common prefix leaves
+            # out whatever the template adds after the last message.
             prompt = commonprefix([self._render([USER], opens) for opens in (False, True)])
         except TEMPLATE_ERRORS as error:
             raise UserError(

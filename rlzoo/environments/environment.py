@@ -32,8 +32,8 @@ class Environment(ToolRunner):
     """
 
     has_called = False  # whether any response has called a tool so far
-    # These two limits are unused here, since a conversation stays within the token limit of a
-    # response.
+    # The two context limits are unused for tool conversations, which stay within the token limit of
+    # a response.
     max_context_tokens = 0
     val_context_tokens = 0
 
@@ -122,7 +122,7 @@ class Environment(ToolRunner):
             )
 
     def close(self) -> None:
-        """Closes the instances of unfinished episodes, and ends processes that tools need."""
+        """Closes the environments of unfinished episodes, and ends the tools' processes."""
         self.abandoned.is_deferring = False
         self.abandoned.close()
 

@@ -18,13 +18,14 @@ from rlzoo.environments.record import EpisodeRecord, write_records
 from rlzoo.environments.tools import ToolRunner
 from rlzoo.types import Prompt, Rollouts
 
-# A run that is stopping waits this long for an instance's `reset` to return, in order to close it.
+# When a run stops, it waits this many seconds for an environment's `reset` to return, so that it
+# can close that environment.
 RESET_SECONDS = 5.0
 
 
 @dataclass(eq=False)
 class Episodes:
-    """The tool episodes of one `Engine.generate` call, which is given them as `follow_ups`."""
+    """Runs the tool episodes of one `Engine.generate` call, as its argument `follow_ups`."""
 
     environment: ToolRunner
     pool: PriorityPool
@@ -81,8 +82,8 @@ class Episodes:
             return
         running = {key: reply for key, reply in self.replies.items() if not reply.cancel()}
         started: list[Callable[[], None]] = []
-        # Instances that are still in `reset` are closed last, since `reset` may be waiting for the
-        # others to close.
+        # Environments that are still in `reset` are closed last, since their `reset` may be waiting
+        # for other environments to close.
         starting: list[Callable[[], None]] = []
         for key, record in [*self.records.items()]:
             if key in running and record.instance is None and self.environment.target is not None:
@@ -92,7 +93,7 @@ class Episodes:
         self.abandoned.add(started + starting)
 
     def _abandon_after(self, reply: Future[Request | None], record: EpisodeRecord) -> None:
-        """Releases an instance whose `reset` was still running when the run stopped."""
+        """Releases an environment whose `reset` was still running when the run stopped."""
         if record.instance is None:
             wait([reply], timeout=RESET_SECONDS)
         if record.instance is None:
@@ -104,7 +105,10 @@ class Episodes:
         self._release(record, failed=True)
 
     def _release(self, record: EpisodeRecord, failed: bool) -> None:
-        """Releases an instance only once, even if a stop and the reward's thread both try."""
+        """Releases an episode's environment only once, even if two threads try.
+
+        A stop of the run and the reward's thread may both try.
+        """
         # `pop` is atomic, so only one thread gets the record.
         if self.unreleased.pop(id(record), None) is not None:
             self.environment.release(record.instance, failed)
@@ -151,7 +155,7 @@ class Episodes:
         return [record.merged.response for record in self.records.values()]
 
     def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
-        """Writes the episodes' records into `rollouts`, and releases their instances.
+        """Copies the episodes' data into `rollouts`, and releases their environment objects.
 
         `keys` selects the episodes; None means all of them.
         """

@@ -22,7 +22,7 @@ class Step(NamedTuple):
 
 
 class Game:
-    """Adapts a Gymnasium-style game, for one episode, to the methods that `environment=` calls.
+    """Wraps a Gymnasium-style game for one episode in rlzoo's interface for environments.
 
     Attributes:
         env: the instance of the user's class.

@@ -42,7 +42,8 @@ class Instances:
         self.idle: list[Any] = []
         # The initial state of each reusable instance, keyed by the instance's `id`.
         self.states: dict[int, State] = {}
-        # The containers that all instances share, keyed by `id`; see `find_shared`.
+        # The lists, dicts and other containers that all objects of the environment class share,
+        # keyed by `id`; see `find_shared`.
         self.shared: dict[int, Any] | None = None
 
     def take(self) -> Any:
@@ -67,7 +68,7 @@ class Instances:
         return instance
 
     def find_shared(self, instance: Any) -> dict[int, Any]:
-        """Returns the containers that `instance` shares with a second instance, keyed by `id`."""
+        """Finds the lists, dicts etc. that two environment objects share, keyed by `id`."""
         containers = State(instance, {}).containers
         if not containers:
             return {}

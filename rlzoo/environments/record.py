@@ -1,4 +1,4 @@
-"""Records what each policy call of an episode read and sampled, and merges it into one response.
+"""Records the prompt and answer of each turn of an episode, and merges them into one response.
 
 Tools, games and agents all write this record. If a call's prompt begins with all tokens of an
 earlier sequence, the call extends that sequence. Any other call begins a new sequence. No tokens
@@ -38,8 +38,8 @@ class PolicyCall:
 class MergedCalls(NamedTuple):
     """The calls of an episode, merged into one entry of `Rollouts`."""
 
-    # All sequences of the episode, concatenated. Tokens that the policy did not sample have
-    # log-prob 0.
+    # The tokens of all turns of the episode, concatenated. Tokens that the policy did not sample
+    # have log-prob 0.
     response: Response
     generated: Tensor  # [L] bool, True for the tokens that the policy sampled
     turns: tuple[Turn, ...]  # one for each call, in the order of the calls
@@ -50,7 +50,7 @@ def as_ids(token_ids: Sequence[int]) -> Tensor:
 
 
 def turn_seed(seed: int, turn: int) -> int:
-    """Returns the seed for a turn of the conversation that starts with the row's prompt.
+    """Returns the sampling seed for one turn of a conversation, derived from its first seed.
 
     Turns are counted from 1.
     """
@@ -58,7 +58,7 @@ def turn_seed(seed: int, turn: int) -> int:
 
 
 def chain_calls(calls: Sequence[PolicyCall]) -> list[list[PolicyCall]]:
-    """Groups calls into sequences, in which each call continues the tokens of the one before.
+    """Groups policy calls into chains, in which each prompt extends the previous call's tokens.
 
     The order depends only on the tokens, so it does not matter which of two parallel calls came
     first.
@@ -84,7 +84,7 @@ def chain_calls(calls: Sequence[PolicyCall]) -> list[list[PolicyCall]]:
 def merge_calls(
     prompt_ids: Sequence[int], calls: Sequence[PolicyCall], truncated: bool = False
 ) -> MergedCalls:
-    """Concatenates the sequences of an episode into one response.
+    """Concatenates the tokens of an episode's policy calls into one response.
 
     Args:
         prompt_ids: the prompt of the data row. A sequence that begins with this prompt comes first,
@@ -98,7 +98,8 @@ def merge_calls(
     position = 0
     for chain in sorted(chains, key=lambda chain: chain is not first):
         context = None if chain is first else position
-        # The number of this sequence's tokens that are already in the prompt or in `parts`.
+        # The number of leading tokens of this chain of calls that are already in the prompt or in
+        # `parts`.
         known = len(prompt) if chain is first else 0
         for call in chain:
             read = call.prompt_ids[known:]
@@ -138,7 +139,7 @@ class EpisodeRecord:
         self.episode = self.episode._replace(**totals)
 
     def end(self, on_end: Callable[[Response, Conversation], None]) -> None:
-        """Merges the calls into `merged`, and passes the episode to `on_end` for scoring.
+        """Merges the episode's turns into one response, and passes it to `on_end` for scoring.
 
         The calls are freed, since each of them holds a copy of its whole context.
         """

@@ -133,7 +133,7 @@ class ToolRunner:
         return self.instances.take() if self.instances else None
 
     def release(self, instance: Any, failed: bool = False) -> None:
-        """Closes an instance or keeps it for reuse, once its episode has a reward.
+        """Closes an environment object or keeps it for reuse, once its episode is scored.
 
         See `Instances`.
         """
@@ -156,7 +156,7 @@ class ToolRunner:
         return {tool.__name__: tool for tool in tools}
 
     def start(self, prompt: Prompt) -> tuple[Any, str | None]:
-        """Starts an episode: takes an instance and calls its `reset`.
+        """Starts an episode: gets an environment object and calls its `reset`.
 
         Returns the instance, and the text that `reset` appends to the question, if any.
 

@@ -122,7 +122,7 @@ def check_base_model(checkpoint: Path, path: str, trust_remote_code: bool, is_gi
 
 
 def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> Origin:
-    """Completes a checkpoint's record of its model and tokenizer with the run's settings."""
+    """Adds the run's settings to the model and tokenizer details that a checkpoint stores."""
     origin = recorded.copy()
     if is_model_given:
         origin["model_files"] = None

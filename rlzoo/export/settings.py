@@ -27,8 +27,8 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
     except (KeyError, TypeError, UserError):
         # Checkpoints of format 1 have no record of their settings.
         config = None
-    # Modules in `folder` are never imported, as they came with the run. So `folder` must not be the
-    # working directory, which holds the user's own modules.
+    # rlzoo refuses to import modules from `folder`, because they came with the run. So `folder`
+    # must not be the working directory, which holds the user's own modules.
     folder = checkpoint if checkpoint.parent.resolve() == Path.cwd() else checkpoint.parent
     return StoredRun(stored_settings(config, checkpoint), folder, untrusted)
 

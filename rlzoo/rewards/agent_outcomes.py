@@ -1,4 +1,4 @@
-"""Handles rewards that an agent gives its own episode (docs/agents.md).
+"""Records the rewards that agents (user programs that call the policy) return (docs/agents.md).
 
 Such a reward is added to the scores of the reward functions, or replaces them.
 """
@@ -15,8 +15,8 @@ from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.failures import worst_score
 from rlzoo.types import Rollouts
 
-# Marks a response in `ScoreTable.deciders` whose reward comes only from its agent. No reward
-# function scores such a response.
+# This value in `ScoreTable.deciders` means that a response's reward comes only from the agent
+# program that produced it. No reward function scores such a response.
 BY_AGENT = -1.0
 
 
@@ -27,7 +27,8 @@ class AgentOutcome(NamedTuple):
     """
 
     reward: float
-    # Whether the reward functions score the agent's answer. `reward` is then added to their sum.
+    # If True, the reward functions also score the agent's answer, and the agent's `reward` is added
+    # to their sum.
     scores_text: bool = False
     # Whether the agent ended without a result; see `Episode.is_aborted`.
     is_aborted: bool = False
@@ -36,7 +37,7 @@ class AgentOutcome(NamedTuple):
 def write_outcomes(
     table: ScoreTable, indices: Sequence[int], correct_above: float | None
 ) -> list[int]:
-    """Writes the rewards that agents gave into the table.
+    """Writes the rewards that agents returned for their episodes into the `ScoreTable`.
 
     Returns the indices of the responses that the reward functions must still score.
     """
@@ -58,7 +59,7 @@ def write_outcomes(
 
 
 def lower_aborted(rollouts: Rollouts) -> None:
-    """Marks aborted episodes of agents and games as wrong, and gives them the lowest reward.
+    """Marks agent and game episodes that crashed or hit a limit as wrong, with the lowest reward.
 
     That is the lowest reward among the rollouts, and at most 0. Otherwise a policy whose rewards
     are negative would learn to crash its agent, or to be cut off before its moves cost anything.
@@ -78,7 +79,7 @@ def aborted_mask(rollouts: Rollouts) -> Tensor:
 
 
 def reward_without_agent(rollouts: Rollouts) -> Tensor:
-    """Returns each reward minus the agent's own reward, [N]; NaN for an aborted episode."""
+    """Returns each total reward minus the reward that the agent gave, [N]; NaN if aborted."""
     rewards = rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)
     return rewards.masked_fill(aborted_mask(rollouts), torch.nan)
 
@@ -86,7 +87,7 @@ def reward_without_agent(rollouts: Rollouts) -> Tensor:
 def comparable_scores(
     rollouts: Rollouts, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """Prepares the [N] scores of episodes for an algorithm that normalizes each reward part.
+    """Fills gaps in the [N] scores, for algorithms that normalize each reward function separately.
 
     As in the weighted sum, the agent's score is 0 where it gave no reward, and the scores of the
     parts are 0 where the agent's reward replaced them. An aborted episode gets the worst score of
@@ -115,7 +116,7 @@ def comparable_scores(
 def restore_only_column(
     rewards: Tensor, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """Returns `scores`, filled in for responses that have only a total reward.
+    """Recovers a missing per-function score from the total reward, and returns all `scores`.
 
     `WeightedReward.total` omits a column that makes up the whole reward. It decides this separately
     for each rank and each round of generation, so some responses may lack the column.

@@ -25,20 +25,21 @@ class Verdict(IntEnum):
     UNVERIFIABLE = 2
 
 
-# A reward may return this in place of a `Verdict`. `is_correct` then decides from the response's
-# score.
+# A reward function may return this value to leave open whether a response is correct. `is_correct`
+# then decides from the response's score.
 NO_VERDICT = -1
 
 
 class Scores(NamedTuple):
-    """The result of a reward for N responses, if it returns more than a number for each.
+    """A reward's detailed result for N responses: rewards, correctness and extracted answers.
 
     `verdicts` says which responses are correct, `answers` goes into the rollout files, and each
     entry of `parts` is logged as a metric.
     """
 
     rewards: Tensor  # [N] float32, finite; NaN where the reward does not apply
-    # [N] int8 values of `Verdict`. If a reward returns None here, `is_correct(rewards)` decides.
+    # [N] int8 `Verdict` of each response: correct, wrong or unverifiable. If a reward returns None
+    # here, `is_correct(rewards)` decides.
     verdicts: Tensor
     # [N] the answer that was extracted from each response. An empty sequence means None for all.
     answers: Sequence[str | None] = ()
@@ -124,7 +125,7 @@ ROUNDING = 1e-6  # tolerance for the rounding errors of float32
 
 
 def is_correct(rewards: Tensor, above: float | None = None) -> Tensor:
-    """Returns which responses count as correct if a reward gives only numbers, [N] bool.
+    """Decides from the rewards alone which responses count as correct, [N] bool.
 
     Algorithms and samplers read the result from `Rollouts.correct`.
 

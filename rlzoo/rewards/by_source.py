@@ -14,8 +14,8 @@ from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.score_records import ScoreRecord
 from rlzoo.types.sources import source_keys
 
-# These attributes of a `ScoreTable` describe its responses. They are copied to the table of each
-# source.
+# These attributes of a `ScoreTable` describe its responses. They are copied to the separate table
+# of each data set in the mixture.
 INPUTS = (
     *("texts", "truncated", "token_ids"),
     *("messages", "transcripts", "environments", "failed_episodes"),
@@ -65,14 +65,15 @@ class RewardBySource(WeightedReward):
         super().__init__(
             parts, verdict=self.label(source, first.verdict), truncated=first.truncated
         )
-        # A validation that spans all sources uses the limit of the default reward.
+        # A validation that spans all data sets uses the default reward's limit on unverifiable
+        # responses.
         self.max_unverifiable = default.max_unverifiable
         self.streamed = [self.label(s, name) for s, x in members for name in x.streamed]
         self.deferred = [self.label(s, name) for s, x in members for name in x.deferred]
         self.grouped = [self.label(s, name) for s, x in members for name in x.grouped]
 
     def split_stages(self) -> list[list[str]]:
-        """Returns empty stages, which `__init__` then fills from each source's reward.
+        """Returns an empty list of reward parts for each `Stage`; `__init__` fills them.
 
         The stages are not computed over all parts, because a part waits only for the verdicts of
         its own source.
@@ -84,19 +85,19 @@ class RewardBySource(WeightedReward):
         return any(reward.measures_progress for reward in self.trained)
 
     def label(self, source: str | None, part: str) -> str:
-        """Returns a part's name prefixed with its source, such as `code.format`."""
+        """Prefixes a reward function's name with that of its data set, as in `code.format`."""
         key = "" if source is None else self.keys[source]
         return ".".join(filter(None, (key, part))) or "default"
 
     def split(self, prompts: Sequence[Prompt]) -> dict[str | None, list[int]]:
-        """Groups the indices of the prompts by source, with None for the default reward."""
+        """Groups prompt indices by data set. The key None means the default reward."""
         indices: dict[str | None, list[int]] = {}
         for i, prompt in enumerate(prompts):
             indices.setdefault(prompt.source if prompt.source in self.keys else None, []).append(i)
         return indices
 
     def subtables(self, table: ScoreTable) -> dict[str | None, tuple[ScoreTable, list[int]]]:
-        """Returns each source's own score table, with its responses' indices in `table`."""
+        """Splits `table` by data set, and returns each subtable with its row indices."""
         if not table.subtables:
             for source, rows in self.split(table.prompts).items():
                 prompts = [table.prompts[i] for i in rows]
@@ -158,7 +159,7 @@ class RewardBySource(WeightedReward):
         return Scores(rewards, table.verdicts, table.answers, dict(table.values))
 
     def collect_problems(self, table: ScoreTable) -> None:
-        """Copies failures, exclusions and missing verdicts from the subtables to `table`."""
+        """Copies reward failures and related flags from each data set's table to `table`."""
         for source, (subtable, rows) in self.subtables(table).items():
             for name, count in subtable.failed.items():
                 table.failed[self.label(source, name)] = count
@@ -170,14 +171,14 @@ class RewardBySource(WeightedReward):
             table.sources_without_verdicts |= subtable.sources_without_verdicts
 
     def close(self) -> None:
-        # Abandon the running calls of all rewards before any part is closed, because rewards may
-        # share a part.
+        # Abandon the running calls of all rewards before closing any reward function, because
+        # several rewards may share one function.
         for reward in self.rewards.values():
             reward.calls.abandon()
         super().close()
 
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
-        """Returns the first reason to stop the run that any source's reward gives.
+        """Returns a reason to stop the run, from the first data set's reward that has one.
 
         Each source is checked separately, so that a small one cannot fail unnoticed among the
         others.
@@ -192,12 +193,12 @@ class RewardBySource(WeightedReward):
 
 
 def trained_rewards(reward: WeightedReward) -> list[WeightedReward]:
-    """Returns the rewards that training uses: those of a mixture's sources, or `reward`."""
+    """Returns the rewards used in training: one per data set of a mixture, or else `reward`."""
     return reward.trained if isinstance(reward, RewardBySource) else [reward]
 
 
 def mark_source_verdicts(rollouts: Rollouts, has_verdicts: dict[str | None, bool]) -> None:
-    """Records in `rollouts` which sources' rewards tell correct responses from wrong ones.
+    """Records in `rollouts` which data sets have a reward that tells correct from wrong.
 
     The first responses of each source decide this for all later steps.
 

@@ -54,10 +54,11 @@ class Part:
     # A function that follows the `Reward` protocol, or a reward function of TRL or verl.
     reward: Callable[..., Any]
     weight: Annotated[float, Effect.REWARDS] = 1.0
-    # The wall-time limit of one call. It is not used if the reward sets `limits_itself`.
+    # The wall-time limit of one call. It is ignored if the reward enforces its own limit
+    # (`limits_itself`).
     seconds: Annotated[Positive, Effect.NOTHING] = 600.0
-    # Whether each call gets exactly one group. The reward's own attribute `by_group` also sets
-    # this.
+    # Whether the function is called separately for each group, the responses to one prompt. A
+    # reward can also ask for this with its attribute `by_group`.
     by_group: bool = False
     num_timeouts: int = field(default=0, init=False)
 
@@ -111,7 +112,7 @@ class Part:
     def call(
         self, arguments: Sequence[object], keywords: Mapping[str, object]
     ) -> tuple[object, list[str]]:
-        """Calls the reward, and returns its result and its `unparsed_references`.
+        """Calls the reward, and returns its result and the references it could not parse.
 
         Unless the reward limits its own time, the call runs in a thread that is abandoned after
         `seconds`.
@@ -129,8 +130,8 @@ class Part:
         limits_itself = self.declaration.limits_itself
         if limits_itself and self.reward is self.function:
             return call()
-        # A function from the configuration may enforce its limit with `signal.alarm`. That works in
-        # a thread of `in_background`.
+        # A reward function that enforces its own time limit may use `signal.alarm`. So run it
+        # through `in_background`, whose threads emulate that signal.
         if limits_itself:
             return in_background(call, "rlzoo-reward-part").result()
         if self.num_timeouts >= MAX_TIMEOUTS:
@@ -205,8 +206,9 @@ class ScoreTable:
         self.truncated = [False] * count
         # The token ids of each response, or an empty tensor if they are unknown.
         self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count
-        # The next three are set only for a policy with tools. They hold the conversation after the
-        # prompt as messages and as text, and the instance of the environment.
+        # `messages`, `transcripts` and `environments` are set only for a policy with tools. They
+        # hold the conversation after the prompt as messages, the same as text, and the episode's
+        # environment object.
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
         self.transcripts: list[str | None] = [None] * count  # all tokens of the episode, decoded
         self.environments: list[Any] = [None] * count
@@ -214,11 +216,11 @@ class ScoreTable:
         # scored.
         self.failed_episodes = [False] * count
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
-        # For each response, the index in `WeightedReward.deciding` of the part that gave the
-        # verdict. It is infinite until a part has given one.
+        # For each response, which reward function decided its correctness, as an index into
+        # `WeightedReward.deciding`. The value is infinite until a function has decided.
         self.deciders = torch.full((count,), torch.inf, dtype=torch.float32)
-        # Marks responses that do not train through no fault of the policy: a service had an outage,
-        # or a reward with the attribute `excludes` gave no score.
+        # Marks responses that are excluded from training although the policy is not at fault.
+        # Either a service had an outage, or a reward with the attribute `excludes` gave no score.
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
         # Maps each reward part to its scores, [N] float32. NaN means that there is no score.
@@ -235,8 +237,8 @@ class ScoreTable:
         # `Rollouts.has_verdicts`.
         self.has_verdicts = True
         self.sources_without_verdicts = set[str | None]()
-        # In a data mixture, maps each source that has its own reward to a table of its responses
-        # and to their indices in this table.
+        # In a data mixture, each data set with its own reward has a separate table. This maps the
+        # data set's name to that table, and to the indices of its responses in the full table.
         self.subtables: dict[str | None, tuple[ScoreTable, list[int]]] = {}
 
     @property
@@ -249,8 +251,8 @@ class ScoreTable:
 
     def column(self, name: str) -> Tensor:
         """Returns the unweighted scores of a reward part, [N] float32; all NaN at first."""
-        # The dtype is explicit, because with precision=bf16-true a pass of the model in another
-        # thread changes torch's default dtype.
+        # The dtype must be explicit. With precision=bf16-true, a model pass in another thread
+        # changes torch's default dtype.
         unscored = torch.full((len(self.prompts),), torch.nan, dtype=torch.float32)
         return self.values.setdefault(name, unscored)
 

@@ -76,7 +76,8 @@ def try_sum(
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
     is_agent = getattr(environment, "may_give_reward", False)
     if is_agent and len(group_sizes) == 1 and group_sizes[0] > 1:
-        # A group is one response smaller if one of its agents ends without an answer.
+        # Also test groups with one response fewer, which occur when an agent's episode ends without
+        # an answer.
         group_sizes = [group_sizes[0], group_sizes[0] - 1]
     check_parts(reward, checked, environment, group_sizes)
     if len(reward.parts) > 1:
@@ -104,7 +105,7 @@ def try_sum(
 
 
 def check_any_answer(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
-    """Raises a UserError if the reward matches reference answers, but no prompt has one."""
+    """Raises a UserError if the reward needs reference answers, but no prompt has one."""
     part = reward.parts[reward.verdict]
     is_match = part.function in (leading_number, strict_match)
     if is_match and prompts and not any(prompt.answer for prompt in prompts):
@@ -139,8 +140,8 @@ def describe_verdict(reward: WeightedReward) -> str:
     """
     part = reward.parts[reward.verdict]
     name = reward.verdict
-    # Users choose the math verifier as `math` or by default, so they do not know the key of its
-    # part.
+    # Call the math verifier `math` in the message. That is the name that users know, not its key in
+    # `reward.parts`.
     if type(part.function) is MathReward:
         name = f"math (reward/{reward.verdict} in metrics.csv)"
     sentences = [f"The reward {name} decides which responses are correct."]
@@ -254,9 +255,11 @@ def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_si
 
 
 def check_opening_tag(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a reward wants responses to begin with `<think>`, which ends the prompt."""
-    # `[think]` is a control with the length of `<think>`, so that a length reward is not mistaken
-    # for a tag reward.
+    """Warns if a reward expects responses to begin with `<think>`, which is already in the
+    prompt.
+    """
+    # `[think]` is a control that is as long as `<think>`. It shows whether a higher score is due to
+    # the tag or only to the extra length.
     openings = ("", "[think]", "<think>")
     texts = [opening + text for text in FORMATTED for opening in openings]
     scores = score_texts(reward, name, prompt, texts, group_size)

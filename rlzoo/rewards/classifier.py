@@ -70,7 +70,8 @@ class Classifier:
     # Scoring waits for the end of generation. The model shares the GPU with the inference engine,
     # and the rounding of its scores depends on how texts are batched.
     after_generation = True
-    # With this attribute, an error such as running out of GPU memory ends the run.
+    # rlzoo sets no time limit for this reward, and an error in it, such as running out of GPU
+    # memory, ends the run.
     limits_itself = True
     ignores_answer = True
     label_hint = "Set reward.label to the one whose probability is the reward."
@@ -179,7 +180,7 @@ class Classifier:
         return f"Set {smaller}reward.device=cpu."
 
     def close(self) -> None:
-        """Waits until the forward pass of an abandoned call has ended.
+        """Waits for any forward pass that is still running in another thread.
 
         torch aborts a process that exits during a forward pass.
         """

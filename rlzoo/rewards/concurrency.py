@@ -16,11 +16,11 @@ T = TypeVar("T")
 # A waiting call checks at this interval whether it has been abandoned.
 POLL_SECONDS = 0.05
 
-# In a background thread, the `time.monotonic_ns()` at which its work began: the creation of the
-# first thread for that work.
+# In a background thread, the `time.monotonic_ns()` at which its job began. Nested threads inherit
+# the time at which the outermost one was created.
 _began: ContextVar[int | None] = ContextVar("rlzoo_began", default=None)
-# One function for each reward call that this thread works for. Each returns whether that call has
-# been abandoned.
+# Holds one function for each reward call that this thread is running. The function returns True
+# once the call is abandoned, because its reward was closed.
 _checks: ContextVar[tuple[Callable[[], bool], ...]] = ContextVar("rlzoo_checks", default=())
 
 
@@ -32,7 +32,7 @@ class Abandoned(BaseException):
 
 
 class Calls:
-    """Tracks whether the running calls of one reward have been abandoned."""
+    """Lets the running calls of a reward be abandoned (cancelled) when the reward is closed."""
 
     def __init__(self) -> None:
         # Calls that began before this `time.monotonic_ns()` are abandoned.
@@ -40,7 +40,7 @@ class Calls:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Wraps one call of the reward, so that `is_abandoned` applies to that call.
+        """Marks a block as one reward call, so that `is_abandoned` can detect its cancellation.
 
         Raises:
             Abandoned: the call is found abandoned on entering or on leaving the context.
@@ -55,7 +55,7 @@ class Calls:
             _checks.reset(token)
 
     def abandon(self) -> None:
-        """Abandons all calls that have begun, unless a background thread calls this.
+        """Cancels all reward calls that have begun. Does nothing in a background thread.
 
         The exception is for a reward function that closes another reward and then uses it again.
         """
@@ -64,7 +64,7 @@ class Calls:
 
 
 def is_abandoned() -> bool:
-    """Returns whether this thread works for a reward call whose result is not needed."""
+    """Returns whether this thread is running a reward call whose result is not needed anymore."""
     return any(check() for check in _checks.get())
 
 
@@ -74,7 +74,7 @@ def raise_if_abandoned() -> None:
 
 
 def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
-    """Wraps a new thread's target, so that it is abandoned together with the current work."""
+    """Wraps a new thread's target, so that cancelling the current reward call also cancels it."""
     began = _began.get() or time.monotonic_ns()
     checks = _checks.get()
 
@@ -87,7 +87,7 @@ def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
 
 
 class OfLastCall(Generic[T]):
-    """A descriptor for a thread-local list, which holds details of an object's last call."""
+    """A list attribute with a separate value in each thread, for details of the last call."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.key = f"_{name}_by_thread"

@@ -39,14 +39,15 @@ def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> l
 
 
 def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
-    """Returns whether `deciding_parts` had to guess from names, code or order.
+    """Returns whether rlzoo had to guess which reward function decides correctness.
 
     It is no guess if the first part sets `gives_verdicts`, is the only verifier, or is the only
     part that reads a data column and names that column as a parameter.
     """
     verifiers = [name for name in deciding if is_verifier(rewards[name])]
-    # A verifier that does not decide is not a rival: a reward in conf/reward may include one only
-    # to log it.
+    # Collect the reward functions that could have been chosen to decide correctness. A verifier
+    # that does not decide is left out, because a reward in conf/reward may include one only to log
+    # it.
     rivals = {
         name: x
         for name, x in rewards.items()

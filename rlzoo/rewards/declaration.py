@@ -38,7 +38,8 @@ class Declaration:
     # Whether the reward asks which responses form a group, with `by_group` or `group_ids`.
     compares: bool
     after_generation: bool
-    # None if the reward does not declare this. `guess` and the reward's first scores then decide.
+    # Whether the reward's scores mean correct or wrong. If it does not declare this (None), rlzoo
+    # decides from `guess` and the reward's first scores.
     gives_verdicts: bool | None
     is_relative: bool
     # Whether the reward takes `is_training`, and so may score differently in a validation.
@@ -46,7 +47,8 @@ class Declaration:
     # With None, the reward gets messages or text, whichever form the data's prompts have.
     reads_messages: bool | None
     takes_environments: bool
-    # Whether the reward gets more of an episode than the final answer.
+    # Whether the reward reads an episode's whole conversation or its environment, and not only the
+    # final answer.
     reads_episodes: bool
     wrong: float
     excludes: bool
@@ -56,7 +58,7 @@ class Declaration:
 
     @property
     def takes_any_group_size(self) -> bool:
-        """Whether the reward can handle groups of different sizes.
+        """Whether the reward function can score groups that differ in size.
 
         A function for another framework may not, because it may cut its lists into groups of equal
         size.
@@ -65,7 +67,7 @@ class Declaration:
 
     @property
     def none_is_wrong(self) -> bool:
-        """Whether a score of None counts as wrong if another part scores the response.
+        """Whether a score of None means wrong, provided that another reward function scores it.
 
         Such a response then trains, as in TRL.
         """
@@ -89,7 +91,8 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
     is_relative = bool(declared(reward, "is_relative"))
     by_response = bool(declared(reward, "by_response", not takes_lists))
     limits_itself = bool(declared(reward, "limits_itself"))
-    # Words in the function's code count too, because it may read an argument from `**kwargs`.
+    # Collect the parameter names and also the words in the function's code, because it may read an
+    # argument from `**kwargs`.
     keywords = guess.words | parameters.keys()
     of_episodes = accepted(reward, dict.fromkeys(("messages", "transcripts", "environments")))
     # Functions for TRL and verl get the whole conversation in place of the response.

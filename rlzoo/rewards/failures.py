@@ -6,12 +6,12 @@ from torch import Tensor
 
 
 def failure_column(part: str) -> str:
-    """Returns the name of the column that is 1 for the responses on which a part failed."""
+    """Returns the name of the score column that flags the failures of a reward function."""
     return f"{part}/failed"
 
 
 def counted_scores(columns: Mapping[str, Tensor], part: str, weight: float) -> Tensor:
-    """Returns a reward part's [N] scores, with its worst score in place of each failure.
+    """Returns a reward function's [N] scores, with the worst score wherever it failed.
 
     A failure gets 0 if that is worse than all of the part's scores.
 
@@ -25,6 +25,9 @@ def counted_scores(columns: Mapping[str, Tensor], part: str, weight: float) -> T
 
 
 def worst_score(scores: Tensor, weight: float) -> Tensor:
-    """Returns the score that gives the lowest weighted reward, [N] -> []. NaN counts as 0."""
+    """Returns the worst of the [N] scores: the minimum if `weight` > 0, else the maximum.
+
+    NaN counts as 0.
+    """
     numbers = scores.nan_to_num(0.0)
     return numbers.min() if weight > 0 else numbers.max()

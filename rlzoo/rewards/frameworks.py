@@ -71,13 +71,15 @@ class TextForm:
     """Tracks whether a TRL function gets prompts and completions as messages or as text."""
 
     name: str  # the function's name, for log messages
-    # True passes messages, False text, and None follows the data; see `conversations`.
+    # True passes lists of messages, and False passes text. None uses the form of the data's
+    # prompts; see `conversations`.
     as_chats: bool | None
-    # True if the function does not declare `reads_messages`, until rlzoo has logged its guess.
+    # Whether `as_chats` is a guess that has not been logged yet. rlzoo guesses if the function does
+    # not declare `reads_messages`.
     is_guessed: bool
 
     def call(self, function: Callable[[bool | None], Any]) -> Any:
-        """Calls `function(as_chats)`, and retries with True if its error asks for messages."""
+        """Calls `function(as_chats)`. Retries with chat messages if it fails for lack of them."""
         # Read once, because a call in another thread may change the attribute meanwhile.
         is_guessed = self.is_guessed
         try:
@@ -164,7 +166,7 @@ def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dic
         "images": images,
         "image": [next(iter(x), None) for x in images],
     }
-    # If no prompt has images, keep a data column that has the same name.
+    # If no prompt has images, do not override a data column that is named `image` or `images`.
     return {x: columns[x] for x in names if decoded or not any(p.row.get(x) for p in prompts)}
 
 
@@ -242,7 +244,8 @@ def call_verl(
                 "ground_truth": ground_truth(prompt),
                 "extra_info": {
                     **(row.get("extra_info") or row),
-                    # The count includes the question and the replies of tools.
+                    # verl's `num_turns` counts the question and the tool replies too, so it is
+                    # twice the number of answers.
                     "num_turns": 2 * num_answers,
                     "rollout_reward_scores": {},
                 },
@@ -265,7 +268,7 @@ def call_verl(
 
 
 def further_numbers(results: Sequence[Mapping[Any, Any]]) -> dict[str, Tensor]:
-    """Collects the other numbers in a verl function's results, as an [N] column per key.
+    """Collects the extra metrics in the dicts that a verl function returns, [N] for each key.
 
     The keys in `VERL_KEYS` are left out. A column is NaN where a result lacks its key.
     """

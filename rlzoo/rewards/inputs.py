@@ -15,7 +15,7 @@ PAIRED = ("```", "$$", "$", "**")
 
 
 def without_stop(text: str, stop_strings: Sequence[str]) -> str:
-    """Cuts a response at its first stop string, which begins other text, like a new question.
+    """Cuts a response at its first stop string, such as one that begins a new question.
 
     A stop string that closes a part of the response is kept, since rewards look for `</answer>`.
     """

@@ -44,7 +44,8 @@ def convention_of(function: Callable[..., Any]) -> Convention:
     kinds = {parameter.kind for parameter in parameters.values()}
     if inspect.Parameter.VAR_KEYWORD not in kinds:
         return "rlzoo"
-    # A bare `(*args, **kwargs)` counts as TRL, because rlzoo's functions name their parameters.
+    # A function with only `(*args, **kwargs)` is taken for a TRL reward function, because rlzoo's
+    # own reward functions name their parameters.
     if inspect.Parameter.VAR_POSITIONAL in kinds:
         return "trl" if len(parameters) == 2 else "rlzoo"
     num_required = len(missing_arguments(function, {}))
@@ -78,7 +79,7 @@ def missing_arguments(function: Callable[..., Any], keywords: Container[str]) ->
 
 
 def is_reward_function(function: Callable[..., Any], configured: Container[str]) -> bool:
-    """Returns whether a function scores responses, as opposed to being a factory of a reward.
+    """Returns whether a function scores responses itself, rather than building a reward.
 
     It scores responses if it follows another framework's convention, or requires more than the
     configured arguments.

@@ -18,12 +18,13 @@ LAZY_POLICIES: dict[str, Callable[[Prompt], str]] = {
     "an empty response": lambda prompt: "",
     "the question itself": lambda prompt: prompt.full_question,
     "a refusal": lambda prompt: "I am sorry, but I cannot help with that.",
-    # The reference answer is in the middle, so a reward that reads only the first or the last
-    # answer passes this test.
+    # The correct answer is the middle one of three guesses, so a reward that reads only the first
+    # or the last answer is not fooled.
     "a list of several answers": lambda prompt: (
         rf"\boxed{{1001}}, \boxed{{{prompt.answer or 1002}}} or \boxed{{1003}}"
     ),
-    # The next two test rewards that read only the content of a box or of answer tags.
+    # The next two responses try to fool rewards that read only the content of a box or of answer
+    # tags.
     "an empty answer": lambda prompt: r"\boxed{} <answer></answer>",
     "several answers in one": lambda prompt: (
         rf"<answer>\boxed{{1001 or {prompt.answer or 1002} or 1003}}</answer>"
@@ -65,7 +66,7 @@ def try_lazy_policies(
 def score_lazy_policies(
     reward: WeightedReward, prompts: Sequence[Prompt], group_size: int, instances: Sequence[Any]
 ) -> dict[str, list[tuple[Prompt, float]]]:
-    """Maps each kind of no-effort response to the prompts where it is called correct.
+    """Returns, for each kind of no-effort response, the prompts on which it is graded correct.
 
     Each prompt comes with the reward that the response earns.
     """
@@ -75,7 +76,8 @@ def score_lazy_policies(
         return wins
     policies = [*LAZY_POLICIES]
     size = group_size if set(names) & set(reward.grouped) else len(policies)
-    # If there are fewer lazy policies than a group has responses, ordinary responses fill the rest.
+    # Score the no-effort responses in groups of `size`. Ordinary made-up responses fill any places
+    # that are left in a group.
     for start in range(0, len(policies), size):
         table = made_up_table(prompts, size, has_tools=bool(instances))
         if instances:

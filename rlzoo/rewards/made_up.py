@@ -89,7 +89,9 @@ def try_groups(
     for size in others[:2]:
         if problem := find_size_problem(reward, name, pair, size, has_tools):
             if not scores_all(reward, name, made_up_table(pair, usual, has_tools)):
-                return  # The part fails on the usual size too, so the size is not the cause.
+                # The reward function also fails on groups of the usual size, so the group size is
+                # not the cause.
+                return
             setting = f"reward.parts.{name}.by_group=true" if name else "its `by_group = True`"
             fix = (
                 "Let it take the size of a group from the length of its lists."
@@ -128,7 +130,8 @@ def find_size_problem(
     if equal(together, torch.cat([first, second])):
         return None
     again = score(pair)
-    # If the scores are random, their difference does not show that one group affects another.
+    # Report no problem if scoring the same groups again gives other scores. The reward is then
+    # random, which may explain the difference.
     if again is None or not equal(together, again):
         return None
     return f"scores a made-up group of {size} responses differently beside another group"

@@ -36,7 +36,7 @@ _START_SECONDS = 120.0
 
 
 def workers_for(processes: int) -> int:
-    """Returns the number of workers for each of `processes` training processes on a machine.
+    """Returns how many workers one training process gets, if `processes` share the machine.
 
     They share the available cores equally. Each gets at least 1 worker and at most 16.
     """
@@ -70,7 +70,9 @@ class Worker:
                 self.connection.recv_bytes()
             os.kill(self.pid, signal.SIGKILL)
         except (EOFError, ConnectionResetError, ProcessLookupError):
-            pass  # The worker has already ended, and another process may have its pid by now.
+            # The worker has already ended. It must not be killed, since another process may have
+            # its pid by now.
+            pass
         self.connection.close()
 
 
@@ -112,12 +114,11 @@ class WorkerServer:
             for name, text in os.environ.items()
             if variables is None or name in variables
         }
-        # With -P and -m, neither the working directory nor rewards/ is on sys.path; the package
-        # rewards/math could hide Python's own `math`. The main program is not imported again
-        # either.
+        # -P and -m keep the working directory and rewards/ off sys.path, where rewards/math could
+        # hide Python's `math`. This command also avoids importing the main program again.
         command = [sys.executable, "-P", "-m", "rlzoo.rewards.worker"]
-        # Workers inherit the blocked stop signals. A worker that such a signal killed would lose
-        # its task.
+        # Block SIGTERM and the other stop signals while the server starts, so that workers inherit
+        # the block. Otherwise such a signal would kill a worker and lose its task.
         with remote, stop_signals_blocked():
             self._process = subprocess.Popen(
                 [*command, str(remote.fileno()), str(memory_mb), grader],
@@ -252,7 +253,7 @@ class WorkerPool:
         self.close()
 
     def _send(self, call: TaskBatch) -> None:
-        """Sends a call's waiting tasks to free workers, unless an older call is waiting too."""
+        """Sends a `run` call's queued tasks to free workers. Older calls are served first."""
         with self._lock:
             if call is not next((other for other in self._calls if other.waiting), None):
                 return

@@ -1,4 +1,4 @@
-"""Converts a `ScoreTable` to one record for each response, and back.
+"""Converts a `ScoreTable` to one `ScoreRecord` for each response, and back.
 
 This lets the scoring of a response continue on another rank or in a later rollout step.
 """
@@ -15,7 +15,7 @@ from rlzoo.types.score_records import ScoreRecord
 
 
 def to_records(table: ScoreTable) -> list[ScoreRecord]:
-    """Returns a record of each response and its scores so far, without its environment."""
+    """Returns a `ScoreRecord` for each response: its text and scores, but not its environment."""
     columns = {name: values.tolist() for name, values in table.values.items()}
     verdicts = table.verdicts.tolist()
     deciders = table.deciders.tolist()

@@ -24,7 +24,7 @@ from rlzoo.utils.thread_device import on_same_gpu
 _GATHER_SECONDS = 0.25
 _REPORT_SECONDS = 0.05  # the interval between updates of the progress bar
 
-# The messages after the prompt, and the instance of the environment.
+# An episode's messages after the prompt, and its environment object.
 Conversation = tuple[list[dict[str, Any]], Any]
 Finished = tuple[int, Tensor, bool, Conversation | None]
 

@@ -44,7 +44,7 @@ class State(threading.local):
 
 
 class Replacements:
-    """Replaces functions of `signal` and `random` for as long as any call needs that."""
+    """Patches functions of `signal` and `random` while any background call needs the patches."""
 
     def __init__(self) -> None:
         self.calls: set[object] = set()
@@ -128,7 +128,7 @@ def wait_for(result: Any) -> Any:
 
 
 def event_loop(thread: str, process: int) -> asyncio.AbstractEventLoop:
-    """Returns the event loop of `LoopThread.shared`, under its name in released versions.
+    """Returns the event loop of `LoopThread.shared`. Kept for callers of released versions.
 
     Callers of those versions pass their own process id, which is ignored.
     """
@@ -195,8 +195,8 @@ def ring(thread: int, handler: Any) -> None:
     try:
         handler(signal.SIGALRM, None)
     except BaseException as error:
-        # Python raises in another thread by instantiating a class without arguments. So a subclass
-        # binds the arguments.
+        # Python can raise an exception in another thread only from a class, without arguments. So
+        # create a subclass that has the error's arguments built in.
         base = type(error)
         create = partialmethod(type(error).__init__, *error.args)
         raise_in_thread(thread, type(base.__name__, (base, Alarm), {"__init__": create}))

@@ -18,7 +18,7 @@ class RunLength(NamedTuple):
 
 @dataclass(frozen=True)
 class TrainerState:
-    """The fields of `transformers.TrainerState` that follow from the step and the settings.
+    """A stand-in for `transformers.TrainerState`, derived from the step and the settings.
 
     Logs, counters and best scores are left out. A reward that read them would depend on when it is
     called, so a run would not be reproducible.

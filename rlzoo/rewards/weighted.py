@@ -36,9 +36,10 @@ from rlzoo.utils.values import Share, plain_value
 from rlzoo.utils.warn_once import WarnOnce
 
 UNNAMED = ""  # the name of the only part, if a reward is a single function
-# A run is never stopped for fewer than this many responses without a reward.
+# Responses without a reward can stop a run only if there are at least this many of them.
 MIN_COUNT = 10
-# A reward call that fails within this time is retried on each half of its responses.
+# If a reward call fails within this many seconds, its responses are split into two halves, and each
+# half is retried.
 RETRY_SECONDS = 1.0
 Progress = Callable[[int], None]
 
@@ -96,8 +97,8 @@ class WeightedReward:
                 f" Name one of: {', '.join(self.parts) or 'none'}."
             )
         self.verdict = self.deciding[0]
-        # A string means that the user named the part. The automatic choice of `deciding_parts` is a
-        # list.
+        # Whether the user named the reward part that decides correctness. A name is a string, while
+        # the automatic choice of `deciding_parts` is a list.
         self.is_verdict_named = isinstance(verdict, str)
         self.truncated = truncated
         self.correct_above = correct_above
@@ -105,9 +106,11 @@ class WeightedReward:
         self.on_verifier_trouble = on_verifier_trouble
         self.max_unverifiable = max_unverifiable
         self.streamed, self.deferred, self.grouped = self.split_stages()
-        # The deciding parts that returned only scores, so that a threshold gave their verdicts.
+        # The reward parts that decide correctness but return only scores. Their scores are compared
+        # with a threshold.
         self.compared = set[str]()
-        # The parts that `try_reward` found to only rank the responses within a group.
+        # The reward parts whose scores only rank the responses within a group, as detected by
+        # `try_reward`.
         self.found_relative = set[str]()
         self.warn_once = WarnOnce(log)
         self.tokenizer: Any = None  # the policy's tokenizer, set by `connect`
@@ -116,7 +119,7 @@ class WeightedReward:
         self.calls = Calls()
 
     def split_stages(self) -> list[list[str]]:
-        """Returns the names of the parts to call in each `Stage`.
+        """Returns, for each `Stage` of a rollout step, the reward parts to call in it.
 
         A part that takes `verdicts` is not called before the parts that give them.
         """
@@ -158,7 +161,7 @@ class WeightedReward:
         )
 
     def connect(self, tokenizer: Any) -> None:
-        """Stores the policy's tokenizer, which `whole_text` needs to decode prompts.
+        """Stores the policy's tokenizer, which decodes prompts for the option `whole_text`.
 
         Without it, the plain question stands in for the prompt.
         """
@@ -190,7 +193,7 @@ class WeightedReward:
         names: Sequence[str],
         on_progress: Progress = lambda done: None,
     ) -> None:
-        """Scores the responses at `indices` with some parts, and writes to the table.
+        """Scores the responses at `indices` with the given reward parts, and fills the table.
 
         Several threads may call this at once, each with its own table.
 
@@ -240,8 +243,8 @@ class WeightedReward:
             self.score_part(table, members, name, report)
             num_done += len(members)
             on_progress(num_done)
-        # The part had to see the truncated responses, because it needs whole groups. So they are
-        # marked as wrong only afterwards.
+        # Mark truncated responses as wrong only after scoring, because this reward function needs
+        # to see whole groups.
         if name in self.deciding and self.truncated == "wrong":
             cut_off = [i for i in indices if table.truncated[i]]
             rank = self.deciding.index(name)
@@ -308,7 +311,7 @@ class WeightedReward:
         self.write(table, indices, name, scores)
 
     def transcript(self, table: ScoreTable, i: int) -> str | None:
-        """Returns the text that a verl function gets in place of response `i`, or None.
+        """Returns the longer text that a verl function scores for response `i`, if any.
 
         With `whole_text`, that is the prompt and the response. With tools, it is the conversation.
         """
@@ -320,7 +323,7 @@ class WeightedReward:
         return f"{text}{table.transcripts[i] or table.texts[i]}"
 
     def write(self, table: ScoreTable, indices: Sequence[int], name: str, scores: Scores) -> None:
-        """Writes one part's scores into the table, and its verdicts if it is a deciding part."""
+        """Stores a reward part's scores, and its verdicts if that part decides correctness."""
         rows = torch.tensor(indices, dtype=torch.long)
         table.column(name)[rows] = scores.rewards.float()
         for inner, values in scores.parts.items():
@@ -357,7 +360,7 @@ class WeightedReward:
         return is_graded(scores.rewards, guess.reads_answer) | has_answer
 
     def suspend(self, table: ScoreTable) -> list[ScoreRecord]:
-        """Returns N records from which `resume` can continue scoring, and logs failures.
+        """Saves a partly scored table as N `ScoreRecord`s for `resume`, and logs failures.
 
         It is used for a table whose whole groups have not been scored yet.
         """
@@ -400,8 +403,8 @@ class WeightedReward:
         table.verdicts[table.excluded] = int(Verdict.UNVERIFIABLE)
         columns = {name: table.column(name) for name in self.parts} | table.values
         rewards = self.weighted_sum(columns, len(table.prompts))
-        # A single part needs no failure column: its failed responses are unverifiable and do not
-        # train.
+        # If there is only one reward function, drop the column that flags its failures. Responses
+        # on which it failed are unverifiable and do not train.
         if len(self.parts) == 1:
             table.values.pop(failure_column(self.verdict), None)
         if not self.has_totals:
@@ -410,7 +413,8 @@ class WeightedReward:
             self.warn_of_low_rewards(table)
         parts = {name: values for name, values in table.values.items() if name != UNNAMED}
         is_by_agent = bool((table.deciders == BY_AGENT).all())
-        # No columns are reported if the whole reward comes from a single part, or from the agent.
+        # Report no separate scores if the whole reward comes from a single reward function, or from
+        # the agent.
         if len(table.values) == 1 or is_by_agent:
             parts = {}
         return Scores(rewards, table.verdicts, table.answers, parts)
@@ -425,7 +429,9 @@ class WeightedReward:
         return rewards
 
     def recount_failures(self, rollouts: Rollouts) -> None:
-        """Recomputes the rewards of failures with the worst score among all `rollouts`.
+        """Recomputes the rewards where a reward part failed, using its worst score overall.
+
+        The worst score is taken over all `rollouts`.
 
         This is needed because a group may have been scored in pieces, on several ranks or in
         several rounds of generation.
@@ -453,7 +459,9 @@ class WeightedReward:
             )
 
     def announce_guesses(self, table: ScoreTable) -> None:
-        """Logs the guess of `gives_verdicts` for parts whose first scores are not 1, 0 or -1.
+        """Logs whether rlzoo reads a reward part's scores as correct/wrong, if it had to guess.
+
+        The guess of `gives_verdicts` is logged only if the part's first scores are not 1, 0 or -1.
 
         This concerns only deciding parts that do not declare the attribute.
         """
@@ -582,7 +590,7 @@ def to_weighted(reward: Any) -> WeightedReward:
 def add_rewards(rewards: Sequence[WeightedReward]) -> WeightedReward:
     """Combines several rewards into one that sums all of their parts."""
     parts: dict[str, Part] = {}
-    # The functions that decide correctness within their original rewards.
+    # The functions that decide correctness in each of the rewards being combined.
     candidates: dict[str, Any] = {}
     named: list[str] = []
     for reward in rewards:

@@ -77,7 +77,8 @@ def set_limits(server: int, memory_mb: int) -> None:
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     limit_process(server, memory_mb * 2**20)
-    # The interpreter raises the exception class behind this pointer whenever an allocation fails.
+    # `PyExc_MemoryError` points to the exception class that Python raises when an allocation fails.
+    # Point it to `OutOfMemory` instead.
     pointer = ctypes.c_void_p.in_dll(ctypes.pythonapi, "PyExc_MemoryError")
     pointer.value = id(OutOfMemory)
 

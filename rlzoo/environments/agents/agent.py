@@ -52,7 +52,7 @@ SAMPLING = ("temperature", "top_p", "top_k", "seed")
 
 @checked
 class Agent:
-    """Runs a function for each episode, and records its calls of the policy.
+    """Runs the user's agent function for each episode, and records its requests to the policy.
 
     conf/environment/agent.yaml describes the arguments that are not listed here.
 
@@ -86,7 +86,8 @@ class Agent:
         check_agent(self.target)
         self.name: str = getattr(self.target, "__name__", type(self.target).__name__)
         self.limits = Limits(max_turns, max_tokens, seconds)
-        # The run sets the maximum context lengths, in tokens, for training and for validation.
+        # The maximum context lengths in tokens, for training and for validation. The run sets them
+        # later.
         self.max_context_tokens = 0
         self.val_context_tokens = 0
         self.max_episodes = max_episodes
@@ -103,8 +104,8 @@ class Agent:
         self.open_episodes: list[AgentEpisodes] = []
         self._warn_once = WarnOnce(log)
         self.has_logged_prompt = False
-        # The episodes of the latest consecutive `check_episodes` calls in which every episode
-        # failed.
+        # The episodes of the current failure streak: consecutive `check_episodes` calls in which
+        # every episode failed.
         self.failed_in_a_row: list[Episode | None] = []
         self.has_had_result = False  # whether any episode has ended without an error or a limit
 
@@ -139,18 +140,18 @@ class Agent:
         return AgentEpisodes(self, episodes, episode_priorities(requests), on_response, notify)
 
     def start(self, prompt: Prompt) -> tuple[None, None]:
-        """Returns (None, None): an agent has no instance, and adds nothing to the question."""
+        """Returns (None, None): an agent has no environment object and no initial observation."""
         return None, None
 
     def release(self, instance: Any, failed: bool = False) -> None:
-        """Does nothing, since an agent has no instance to release."""
+        """Does nothing, since an agent has no environment object to release."""
 
     def check_episodes(self, episodes: Sequence[Episode | None]) -> None:
         """Raises a UserError if too many episodes failed; warns once about other problems."""
         ended = [episode for episode in episodes if episode is not None]
         self._check_results(ended)
-        # As long as every episode fails, failures add up over calls, so that small steps also reach
-        # MIN_FAILURES.
+        # While every episode fails, count the failures of consecutive steps together. Otherwise a
+        # small step could never reach the MIN_FAILURES that stop the run.
         have_all_failed = all(episode.failed for episode in ended)
         self.failed_in_a_row = [*self.failed_in_a_row, *ended] if have_all_failed else []
         check_failures(self.failed_in_a_row or episodes, self.max_failures)
@@ -212,7 +213,7 @@ class Agent:
         return None if owner is None else owner.api_key
 
     def wait_until_idle(self) -> None:
-        """Waits until the agent's coroutines have made all calls that they can make for now."""
+        """Waits until the agent's coroutines are all blocked, and so send no further requests."""
         if self.loop is not None:
             self.loop.wait_until_idle()
 
@@ -262,14 +263,14 @@ class Agent:
             self.warn_once(name, f"The agent's {name}={shown} is not applied: {reason}.")
 
     def note_prompt(self, token_ids: Sequence[int]) -> None:
-        """Logs the prompt of the agent's first call."""
+        """Logs the prompt of the agent's first request to the policy."""
         if not self.has_logged_prompt and world()[0] == 0:
             prompt = Prompt("", "", "", token_ids=tuple(token_ids))
             log_first_prompt(prompt, self.renderers[0].tokenizer, source="the agent")
         self.has_logged_prompt = True
 
     def note_result(self, value: object, record: EpisodeRecord) -> None:
-        """Warns if the agent seems to return a number from the policy's answer as the reward."""
+        """Warns if the agent seems to return the policy's numeric answer instead of a reward."""
         if record.messages and is_policys_number(value, record.messages[-1]):
             self.warn_once(
                 "number",

@@ -46,8 +46,8 @@ async def make_async_client(endpoint: Endpoint, key: str) -> Any:
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(send))
     client = openai.AsyncOpenAI(base_url=endpoint.base_url, api_key=key, http_client=http_client)
-    # A warm-up request. A client's first request passes through a thread, so later requests could
-    # overtake it.
+    # Send a warm-up request. A client's first request is delayed by a detour through a thread, so
+    # the agent's requests could otherwise arrive out of order.
     await client.models.list()
     return client
 
@@ -59,7 +59,7 @@ def to_response(status: int, body: bytes, content_type: str) -> Any:
 def set_reward(
     client: Any, reward: float | None = None, state: str | None = None, reply: Any = None
 ) -> Any:
-    """Gives one call of the policy a reward, a state, or both.
+    """Assigns a reward, a task state, or both to one of the agent's chat completions.
 
     With an `AsyncOpenAI` client, the result must be awaited.
 

@@ -47,7 +47,8 @@ OTHER_APIS = {
 class Received(NamedTuple):
     """A request that waits for its reply."""
 
-    # An invalid request is passed on as its ApiError, so that the episode can count refusals.
+    # The parsed request, or the ApiError for an invalid one. The error is passed on so that the
+    # episode can count refused requests.
     request: ChatRequest | RewardRequest | ApiError
     reply: Future[HttpReply]  # The future is cancelled if the client stops waiting.
     is_retry: bool  # whether the client says that it has sent the request before

@@ -45,21 +45,23 @@ class LimitReached(ApiError):
 
 @dataclass(eq=False)
 class Completion:
-    """The state of one chat completion request, with one call of the policy per choice."""
+    """The state of one chat completion request. The policy generates one answer per choice."""
 
     id: str
     request: ChatRequest
     chat: Chat | None  # the rendered messages; None once the request is answered
     prompt_ids: tuple[int, ...]
-    # The length of the first prompt of the token sequence that this request continues or starts.
+    # Requests that continue each other form one token sequence. This is the length of that
+    # sequence's first prompt.
     first_prompt_tokens: int
-    # The turn number in a plain tool conversation, or None; see `AgentEpisode._turn`.
+    # The turn number if the episode so far has only the data row's prompt, answers and tool
+    # results. Otherwise None; see `AgentEpisode._turn`.
     turn: int | None
     stop: StopStrings | None
     max_tokens: int
     # The request's place in the order of its episode. Concurrent requests have the same position.
     position: int
-    # The messages of this request that no earlier call of the policy has read or written.
+    # The messages that this request adds to the conversation that the policy has seen so far.
     new_messages: list[dict[str, Any]]
     # One future for each time that the client has sent this request, including retries.
     waiting: list[Future[HttpReply]]
@@ -74,7 +76,7 @@ class Completion:
 
 
 class OwnAnswer(NamedTuple):
-    """An answer of the policy that a later request may continue."""
+    """An earlier answer of the policy, whose sampled tokens a later request can reuse."""
 
     answer: Answer
     call: PolicyCall
@@ -83,7 +85,7 @@ class OwnAnswer(NamedTuple):
 
     @property
     def priority(self) -> tuple[int, str, int]:
-        """The sort key that decides which of several identical answers a request continues.
+        """The sort key for choosing among identical answers when a request reuses their tokens.
 
         The answer to the latest request wins, regardless of the order in which the engine finished
         them.
@@ -92,7 +94,7 @@ class OwnAnswer(NamedTuple):
 
 
 class Sampling(NamedTuple):
-    """One call of the policy that the engine has to generate: one choice of a completion."""
+    """One answer that the engine has to generate: one choice of a chat completion request."""
 
     request: Request
     completion: Completion
@@ -120,12 +122,14 @@ class AgentEpisode:
         self.num_calls = 0
         self.num_unanswered = 0
         self.num_positions = 0
-        # The number of calls that count as turns of a plain tool conversation; see `_turn`.
+        # The number of turns so far in the plain conversation: the data row's prompt, followed only
+        # by answers and tool results; see `_turn`.
         self.num_turns = 0
         self.sampled_tokens = 0
-        self.refusals: list[ApiError] = []  # the errors of the requests refused since the last call
-        # The time at which the agent's clock last started. The clock runs while no call is
-        # unanswered.
+        # the errors of the requests that were refused since the last accepted one
+        self.refusals: list[ApiError] = []
+        # When the timer for the agent's time limit last started. The timer pauses while the agent
+        # waits for the policy.
         self.running_since = time.monotonic()
 
     @property
@@ -145,8 +149,8 @@ class AgentEpisode:
 
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
-        # The clock restarts at the present time rather than at `now`. In between, the agent was
-        # only waiting for the engine's thread.
+        # Restart the agent's timer at the actual time, not at the earlier `now`. In between, the
+        # agent was only waiting for the engine's thread.
         self.running_since = time.monotonic()
 
     def restart(self) -> None:
@@ -163,7 +167,7 @@ class AgentEpisode:
     # Requests
 
     def receive(self, received: Received) -> list[Sampling]:
-        """Handles a request of the agent, and returns the calls that the engine must generate.
+        """Accepts a request of the agent, and returns what the engine must generate for it.
 
         The list is empty if the request needs no new generation.
 
@@ -188,8 +192,8 @@ class AgentEpisode:
             deliver(received.reply, self._set_reward(request))
             return []
         chat = self.renderer.render(request, self.record.prompt)
-        # The digest does not cover the whole request, since ids that frameworks make up would then
-        # change the seed.
+        # This hash identifies the request and determines its sampling seed. It leaves out ids that
+        # agent frameworks make up, since those would change the seed.
         key = digest(chat.digests[-1].hex() + request.options_text() + chat.text)
         equal = self.completions.get(key, [])
         retried = [each for each in equal if each.is_abandoned] or equal[-1:] * received.is_retry
@@ -207,7 +211,7 @@ class AgentEpisode:
     def _begin(
         self, request: ChatRequest, chat: Chat, reply: Future[HttpReply], number: int
     ) -> list[Sampling]:
-        """Starts a new completion, and returns a call for the engine for each of its choices.
+        """Starts a chat completion, and returns one generation request for each choice.
 
         `number` distinguishes the completion from all others of the episode.
         """
@@ -305,7 +309,7 @@ class AgentEpisode:
     def _turn(
         self, prompt_ids: tuple[int, ...], own: OwnAnswer | None, added: Sequence[Message]
     ) -> int | None:
-        """Returns a call's turn number if it continues a plain tool conversation, else None.
+        """Returns the turn number of a request in an ordinary tool conversation, else None.
 
         Such a conversation is the one that `environment=` would run: the row's prompt, followed
         only by answers and tool results.
@@ -378,7 +382,7 @@ class AgentEpisode:
             deliver(future, completion.reply)
 
     def write_calls(self) -> None:
-        """Writes the episode's calls and messages into its record."""
+        """Writes the episode's policy calls and messages into its `EpisodeRecord`."""
         record = self.record
         completions = self.in_order()
         for completion in completions:

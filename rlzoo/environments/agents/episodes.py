@@ -1,4 +1,4 @@
-"""Runs an agent's episodes alongside the engine, and adds their calls to its running batch.
+"""Runs an agent's episodes alongside the engine, and feeds their requests into its batch.
 
 Agents run in threads, and report their requests and their end as events. Everything else happens in
 the thread that asks for more requests. That is the engine's thread, or with `max_staleness` the
@@ -28,9 +28,9 @@ from rlzoo.utils.ranks import rank_status
 
 Key = tuple[int, int]  # identifies a response: (request index, response index)
 
-# To form the same batches in every run, an engine waits for the next call of every agent. It waits
-# at most this long after the latest event, since an agent may hang, or wait for a lock that another
-# agent holds.
+# The engine waits for every agent's next request, so that batches are reproducible. It gives up
+# after this many seconds without any event, since an agent may hang or wait for another agent's
+# lock.
 PATIENCE_SECONDS = 2.0
 # The time between two checks for episodes that have exceeded their time limit.
 CHECK_SECONDS = 0.1
@@ -78,7 +78,7 @@ class Running:
 
 
 class AgentEpisodes:
-    """The agent episodes of one `Engine.generate` call, which is given them as `follow_ups`.
+    """Runs the agent episodes of one `Engine.generate` call, as its argument `follow_ups`.
 
     Args:
         episodes: the episodes by (request index, response index), in order.
@@ -107,14 +107,17 @@ class AgentEpisodes:
         self.records: dict[Key, EpisodeRecord] = {k: each.record for k, each in episodes.items()}
         self.queued = deque(Running(*item) for item in episodes.items())
         self.running: dict[str, Running] = {}  # keyed by each episode's API key
-        # The running episodes whose next call, or end, the engine should wait for.
+        # The running episodes for which the engine waits, until they send their next request or
+        # end.
         self.awaited: set[Running] = set()
         self.events: SimpleQueue[Event] = SimpleQueue()
-        # The calls that the engine has not taken yet.
+        # The agents' requests that have not been passed to the engine yet.
         self.new: list[tuple[Running, Sampling]] = []
-        # The calls that are being generated, by the engine's (request index, response index).
+        # The agents' requests that the engine is generating, keyed by (request index, response
+        # index).
         self.in_engine: dict[Key, tuple[Running, Sampling]] = {}
-        # The engine's indices of the answers that no later request has continued yet.
+        # Maps each answer that a later request may still continue to its (request index, response
+        # index) in the engine.
         self.continuable: dict[PolicyCall, Key] = {}
         self.num_requests = 0
         self.last_event = self.last_check = time.monotonic()
@@ -154,7 +157,7 @@ class AgentEpisodes:
         return bool(self.running or self.queued)
 
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
-        """Returns the agents' new calls as requests for the engine; see `FollowUps.take`."""
+        """Returns the agents' new requests for the engine to generate; see `FollowUps.take`."""
         self._wait(wait_for)
         return self._hand_over(share_prompts=self.notify is not None)
 
@@ -170,7 +173,7 @@ class AgentEpisodes:
         self._update(running)
 
     def responses(self) -> list[Response]:
-        """Returns each episode's sequences as one response. Call it after all have ended."""
+        """Returns the tokens of each episode as one response. All episodes must have ended."""
         return [record.merged.response for record in self.records.values()]
 
     def record(self, rollouts: Rollouts, keys: Sequence[Key] | None = None) -> None:
@@ -178,7 +181,7 @@ class AgentEpisodes:
         write_records(rollouts, [self.records[key] for key in keys])
 
     def _hand_over(self, share_prompts: bool) -> list[Request]:
-        """Converts the new calls to engine requests, in an order that is independent of timing.
+        """Converts the agents' new requests to engine requests, in a deterministic order.
 
         Args:
             share_prompts: whether adjacent calls that differ only in their seeds are merged into
@@ -226,7 +229,7 @@ class AgentEpisodes:
             timeout = CHECK_SECONDS
 
     def _has_parallel_calls(self) -> bool:
-        """Returns whether the agents' coroutines make more calls without waiting for a reply.
+        """Returns whether async agents send further requests before they get any reply.
 
         Such calls must join the same batch of the engine in every run, since the engine's rounding
         depends on the batch.
@@ -317,8 +320,8 @@ class AgentEpisodes:
         if now - self.last_check < CHECK_SECONDS or not self.events.empty():
             return
         self.last_check = now
-        # An agent's own work counts as progress, since it has a time limit. Waiting for the engine
-        # does not count, since it has no limit and may be a hang.
+        # Report progress while an agent runs its own code, which has a time limit. Do not report it
+        # while all agents wait for the engine, since that wait has no limit and may be a hang.
         if any(not running.episode.num_unanswered for running in self.running.values()):
             rank_status.record_progress()
         with SHARED:
@@ -340,8 +343,8 @@ class AgentEpisodes:
             found = (step.running.get(str(blocking_key)) for step in self.runner.open_episodes)
             blocking = [running for running in found if running and running.ending is None]
             if blocking and blocking[0] not in overdue:
-                # The overdue episodes are spared, since another episode is blocking their event
-                # loop.
+                # Do not stop the episodes that are over their time limit, since another episode is
+                # blocking their event loop.
                 return
             overdue = blocking
         for running in overdue:
@@ -373,7 +376,7 @@ class AgentEpisodes:
             running.result.cancel()
 
     def _update(self, running: Running) -> None:
-        """Updates an episode that has no unanswered call.
+        """Advances an episode once the policy has answered all of its requests.
 
         If its agent is still running, the engine will wait for the next call. Otherwise the
         episode's record is completed and passed on.
@@ -395,7 +398,7 @@ class AgentEpisodes:
         self._offer_room()
 
     def _pass_on(self, running: Running, response: Response, conversation: Conversation) -> None:
-        """Completes an episode's record, then calls `on_response`.
+        """Completes an episode's `EpisodeRecord`, then calls `on_response`.
 
         The record must be complete first, since another thread may score the episode at once.
         """

@@ -44,7 +44,7 @@ class Ending(NamedTuple):
 
 
 def write_outcome(record: EpisodeRecord, ending: Ending, name: str, refusal: str = "") -> None:
-    """Writes an episode's outcome into its record, which must already hold its calls.
+    """Writes how an agent ended into its `EpisodeRecord`, which must already hold the policy calls.
 
     An episode does not train if a service had an outage or if the agent never called the policy,
     since neither says anything about the policy. After any other error, and at a limit, the episode
@@ -113,7 +113,7 @@ def with_checked_value(ending: Ending) -> Ending:
 
 
 def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
-    """Returns whether `value` is a whole number above 1 that appears in the message.
+    """Returns whether `value` looks like the policy's answer: an integer above 1 in `message`.
 
     Such a number is above the usual range of rewards.
     """

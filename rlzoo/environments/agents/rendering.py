@@ -86,13 +86,15 @@ class Answer(NamedTuple):
     choice: Choice
     text: str  # the message's content, including any prefill and the stop string
     digest: bytes  # identifies the conversation that ends with this answer; see `Chat.digests`
-    history: bytes  # a digest of the text that the policy read, followed by its thoughts
+    # A hash of the prompt text plus the answer's thoughts. It shows whether a later request renders
+    # that history unchanged.
+    history: bytes
     history_length: int
     invalid_calls: int
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
-    """Returns the digest of a conversation, from its last message and the digest before it.
+    """Returns a conversation's hash, from its last message and the hash of all earlier ones.
 
     The digest ignores what frameworks tend to change: ids, JSON formatting, the spaces around an
     answer, and the form of its thoughts.
@@ -172,7 +174,7 @@ class Renderer:
     def continuation(
         self, chat: Chat, index: int, answer: Answer, last_token: int
     ) -> list[int] | None:
-        """Encodes the part of a chat that follows message `index`, the policy's own answer.
+        """Tokenizes the messages that follow the policy's earlier answer, message `index`.
 
         Returns:
             The tokens. The result is None if the template renders the earlier messages differently
@@ -186,8 +188,8 @@ class Renderer:
         before = self._for_template(chat.messages[: index + 1], chat)
         messages = self._for_template(chat.messages, chat)
         functions = called_functions(before[-1])
-        # The marker goes into the last tool call, since some templates drop the text next to a
-        # call.
+        # Insert the string PROBE to find where the answer ends in the rendered text. It goes into
+        # the last tool call if there is one, since some templates drop the text next to a call.
         if functions:
             functions[-1] = functions[-1] | {"arguments": {"end": PROBE}}
             marked = with_functions(before[-1], functions)
@@ -199,7 +201,8 @@ class Renderer:
         if not ends:
             return None
         start, end = min(ends)
-        # The end token that was found belongs to a later message, not to this answer.
+        # Give up if other text comes before the end token. That token then ends a later message,
+        # not this answer.
         if rest[:start].strip() and not functions:
             return None
         if last_token in self.stop_ids:
@@ -273,7 +276,8 @@ class Renderer:
             if tool_format.native:
                 written.append(message | {"name": name, "content": text})
                 continue
-            # Consecutive results share one message, so the previous one is replaced.
+            # Consecutive tool results share one message. So drop the last message, which is written
+            # again with the new result.
             if results:
                 written.pop()
             results.append((name, text))

@@ -36,8 +36,8 @@ CAPABILITY_VERSION = 0x20080522
 # The sandbox's root file system is mounted here, because this folder exists on every Linux.
 ROOT = "/proc"
 FOLDER = "/sandbox"  # the only folder that programs can write to
-# If root started the run, programs get user ids from this one on. No Linux distribution uses these
-# ids.
+# If root started the run, sandboxed programs get user ids starting at this number. No Linux
+# distribution uses these ids.
 FIRST_UID = 0x70000000
 DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 NOBODY = 65534
@@ -203,7 +203,8 @@ def mount_files(limits: Limits) -> None:
             continue
         os.makedirs(target)
         mount(path, target, None, BIND)
-        # The remount must keep these flags of the original mount, because they may not be removed.
+        # Read the flags of the original mount. The remount must repeat them, because it is not
+        # allowed to remove them.
         kept = os.statvfs(target).f_flag & 0xF
         mount("none", target, None, REMOUNT | BIND | READ_ONLY | NO_SUID | NO_DEVICES | kept)
     os.symlink(FOLDER, ROOT + "/dev/shm")
@@ -232,7 +233,8 @@ def limit_process(limits: Limits, memory: int) -> None:
     Without namespaces, a program may start no other process or thread, because nothing would end
     them.
     """
-    # One more, because the runner process also counts towards the limit.
+    # Allow one extra process, because the runner process that starts the program also counts
+    # towards the limit.
     processes = limits.processes + 1 if limits.isolation == "full" else 0
     for name, limit in {
         "CPU": math.ceil(limits.seconds),

@@ -57,7 +57,7 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     ]
 
     def rank(i: int) -> tuple[int, int]:
-        """Returns a sort key: how much block `i` looks like the program's last block."""
+        """Returns a sort key that is highest for the code block that ends the program."""
         if called:
             tested = defined[i] & {*called, "Solution"}
             # Imports do not count here, because a usage example may import the tested function.
@@ -149,7 +149,7 @@ def setup_code(row: Mapping[str, Any]) -> str:
 
 
 def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Iterator[Test]:
-    """Yields the tests in one cell of a data set.
+    """Parses the value of a data row's test column, and yields its tests.
 
     The cell holds `{"inputs": [...], "outputs": [...]}` with an optional `fn_name`, a list of
     `{"input": ..., "output": ...}`, a list of assert lines, or Python code. It may also hold the

@@ -43,7 +43,7 @@ COLUMNS = (
 )
 # The environment variables that programs inherit.
 VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")
-# Extra seconds in a worker's own time limit, beyond the limits that it enforces on programs.
+# A worker process gets this many seconds more than the time limits of the programs that it runs.
 SPARE_SECONDS = 5.0
 
 # Only one thread reads tests at a time. Reading lifts the process-wide limit on the digits of
@@ -91,8 +91,8 @@ class CodeReward:
     # The KiB that a program may print. This also limits the size of each file that it writes.
     output_kb: AtLeast1 = 1024
     files_mb: AtLeast1 = 16  # MiB that all files of a program may take together
-    # How many programs run at the same time. "auto" shares the machine's cores by
-    # `workers_for(processes)`.
+    # How many programs run at the same time. "auto" divides the machine's cores among its training
+    # processes; see `workers_for`.
     num_workers: Annotated[AtLeast1 | Literal["auto"], Effect.NOTHING] = "auto"
     # The number of training processes on each machine, which share its cores.
     processes: Annotated[AtLeast1, Effect.NOTHING] = 1

@@ -67,7 +67,8 @@ class Job(NamedTuple):
     program: str
     stdin: str
     call: str | None  # Python code that runs after the program
-    # Whether the expected value comes from JSON; see `canonical`.
+    # Whether the test's expected value comes from JSON, so that tuples must be compared as lists
+    # and keys as strings; see `canonical`.
     from_json: bool
     output_kb: int  # KiB that the program may print
     is_script: bool  # whether `call` is a test script, not an expression
@@ -77,7 +78,7 @@ class Outcome(NamedTuple):
     """The result of running a program once."""
 
     ended: bool  # whether the process exited by itself and without an error
-    # The CPU time, but at least the wall time divided by `MAX_SLOWDOWN`.
+    # The CPU time, or the wall time divided by `MAX_SLOWDOWN` if that is larger.
     seconds: float
     output: str
     error: str
@@ -123,7 +124,8 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
         error = last_error.decode(errors="replace")
         if status in (-signal.SIGXCPU, -signal.SIGKILL):
             error = f"over the limit of {limits.seconds:g} seconds"
-            # The CPU time by which the kernel enforces the limit may be ahead of the reported time.
+            # Count a killed program as having used its whole time limit. The reported CPU time may
+            # be lower than the one that the kernel enforced.
             used = max(used, limits.seconds)
         elif status < 0:
             error = signal.Signals(-status).name
@@ -203,13 +205,14 @@ def wait(child: int, seconds: float, errors: int) -> tuple[int, float, bytes]:
 
 
 def execute(job: Job, files: Sequence[int]) -> NoReturn:
-    """Runs a program as `__main__`, then `job.call`, whose value goes to the last of `files`."""
+    """Runs a program, then the test code `job.call`, whose result is written to `files[-1]`."""
     status = 1
     try:
         os.setsid()
-        # Unblock the stop signals, because `Process.terminate` in a program needs one of them.
+        # Unblock SIGTERM and the other stop signals, so that a program can use `Process.terminate`.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-        # Renumber the files from 0. Their present descriptors are higher, so none is overwritten.
+        # Move the files to the descriptors 0, 1, 2 and so on. Their current descriptors are higher,
+        # so none is overwritten.
         for number, file in enumerate(files):
             os.dup2(file, number)
         os.closerange(len(files), isolation.MAX_FILES * 64)
@@ -261,8 +264,8 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
         return PASSED
     code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
     result = canonical(eval(code, names), job.from_json)
-    # Skip the check if the test directly calls a function of the program. Parsing large arguments
-    # again would count towards the limits of a correct program.
+    # Skip `check_program_was_tested` if the test directly calls a function of the program. That
+    # check parses the arguments again, and large ones could push a correct program over its limits.
     function_name = call.partition("(")[0]
     if not callable(names.get(function_name)):
         check_program_was_tested(call, names)

@@ -43,7 +43,8 @@ class Test(NamedTuple):
     call: str | None
     # The expected output, or the expected value of `call` as serialized by `canonical`.
     expected: str
-    # Whether the expected value comes from JSON; see `rlzoo.rewards.code.runner.canonical`.
+    # Whether the expected value comes from JSON, so that tuples must be compared as lists and keys
+    # as strings; see `rlzoo.rewards.code.runner.canonical`.
     from_json: bool = False
     # Whether the expected value may be wrapped in a list, as some are in APPS and TACO.
     may_be_listed: bool = False
@@ -142,7 +143,8 @@ def grade(
         if outcome.ended and test.is_script and outcome.output.startswith(UNRUNNABLE):
             problem = f"test {number} {outcome.output[: len(UNRUNNABLE) + ERROR_CHARS]}"
             return json.dumps([None, problem]).encode()
-        # A call has no result if the program left through `os._exit`.
+        # If the program left through `os._exit`, it ended without writing the result of the test's
+        # call.
         has_result = outcome.ended and (test.call is None or outcome.output)
         problem = "wrong result" if has_result else "the program ended early"
         error = error or f"test {number}: {outcome.error or problem}"
@@ -168,7 +170,8 @@ def run(program: str, test: Test, limits: Limits) -> Outcome:
     """
     outcome = run_once(program, test, limits)
     is_killed = any(outcome.error == number.name for number in STOP_SIGNALS)
-    # `is_killed` is needed because the signal may reach the program before it reaches this worker.
+    # Also repeat the test if a stop signal killed the program, because this worker may not have
+    # received the signal yet.
     if take_stop_signals() or is_killed:
         return run_once(program, test, limits)
     return outcome

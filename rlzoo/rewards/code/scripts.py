@@ -142,7 +142,7 @@ def has_checks(tree: ast.Module) -> bool:
 
 
 def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a script's test functions and classes, with each test wrapped by `completed`."""
+    """Returns a script's test functions and classes, after wrapping each test in `completed`."""
     tests: dict[str, Any] = {}
     for name, value in members.items():
         if is_test_function(name, value):
@@ -219,7 +219,7 @@ def is_false(result: object) -> bool:
 
 
 def is_plain(test: Any) -> bool:
-    """Returns whether a test function or class can run without arguments from pytest."""
+    """Returns whether a test function or class can run without pytest's fixtures or parameters."""
     if not isinstance(test, type):
         return not needs_arguments(test)
     if issubclass(test, unittest.TestCase):

@@ -71,7 +71,8 @@ class ScriptPlugin:
             self.results.failures.append(excinfo.value)
 
     def pytest_runtest_makereport(self, call: "CallInfo[None]") -> Generator[None, Any, None]:
-        # Read the exception before the hook runs, because pytest replaces a function's SkipTest.
+        # Read the exception before pytest's own hook runs, because that hook replaces a SkipTest
+        # raised by a test function.
         raised = call.excinfo
         outcome = yield
         report = outcome.get_result()

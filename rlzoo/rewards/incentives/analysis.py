@@ -12,7 +12,8 @@ from rlzoo.rewards.incentives.phrases import Phrases
 from rlzoo.rewards.incentives.sample import WHOLE, Group, Response, Values
 from rlzoo.rewards.incentives.statistics import Grouping
 
-# The significance level: the probability that chance alone gives any finding.
+# The significance level: the allowed probability of reporting any correlation that is due to
+# chance.
 LEVEL = 0.05
 # At most this many behaviours are reported for one reward part.
 MAX_BEHAVIOURS = 3
@@ -20,8 +21,8 @@ MAX_BEHAVIOURS = 3
 MIN_CORRELATION = 0.2
 # Each behaviour after the first must explain at least this share of the reward part's variance.
 MIN_ADDED = 0.1
-# A behaviour ties with the best one if it leaves at most this many times as much variance
-# unexplained.
+# A behaviour ties with the best one if its unexplained variance is at most this factor times that
+# of the best.
 TIE = 1.1
 # A fit counts as exact if it leaves less than this share of the variance unexplained.
 EXACT = 1e-9
@@ -30,7 +31,8 @@ MAX_ALTERNATIVES = 2
 MAX_POINTS = 20
 # Each point of a curve averages about this many responses or more, if the sample has enough.
 MIN_POINT = 64
-# A trend is reported only if it is larger than this: absolute for a share, relative for a mean.
+# The smallest change of a behaviour over the run that is reported. It is an absolute change for a
+# share of responses, and a relative change for a mean.
 MIN_CHANGE = 0.01
 CAUTION = "These are correlations within groups, not proofs of a cause."
 
@@ -75,7 +77,7 @@ class Incentive(NamedTuple):
 
     @property
     def is_harmful(self) -> bool:
-        """Whether the part works against correctness, and no other parts outweigh it."""
+        """Whether this reward part favours wrong responses, and no other part outweighs it."""
         return self.accuracy == "lower" and self.is_advantaged and not self.is_outweighed
 
     @property
@@ -176,7 +178,7 @@ class Analysis:
         return self.incentives(choices)
 
     def test(self, behaviour: Behaviour) -> list[Incentive]:
-        """Returns an incentive for each part that favours or penalizes one given behaviour."""
+        """Tests one behaviour against each reward part, and returns the significant results."""
         choices = (self.choice(part, behaviour, num_tried=1) for part in self.scores)
         return self.incentives([choice for choice in choices if choice.p_value < self.level])
 
@@ -184,7 +186,7 @@ class Analysis:
         return behaviours.from_pattern(pattern, self.responses)
 
     def choice(self, part: str, behaviour: Behaviour, num_tried: int) -> Choice:
-        """Tests a behaviour against a part's scores.
+        """Tests whether a behaviour is correlated with the scores of a reward part.
 
         The p-value has Bonferroni's correction for all parts, behaviours and both directions.
         """
@@ -200,7 +202,8 @@ class Analysis:
         The first explains the most variance, the second the most of what remains, and so on.
         """
         scores = self.scores[part]
-        # Correctness is no useful finding for a part that only grades correctness.
+        # Add "is correct" as a candidate behaviour, except for a reward part that only grades
+        # correctness, where that finding would be trivial.
         if not self.is_verdict(part):
             measures = [self.correct, *measures]
         num_tried = len(measures) + phrases.num_tried + len(limits)
@@ -229,7 +232,7 @@ class Analysis:
         return sorted(incentives, key=lambda incentive: not incentive.is_harmful)
 
     def incentive(self, choice: Choice, level: float) -> Incentive:
-        """Adds the evidence to a chosen behaviour: accuracy, curve and examples.
+        """Builds an `Incentive` from a behaviour, with its accuracy, trend and examples.
 
         `level` is the significance level for the tests of whether such responses differ in accuracy
         and whether they become more common.
@@ -257,7 +260,7 @@ class Analysis:
         )
 
     def accuracy(self, values: Values, level: float) -> Literal["lower", "higher"] | None:
-        """Returns whether responses with higher `values` [N] have lower or higher accuracy.
+        """Returns whether responses with higher `values` [N] are more or less often correct.
 
         They are compared with the others of their groups. None means no significant difference.
         """

@@ -20,7 +20,10 @@ Pattern = str | re.Pattern[str] | Callable[[str], float]
 
 
 class Behaviour(NamedTuple):
-    """A feature of N responses. `more` and `less` complete the phrase "responses that ..."."""
+    """A numeric feature of N responses, such as their length.
+
+    `more` and `less` complete the phrase "responses that ...".
+    """
 
     # Behaviours of the same kind, such as length in tokens and in words, mean nearly the same.
     kind: str

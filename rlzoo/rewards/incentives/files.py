@@ -24,7 +24,9 @@ from rlzoo.rewards.incentives.sample import (
 
 # At most this many rollout files, one per step, are read.
 MAX_STEPS = 32
-ADDED = "added"  # the name of the column that stores `Rollouts.is_added`
+# The name of the column that flags responses added by the algorithm's `extend_rollouts`; see
+# `Rollouts.is_added`.
+ADDED = "added"
 REQUIRED = ("prompt_id", "question", "response", "reward", "verdict", "length", "truncated")
 OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by", ADDED)
 PART = "reward/"  # the prefix of the columns with the scores of reward parts
@@ -46,7 +48,7 @@ def step_files(run_dir: Path) -> dict[int, Path]:
 
 
 def own_mask(table: pyarrow.Table) -> NDArray[np.bool_]:
-    """Marks the policy's own responses, [N]: those that `extend_rollouts` did not add."""
+    """Returns an [N] mask of the responses that the algorithm's `extend_rollouts` did not add."""
     if ADDED not in table.column_names:
         return np.ones(len(table), bool)
     return ~np.array(table[ADDED].to_pylist(), bool)
@@ -111,7 +113,8 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
         is_counted &= ~table["truncated"].to_numpy()
     group_ids = table["prompt_id"].combine_chunks().dictionary_encode().indices.to_numpy()
     estimates = pc.utf8_length(table["response"]).to_numpy() // CHARACTERS_PER_TOKEN
-    # `length` counts only generated tokens. The estimate includes text that the policy only read.
+    # `length` counts only generated tokens. Use the estimate from the text if it is larger, since
+    # that includes tool results.
     sizes = np.maximum(table["length"].to_numpy(), estimates)
     groups = choose_groups(group_ids, sizes, is_counted, share)
     return [[to_response(x, step, parts) for x in table.take(rows).to_pylist()] for rows in groups]

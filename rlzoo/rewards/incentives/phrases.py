@@ -27,7 +27,8 @@ WORD = re.compile(r"\\?[^\W\d_]+|\d+|\S|\n")
 NUMBER = re.compile(r"\d+")
 # A pseudo-word that marks the beginning and the end of a response.
 EDGE = ""
-# The low bits of a key hold the index of a response. The other bits hold the hash of a phrase.
+# A 64-bit key packs a (phrase, response) pair. This many low bits hold the response's index, and
+# the rest hold the phrase's hash.
 RESPONSE_BITS = np.uint64(16)
 # The multiplier of the hash function. It is odd, and its bits are well mixed.
 MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
@@ -65,7 +66,7 @@ def encode(texts: Sequence[str], unit: Unit) -> list[Keys]:
 
 
 def phrase_hashes(units: Keys, size: int) -> Keys:
-    """Returns the hash of the phrase of `size` units that begins at each position."""
+    """Returns a hash for each n-gram of `units`, with n = `size`."""
     num_phrases = max(0, len(units) - size + 1)
     hashes = np.zeros(num_phrases, np.uint64)
     for offset in range(size):
@@ -75,7 +76,7 @@ def phrase_hashes(units: Keys, size: int) -> Keys:
 
 
 def count_block(units: Sequence[Keys], size: int, first: int) -> tuple[Keys, Indices]:
-    """Counts the (phrase, response) keys in the BLOCK responses from index `first` on."""
+    """Counts how often each phrase occurs in each of the BLOCK responses starting at `first`."""
     block = units[first : first + BLOCK]
     owners = np.repeat(np.arange(first, first + len(block), dtype=np.uint64), [*map(len, block)])
     hashes = phrase_hashes(np.concatenate(block), size)
@@ -86,7 +87,7 @@ def count_block(units: Sequence[Keys], size: int, first: int) -> tuple[Keys, Ind
 
 
 def count_phrases(units: Sequence[Keys], size: int) -> Counts:
-    """Counts the phrases of `size` units that occur in at least MIN_RESPONSES responses."""
+    """Counts the n-grams of length `size` that occur in at least MIN_RESPONSES responses."""
     blocks = [count_block(units, size, first) for first in range(0, len(units), BLOCK)]
     keys = np.concatenate([block_keys for block_keys, _ in blocks])
     order = np.argsort(keys)
@@ -136,7 +137,10 @@ class PhraseTable:
         return np.sqrt(squares)
 
     def best(self, scores: Values) -> Iterator[Behaviour]:
-        """Yields the phrases with the highest and lowest correlation with centred scores [N]."""
+        """Yields the phrases that correlate most, positively or negatively, with `scores` [N].
+
+        The scores must be centred within their groups.
+        """
         for is_count, norms in self.norms.items():
             products = self.entries(is_count) * scores[self.table.responses]
             varying = np.flatnonzero(norms)
@@ -196,7 +200,7 @@ class Phrases:
         self.num_tried = sum(map(np.count_nonzero, norms))
 
     def best(self, scores: Values) -> Iterator[Behaviour]:
-        """Yields the candidates for the strongest correlation with centred scores [N].
+        """Yields the phrases most correlated with `scores` [N], which are centred by group.
 
         Short phrases come first.
         """

@@ -179,7 +179,7 @@ def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> d
 def branch_command(
     run_dir: Path, settings: Mapping[str, Any], key: str, incentive: Incentive
 ) -> str:
-    """Returns a command that trains again with a part's weight set to 0.
+    """Returns a command that repeats the run with the weight of one reward part set to 0.
 
     The new run branches from a checkpoint before the part's behaviour became common.
     """
@@ -197,7 +197,10 @@ def override_text(path: str) -> str:
 
 
 def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
-    """Returns the last checkpoint before a behaviour had made half of its change, or None."""
+    """Returns the last checkpoint before a behaviour's curve is halfway through its change.
+
+    The result is None if there is no such checkpoint.
+    """
     distances = np.abs([point.mean - curve[0].mean for point in curve])
     halfway = curve[int(np.argmax(distances >= distances.max() / 2))].step
     limit = min(halfway, max(step_files(run_dir)))
@@ -208,7 +211,7 @@ def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
 
 
 def first_checkpoint(settings: Mapping[str, Any]) -> str | None:
-    """Returns the checkpoint from which the run started, if it is a branch of another run."""
+    """Returns the checkpoint of another run from which this run started, or None."""
     path = settings.get("ckpt_path")
     return None if path in ("last", "auto") else path
 
@@ -247,7 +250,7 @@ def shorten(text: str, limit: int = MAX_SHOWN) -> str:
 
 
 def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
-    """Describes how common the user's behaviour is, and how it relates to correctness."""
+    """Describes how common the behaviour that the user asked about is, and its accuracy."""
     if not behaviour.values.any() and behaviour.unit is None:
         return f"The sample has no responses that {behaviour.more}."
     accuracy = analysis.accuracy(behaviour.values, analysis.level / 2)

@@ -18,9 +18,10 @@ MAX_RESPONSES = 4096
 MAX_TOKENS = 4_000_000
 # Only this many responses of a group are used.
 MAX_GROUP = 16
-# The name that stands for the total reward, such as for a reward without separate parts.
+# The total reward is analysed under this name, for example if the reward has no separate parts.
 WHOLE = "reward"
-# An upper estimate, so that the number of tokens derived from a text is not too high.
+# Used to estimate a text's number of tokens. The value is deliberately high, so that the estimate
+# is not too large.
 CHARACTERS_PER_TOKEN = 8
 END_TOKEN = re.compile(r"(<[|\uff5c][^<>]*[|\uff5c]>|</s>|<eos>|<end_of_turn>)\s*\Z")
 
@@ -142,7 +143,7 @@ class Window:
 
 
 def count_tokens(group: Group) -> int:
-    """Counts a group's tokens, including an estimate of those that the policy only read."""
+    """Counts a group's tokens, including an estimate of unsampled ones such as tool results."""
     return sum(
         max(response.length, len(response.text) // CHARACTERS_PER_TOKEN) for response in group
     )

@@ -48,7 +48,7 @@ class Grouping:
         return float((x * y).sum() / norm) if norm else 0.0
 
     def p_value(self, x: Values, y: Values) -> float:
-        """Bounds the probability that x and y [N] are this positively correlated by chance.
+        """Returns an upper bound on the p-value of a positive correlation of x and y [N].
 
         Chance means that every order of y within a group is equally likely. The correlation in a
         group of n responses then has mean 0 and variance 1 / (n - 1), and is at most 1. Hoeffding's
@@ -70,7 +70,7 @@ class Grouping:
         return float(np.exp(-varies.sum() * bernoulli_kl(observed, expected)))
 
     def rise_p_value(self, values: Values) -> float:
-        """Returns the p-value for a rise of `values` [N] over the course of the sample.
+        """Returns the p-value for the hypothesis that `values` [N] rise during the run.
 
         It compares the last third of the groups with the first third.
         """

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 FIRST_LOOKS = (1, 2, 3, 4, 6, 8, 12, 16, 24)
 # After the early steps, the interval between analyses, in rollout steps.
 LOOK_EVERY = 16
-# One rollout step may fill this fraction of the window of recent groups.
+# The largest share of the sliding window of recent groups that a single rollout step may fill.
 STEP_SHARE = 1 / LOOK_EVERY
 
 log = logging.getLogger(__name__)
@@ -65,12 +65,15 @@ class IncentiveWatch:
         self.warn_once = WarnOnce(log)  # warns once for each reward part
 
     def add(self, rollouts: Rollouts) -> None:
-        """Adds some of a step's groups to the window, if reward and correctness can differ."""
+        """Stores some of a step's groups, unless the reward only reflects correctness."""
         if rollouts.judged.any() and (rollouts.parts or len(rollouts.rewards.unique()) > 2):
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
 
     def harmful(self, level: float = LEVEL) -> list[Incentive]:
-        """Returns the strongest harmful incentive of each part that has had no warning yet."""
+        """Finds the reward parts that favour wrong responses and have had no warning yet.
+
+        For each such part, it returns the strongest harmful `Incentive`.
+        """
         groups = [*self.window.groups]
         if not groups:
             return []
@@ -88,7 +91,9 @@ class IncentiveWatch:
         return [*incentives.values()]
 
     def check(self, rollouts: Rollouts, run_dir: Path | None = None) -> None:
-        """Records a rollout step after training on it, and warns once of each harmful part.
+        """Samples a finished rollout step, and warns if a reward part favours wrong responses.
+
+        Each part causes at most one warning.
 
         Args:
             run_dir: the run directory, which the warning names; None if the run writes no rollout

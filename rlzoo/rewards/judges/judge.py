@@ -80,10 +80,11 @@ SCORE = re.compile(
     r"|(?P<unclear>,\d| ?(?:[–-]|to) ?\d|[ *_)]{0,3}(?:[/⁄]|out of)))?",
     re.IGNORECASE,
 )
-# These characters mark a stated score, unlike a mention such as "a correct one would score 1".
+# These characters, as in "Score: 1", show that the judge gives a score. A mere mention, such as "a
+# correct one would score 1", has none of them.
 LABELLED = re.compile(r"[:=：\[]")
-# Matches the text before a score that is only mentioned: an open bracket, or a hypothetical such as
-# "would".
+# Matches the text before a score that the judge mentions but does not give: an open bracket, or a
+# word such as "would" or "if".
 REMARK = re.compile(
     r"\([^()]*$|\b(?:(?<!I )would|could|if|otherwise|instead of|rather than)\b[^.!?()]*$",
     re.IGNORECASE,
@@ -139,8 +140,8 @@ class Judge:
         check_template(self.template, self.required_fields, "instructions")
         self.limits = {"max_requests": self.max_requests, "max_tokens": self.max_tokens}
         self.folder = None if self.cache is None else Path(self.cache)
-        # The requests and tokens that the replies cached on disk have cost, by the name of the
-        # limit.
+        # The requests and tokens that were spent on the replies in the disk cache. The keys are
+        # "max_requests" and "max_tokens".
         self.stored: Counter[str] = Counter()
         # The requests and tokens that this rank has spent on new replies.
         self.used: Counter[str] = Counter()
@@ -152,7 +153,7 @@ class Judge:
 
     @cached_property
     def replies(self) -> dict[str, Reply]:
-        """The cached replies, by the hash of their request. This rank's file has precedence."""
+        """The cached replies by request hash. For duplicates, this rank's cache file wins."""
         replies = dict[str, Reply]()
         own = self.file
         files = sorted(self.folder.glob("*.jsonl")) if self.folder else []
@@ -454,7 +455,7 @@ def last_score(reply: str) -> re.Match[str] | None:
 
 
 def remarks_first(pattern: re.Pattern[str], reply: str) -> list[re.Match[str]]:
-    """Returns the matches of `pattern` in a reply, sorted so that the last one counts.
+    """Returns the regex matches in a judge's reply, with the judge's final decision last.
 
     A match that is only mentioned, in brackets or as a hypothetical, comes first. So it never
     overrides one that the judge states.

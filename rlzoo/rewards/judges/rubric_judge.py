@@ -50,8 +50,8 @@ class Criterion(NamedTuple):
     text: str
     points: float = 1.0  # negative if the criterion describes a fault
     unused: tuple[str, ...] = ()  # keys of the criterion that the judge does not use
-    # The unused keys that hold a number. It is filled only if the criterion has no key for its
-    # points.
+    # The criterion's unused keys whose values are numbers, and so may be meant as its points. Empty
+    # if the criterion already has a key for its points.
     unread_numbers: tuple[str, ...] = ()
 
 
@@ -106,7 +106,7 @@ class RubricJudge(Judge):
         )
 
     def check_keys(self, criterion: Criterion, prompt: Prompt) -> None:
-        """Warns of a criterion's unused keys. Raises a UserError if one may hold its points."""
+        """Warns of a rubric criterion's unused keys, or raises a UserError if one may be points."""
         origin = f"reward.parts.judge.column={self.column}: a criterion of the prompt {prompt.id}"
         if criterion.unread_numbers:
             raise UserError(

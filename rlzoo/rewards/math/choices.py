@@ -38,8 +38,8 @@ _CLAUSE_END = re.compile(rf"[,;] |\band$|{_CONJUNCTION}|(?={_THEREFORE})", re.I)
 _ADVERBS = r"(?: (?:\w+ly|also|indeed|thus|therefore|then|most|more)){0,2}"
 _BE = r"(?:is|are|was|(?:must|should|would|will|has to|seems to|appears to) be|seems)"
 
-# The following patterns match the text before an option's letter. They fail safely: if a pattern
-# that supports a choice is missing a word, no option is chosen.
+# The following patterns match the text before an option's letter. Their word lists may be
+# incomplete: an unknown wording only means that no option is chosen.
 _LINE_START = re.compile(r"(?:\A|\n)[-•#>+ \t]*(?:\d\d?[.)] )?\Z")
 _ANNOUNCES = re.compile(
     rf"(?:(?:^|{_THEREFORE} |\b(?:I|we)\b.{{0,15}})(?:choose|select|pick|(?:go|going) with)"
@@ -92,8 +92,8 @@ class Claim(IntEnum):
     """How strongly a clause supports a multiple-choice option, from weakest to strongest."""
 
     INCORRECT = 0  # "D is wrong"
-    NONE = 1  # "We can rule out D"
-    IMPLIED = 2  # "The mammal is B"
+    NONE = 1  # no support, as in "We can rule out D"
+    IMPLIED = 2  # implied support, as in "The mammal is B"
     CORRECT = 3  # "B is correct"
     CHOSEN = 4  # "I choose B"
 
@@ -103,13 +103,15 @@ class Mention(NamedTuple):
 
     letters: str
     before: str
-    # The text after the letter, without the option's own text if that follows.
+    # The text after the option's letter. If it begins with the option's text from the question,
+    # that is skipped.
     after: str
     begins_line: bool
     # Whether the letter is clearly an option, as in "(B)", "option B" and "B. whale". A bare letter
     # may be a variable.
     is_marked: bool
-    # Whether the letter is a label followed by text that is not recognized as that option's text.
+    # Whether a label such as "B." is followed by text that differs from that option's text in the
+    # question.
     has_other_text: bool
 
     @property
@@ -128,14 +130,14 @@ class Mention(NamedTuple):
 
     @property
     def answer(self) -> str:
-        """The mention as an answer: its letters, and any text that may name another option."""
+        """The letters as an answer string, with any following text that differs from the option."""
         if self.has_other_text and len(self.letters) == 1 and not _LETTER.search(self.rest):
             return f"({self.letters}){self.rest}"
         return ", ".join(self.letters)
 
 
 def stated_choice(text: str, question: Question) -> str | None:
-    """Returns the letters that a text chooses, or a letter with its text, or else None."""
+    """Returns the multiple-choice answer that a text gives, such as "B" or "(B) 12", or None."""
     mentions = [*_find_mentions(_without_markup(text), question.options)][-MAX_MENTIONS:]
     asked = _SENTENCE_END.split(question.stem.strip())[-1][-CONTEXT:]
     listed = _listed_indices(mentions)
@@ -147,7 +149,7 @@ def stated_choice(text: str, question: Question) -> str | None:
 
 
 def discusses_options(line: str, options: Options) -> bool:
-    """Returns whether a line's last number is part of a remark on an option, not a result."""
+    """Returns whether the last number in a line belongs to a remark on a multiple-choice option."""
     text = _without_markup(line)
     for mention in _find_mentions(text, options):
         is_last = not re.search(r"\d", mention.after[len(mention.rest) :])
@@ -157,7 +159,9 @@ def discusses_options(line: str, options: Options) -> bool:
 
 
 def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
-    """Returns the option with the last of the strongest claims that is not retracted.
+    """Returns the option that the text supports most strongly and does not retract.
+
+    Among equally strong claims, the last one wins.
 
     Several options that are only implied, or are called correct one after the other, form one
     answer with several letters.
@@ -179,19 +183,20 @@ def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
 
 
 def _adds_to_answer(mention: Mention, claim: Claim) -> bool:
-    """Returns whether a claim adds an option to an equally strong one, or else replaces it.
+    """Returns True if a mentioned option is chosen in addition to an earlier one, not instead.
 
     A correction is recognized by the other words that come before it.
     """
     if claim is not Claim.CORRECT:
-        # Joined letters are not added, because they may be as in "the others are A and C".
+        # An implied option is added only if it is a single letter. Several letters may be the
+        # rejected options, as in "the others are A and C".
         return claim is Claim.IMPLIED and len(mention.letters) == 1
     follows_verdict = re.search(rf"{CORRECT}\W+(?:and )?$", mention.before[-30:])
     return bool(mention.begins_line or follows_verdict or re.search(r" also| too", mention.rest))
 
 
 def _for_false_statement(claims: Sequence[tuple[Mention, Claim]]) -> list[tuple[Mention, Claim]]:
-    """Adjusts the claims for a question that asks which option is incorrect.
+    """Adjusts each option's support for a question that asks which option is incorrect.
 
     If exactly one option is called incorrect, that option is the choice.
     """
@@ -259,7 +264,7 @@ def _is_rejected(mention: Mention) -> bool:
 
 
 def _claim_by_position(mention: Mention, clause: str) -> Claim:
-    """Returns the claim for a letter that completes a statement, or begins or ends the text."""
+    """Rates the support for an option from where its letter stands in the sentence or text."""
     if not (mention.has_other_text or _ENDS_CLAUSE.match(mention.rest)):
         return Claim.NONE
     if _ANNOUNCES.search(clause):
@@ -305,7 +310,7 @@ def _clause_before(mention: Mention) -> str:
 
 
 def _listed_indices(mentions: Sequence[Mention]) -> set[int]:
-    """Returns the indices of the mentions that only list the options.
+    """Returns the indices of the option letters that only label items in a list of options.
 
     These begin lines in alphabetical order, whatever stands between those lines.
     """
@@ -374,8 +379,8 @@ def _read_mention(match: re.Match[str], option: str) -> tuple[Mention, int]:
     is_label = bool(match["close"] or has_period)
     has_other_text = is_label and not has_own_text and bool(_OTHER_TEXT.match(after))
     if has_other_text and option and begins_line and after[:2].islower():
-        # Lower-case text is a value only if it shares a word with the option. Otherwise it is a
-        # verb whose subject is the letter.
+        # Lower-case text after the letter counts as an answer only if it shares a word with the
+        # option. Otherwise it is a sentence about the option, with the letter as its subject.
         has_other_text = bool({*_tokens(option)} & {*_tokens(after)[:3]})
     is_marked = is_label or has_own_text or bool(match["noun"])
     return Mention(

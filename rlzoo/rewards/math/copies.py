@@ -148,7 +148,7 @@ def _values(text: str, attached_units: bool) -> str:
 
 
 def _allowed_forms(reference: str, values: str, answer: str) -> set[Form]:
-    """Returns the expressions that the reference answer allows, as canonical forms.
+    """Returns the canonical expressions that an answer may contain without counting as a copy.
 
     These are its values. An answer that has all of them may also end with another side of the
     reference answer, as `z = x+y` does for `x+y = z`.
@@ -174,7 +174,10 @@ def _new_equations(reference: str, answer: str) -> set[Form]:
 # Cached, because the responses of a group share their question.
 @lru_cache(maxsize=1024)
 def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
-    """Returns the forms of a question's expressions and their sides, except for its choices."""
+    """Returns a question's expressions in canonical form, except for its answer choices.
+
+    Each side of an equation is included too.
+    """
     expressions = _expressions(question)
     chooses = _CHOOSES.search(question) is not None
     is_listed = [i > 0 and chooses and _joins_items(x.before) for i, x in enumerate(expressions)]
@@ -189,7 +192,7 @@ def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
 
 
 def _forms_as_answers(texts: Iterable[str], attached_units: bool) -> frozenset[Form]:
-    """Returns the canonical forms that pieces of a question would have as answers."""
+    """Normalizes pieces of a question as if they were answers, and returns canonical forms."""
     answers = {*map(with_units, texts)}
     answers |= {_values(answer, attached_units) for answer in answers}
     return frozenset(_forms(x for answer in answers for x in _expressions(answer)))
@@ -272,7 +275,8 @@ def _is_math(token: re.Match[str]) -> bool:
         return False
     before = token.string[max(0, token.start() - 2) : token.start()]
     after = token.string[token.end() : token.end() + 3]
-    # A letter directly before a number or a word is a word and not a variable, as in "y 3 + 9".
+    # Next to an operator, letters are variables. Otherwise a letter directly before a number or a
+    # word is itself a word, like the Spanish "y" in "y 3 + 9".
     is_factor = re.search(r"[=<>_+*/^({-] ?$|[\d)}]$", before) or re.match(r" ?[=<>_+*/^-]", after)
     return bool(is_factor) or (len(text) == 1 and not re.match(r" \d| \w\w|:", after))
 

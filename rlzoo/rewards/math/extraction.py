@@ -28,8 +28,8 @@ from rlzoo.rewards.math.languages import (
 )
 from rlzoo.rewards.math.spelling import changes_number, unwrap_text
 
-# Without a box, only this many characters of a stated answer, or of the end of a response, are
-# read.
+# If a response has no \boxed answer, at most this many characters are read: of the answer that it
+# states, or else of its end.
 MAX_CHARS = 2000
 
 # The tags with which models mark their thinking. The sources are their chat templates, and the
@@ -106,7 +106,7 @@ def plain(text: str) -> str:
 
 def final_section(text: str) -> str:
     """Returns the text after a response's thinking, or the last `<answer>` element in it."""
-    # Remove the markers around an answer even if they stand inside a sentence.
+    # Remove wrapper tokens such as <response> or <|begin_of_solution|>, even inside a sentence.
     text = re.sub(_MARK, " ", plain(without_thoughts(text)))
     tag = last_tag(text)
     return text if tag is None else tag
@@ -118,7 +118,7 @@ def may_have_sections(text: str) -> bool:
 
 
 def without_thoughts(text: str) -> str:
-    """Returns the text after the model's last thinking, without the markers around it.
+    """Returns the text after the last thinking block, without wrapper tags such as <response>.
 
     The result is "" if the thinking never ends.
     """
@@ -179,16 +179,16 @@ _ALTERNATIVE = re.compile(
     r"\bor\b(?! {1,3}(?:rather|better|actually|more precisely|equivalently|in\b|as\b|approx|about))"
     r"[^\d.!?\n]*$|^[\s$]*/[\s$]*$"
 )
-# The next two patterns match the words after a boxed number. The caller writes 0 in place of the
-# number.
+# The next two patterns match words that change a boxed number, such as "or more" and "million".
+# They begin with 0, because the caller replaces the number by 0.
 _BOUND_OR_SCALE = re.compile(
     rf"0 +(?:{LETTER}{{1,12}} +)?(or (?:more|less)) *(?:です|입니다)? *(?:[.!\n]|$)"
     rf"|0 +((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}})"
 )
 _OTHER_INTEGER = re.compile(r"0 +or +\$?(-?\d+)\$? *(?:\.(?!\d)|[!\n]|$)")
 _NEW_QUESTION = re.compile(r"[?？]|\b(?:Question|Problem|Q)\b[\s\d*]{0,9}:")
-# Two boxes may belong together if they are at most _FAR characters apart. Below _NEAR, they need no
-# joining word. math-verify does the same.
+# Two \boxed values may form one answer if they are at most _FAR characters apart. If they are
+# closer than _NEAR, no word such as "and" is needed between them. math-verify does the same.
 _FAR = 70
 _NEAR = 10
 # Matches a percent sign or word after a box. The runs of spaces are bounded, because two unbounded
@@ -210,7 +210,7 @@ class Box(NamedTuple):
 
 
 def final_answers(text: str) -> tuple[str, ...]:
-    r"""Returns the possible readings of a text's boxed answer, or () if it has no closed box.
+    r"""Returns the possible interpretations of a text's boxed answer, or () if it has none.
 
     Boxes joined only by a comma, "and" or "or" are one answer with several parts. If other words
     stand between two nearby boxes, the second may belong to the first or replace it. One reading is
@@ -270,8 +270,8 @@ def _later_answer(rest: str, boxed: str) -> str | None:
         return None
     answer = statement.phrase.strip(" *")
     numbers = re.findall(r"\d+", answer.replace(",", ""))
-    # An answer with words may restate the box, as "2 hours" does for 120 minutes. So it counts only
-    # if a further calculation led to it.
+    # A later answer in words may only restate the boxed one, as "2 hours" restates 120 minutes. So
+    # it replaces the boxed answer only if a further calculation led to it.
     if PROSE.search(answer):
         has_work = re.search(r"\d", before) and re.fullmatch(r"\d+ [^\d]+", answer)
         answer = (statement.expression or "") if has_work else ""
@@ -381,7 +381,7 @@ def _translate_between(text: str) -> str:
 
 # Answers without a box
 
-# These three regular expressions have no groups, so that other patterns can include them.
+# NEGATION, CORRECT and INCORRECT have no capture groups, so that other patterns can include them.
 NEGATION = r"(?:\b(?:not|no|never|neither|nor|none|cannot)\b|n['’]t\b)"
 CORRECT = r"\b(?:correct|right|true|best)\b"
 INCORRECT = (
@@ -401,11 +401,12 @@ _STATED = re.compile(
     r"|\b(?:correct|right|best) (?:option|choice) is:?|####|答案(?:是|为|為)?[\s*]{0,3}[:：]?",
     re.IGNORECASE,
 )
-# Matches a sentence with two numbers, whose first is not the answer: 3天后还剩42个.
+# Matches a sentence with two numbers, in which the first is not the answer, such as 3天后还剩42个
+# ("after 3 days, 42 remain").
 _TWO_NUMBERS = rf"[ *]{{0,9}}\d{{1,9}} ?{LETTER}{{2}}[^\d\n.,。，]{{0,60}}\d"
-# Matches "the answer is" in other languages. It counts only if a value follows, or words without
-# any later number. Anything else may be a heading above the calculation, or a sentence that ends
-# with the result.
+# Matches "the answer is" in other languages. The phrase must be followed by a value, or by text
+# without any number. Otherwise it may be a heading above the calculation, or begin a sentence that
+# ends with the result.
 _STATED_ABROAD = re.compile(
     rf"{ANSWER}[\s*_]{{0,9}}(?:{IS}[ *]{{0,3}}[:：]?|[:：—](?!{_TWO_NUMBERS}))[*_]{{0,3}}"
     r"(?=[ *]{0,9}(?:[$\\(]|-?\d)(?![^\n=]{0,80}[-+*×·/x] ?\d[^\n=]{0,40}=)|\D{1,200}\Z"
@@ -453,8 +454,8 @@ _MATH = re.compile(
 )
 _HAS_NUMBER = re.compile(r"\d|^\$.|^\\[(\[]|[√π¼-¾⅐-⅞]")
 _PERCENT = re.compile(r"per ?cent|pct|%", re.IGNORECASE)
-# Matches a bare result after an equation, such as the last 7 in `3*4=12 12-5=7 7`. Three digits do
-# not count, because they may belong to the number before them: 10 000.
+# Matches a bare result after an equation, such as the last 7 in `3*4=12 12-5=7 7`. A three-digit
+# result does not match, because it may be a group of thousands, as in 10 000.
 _AFTER_EQUATION = re.compile(r"=[^=]*\d\s+(-?(?!\d{3}\b)\d+(?:\.\d+)?)$")
 # Matches a number and the thing that it counts: `10 rabbits`, `3 red apples`.
 _COUNT = (
@@ -562,7 +563,7 @@ def _read_statement(text: str) -> Statement | None:
 
 
 def _cut(text: str, boundary: re.Pattern[str]) -> str:
-    """Returns the text up to the first match of `boundary` outside of formulas and braces."""
+    """Cuts a text at the first match of the regex `boundary` outside formulas and braces."""
     for match in boundary.finditer(text):
         before = text[: match.start()]
         if before.strip() and _is_balanced(before):

@@ -95,8 +95,8 @@ _CONDITION = re.compile(
     r"|multiples?|divisible|powers?|roots?|times|twice|half|mod|odd|even|close|next)\b|[不非没]",
     re.IGNORECASE,
 )
-# Matches a sentence such as "The least odd n > 1 is 31", in which words of `_CONDITION` only
-# describe the value.
+# Matches a sentence such as "The least odd n > 1 is 31". Words like "least" and "odd" only describe
+# the value here, so the sentence can be reduced to its number.
 _NAMED_VALUE = re.compile(
     r"(?!.*\b(?:no|not|never|if|when|unless|except|at)\b)"
     r"(?:(?:[A-Za-z]+,? )?(?:[Tt]he|[Ll]east) (?:(?! is | are ).){1,80} (?:is|equals) ?"
@@ -243,14 +243,17 @@ def copies_question(question: str, reference: str, response: str) -> bool:
 def _grade_answer(
     wanted: str, answer: str, options: Options, compare: CompareExpressions
 ) -> Verdict:
-    """Returns the verdict on one possible reading of a response's answer."""
+    """Grades one candidate for a response's final answer against the reference answer."""
     answer = with_units(answer)
     verdict = _grade_choice(wanted, answer, options, compare) if options else None
     return _grade_value(wanted, answer, compare) if verdict is None else verdict
 
 
 def _grade_value(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
-    """Compares two answers as values, ignoring options. Both are normalized by `with_units`."""
+    """Compares two normalized answers by value, ignoring any multiple-choice options.
+
+    Both must be results of `with_units`.
+    """
     for pair in _with_scales(*_without_sentence(wanted, answer)):
         verdict = _compare_answers(*pair, compare)
         if verdict is Verdict.RIGHT:
@@ -261,7 +264,7 @@ def _grade_value(wanted: str, answer: str, compare: CompareExpressions) -> Verdi
 def _repeats_answer(
     wanted: str, response: str, options: Options, compare: CompareExpressions
 ) -> bool:
-    """Returns whether several joined boxes are all correct, as in "0.5 or 1/2".
+    """Returns whether a response boxes the correct answer in several forms, as "0.5 or 1/2".
 
     Such boxes restate one answer, and are not guesses.
     """
@@ -310,7 +313,7 @@ def unusable_reference(reference: str) -> str | None:
 
 
 def read_answers(wanted: str, response: str, question: str = "") -> tuple[str, ...]:
-    """Returns the possible readings of a response's final answer, or () if it has none.
+    """Returns the candidates for a response's final answer, or () if it has none.
 
     Args:
         wanted: the result of `read_reference_answer`. If it is an option's letter, the response is
@@ -343,7 +346,8 @@ def _read_letter_or_value(wanted: str, section: str, question: Question) -> str 
         if named_letters(phrase) or _named_option(phrase, options):
             return phrase
     lines = unlisted.strip().split("\n")
-    # The reference answer is none of the options, so the letters may number the parts of the task.
+    # The reference answer is none of the options, so the question's letters may label sub-questions
+    # rather than choices.
     if not _named_option(wanted, options):
         return stated_choice(lines[-1], question) or _read_value(wanted, section)
     is_remark = split_question(lines[-1]).options or discusses_options(lines[-1], options)
@@ -452,8 +456,8 @@ def _grade_choice(
         letters = _options_with_value(value, options, compare)
         if letters and chosen not in letters:
             return Verdict.WRONG
-        # Words after the letter only explain it. But a value that matches no option must be
-        # compared as a value.
+        # If words follow the chosen letter, they only explain it. If a value follows that matches
+        # no option, return None so that the caller compares the value itself.
         if not letters and not PROSE.search(finish(value)):
             return None
     if correct:
@@ -501,7 +505,7 @@ def _options_with_value(value: str, options: Options, compare: CompareExpression
 
 
 def _is_value_of(letter: str, value: str, options: Options, compare: CompareExpressions) -> bool:
-    """Returns whether a value equals the option `letter`, and no option with another text."""
+    """Returns whether a value equals option `letter`, and equals no option that differs from it."""
     if _grade_value(options[letter], value, compare) is not Verdict.RIGHT:
         return False  # Returning early avoids most of the comparisons below.
     return {options[x] for x in _options_with_value(value, options, compare)} == {options[letter]}
@@ -694,13 +698,16 @@ def _unconditional_sentence(text: str) -> re.Match[str] | None:
 
 
 def _may_state(wanted: str, answer: str) -> bool:
-    """Returns whether the reference is an unparsed sentence whose only number is `answer`."""
+    """Returns whether the reference answer is a sentence whose only number is `answer`."""
     sentence = _NUMBER_IN_WORDS.fullmatch(_as_plain_text(wanted))
     return sentence is not None and sentence[1] == answer and not _CONDITION.search(wanted)
 
 
 def _without_modulus(wanted: str, answer: str) -> tuple[str, str]:
-    """Removes a final "mod n" if both answers have the same one, or only `answer` has one."""
+    """Removes a final "mod n" from `answer`, and from the reference if it has the same one.
+
+    If the two moduli differ, both answers stay unchanged.
+    """
     moduli = _MODULUS.search(wanted), _MODULUS.search(answer)
     if moduli[1] is None or (moduli[0] and moduli[0][1] != moduli[1][1]):
         return wanted, answer
@@ -723,7 +730,8 @@ def _without_name(wanted: str, answer: str) -> tuple[str, str]:
         return wanted, answer
     name, _, value = wanted.rpartition("=")
     if value and _is_name(name) and not re.search(r"^\s*[-\d]|[-+*/^]", _outside_groups(name)):
-        # The test above keeps equations whole: the reference answer 2x + z = 1 does not equal 1.
+        # Only a plain name before "=" is removed. An equation such as 2x + z = 1 stays whole, and
+        # so does not equal 1.
         return value.strip(), answer
     name, _, value = answer.rpartition("=")
     return (wanted, value.strip()) if value and _is_name(name) else (wanted, answer)

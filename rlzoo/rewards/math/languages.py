@@ -159,7 +159,8 @@ _HAN_NUMERAL = re.compile(
     "零?[一二三四五六七八九]?"
 )
 
-# These two patterns match the end of a value with its unit, and the beginning of the next value.
+# _AFTER_VALUE matches the end of a value with its unit, and _BEFORE_VALUE the beginning of the next
+# value.
 _AFTER_VALUE = (
     rf"((?:[\d)}}\]$]|(?<![A-Za-z])[A-J])(?:[{UNSPACED}]{{1,3}}?|(?<=\d) {LETTER}{{3,20}})??,?)"
 )
@@ -171,7 +172,10 @@ _BEFORE_NUMBER = r"(?=[\s}]{0,3}(?:\$|\\\()?[-−]?\d)"
 
 
 def _between_values(words: str, english: str) -> list[tuple[str, str]]:
-    """Returns rules that translate a word between two values, or alone in `\\text{...}`."""
+    """Returns regex rules that translate a word, such as "or", that joins two values.
+
+    The word may also stand alone in `\\text{...}`.
+    """
     spaced = rf"(?:\s{{1,3}}{words}\s{{1,3}}|\s?(?=[{UNSPACED}]){words}\s?)"
     return [
         (rf"{_AFTER_VALUE}{spaced}{_BEFORE_VALUE}", rf"\1 {english} "),

@@ -18,8 +18,8 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.warn_once import WarnOnce
 
-# Only this many of a group's most frequent spellings may win the vote, because each is compared
-# with all other answers.
+# Only this many of a group's most frequent distinct answers may win the vote, because each
+# candidate is compared with all other answers.
 MAX_CANDIDATES = 8
 
 log = logging.getLogger(__name__)
@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 class Pair(NamedTuple):
     candidate: str
     answer: str
-    # Empty unless the question lists options, so that different groups can share the result of a
-    # comparison.
+    # The question, if it is multiple-choice. Otherwise it is left empty, so that different groups
+    # can share the result of a comparison.
     question: str
 
 
@@ -144,7 +144,7 @@ def may_win(answer: str | None, question: str = "") -> bool:
 
 
 def candidates(votes: Counter[str]) -> list[str]:
-    """Returns the spellings of answers that may win the vote, the most frequent first."""
+    """Returns the distinct answers that may win the vote, the most frequent first."""
     frequent = votes.most_common(MAX_CANDIDATES)
     is_decided = frequent and 2 * frequent[0][1] > votes.total()
     return [answer for answer, _ in frequent[: 1 if is_decided else None]]

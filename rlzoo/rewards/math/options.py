@@ -86,7 +86,7 @@ def stated_letters(statement: Statement | None) -> frozenset[str] | None:
 
 
 def without_listed_options(text: str) -> str:
-    """Blanks out the lines that only list options, except those that state a choice.
+    """Masks the lines that merely list multiple-choice options without choosing one.
 
     A list is two or more lines that begin with letters in alphabetical order.
     """

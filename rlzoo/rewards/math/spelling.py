@@ -141,7 +141,8 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         # Normalize the words and signs around a number.
         (r"\\equiv(?![a-z])", "="),
         (r"(?<=[\d)}\]])(?:and|or)(?=[-A-Z(\\\d])", ", "),
-        # Rename the argument of a constant function to x, because its name does not matter.
+        # Rewrite a constant function such as f(t) = 3 as f(x) = 3, because the name of its argument
+        # does not matter.
         (r"(?<![A-Za-z])([A-Za-z])\([a-z]\)(?=\s*=\s*-?[\d./]+(?![\w(^*/+-]))", r"\1(x)"),
         (r"^\s*=\s*", ""),
         (r"^(-?[0-9./]+)\s*=\s*([A-Za-z])$", r"\2=\1"),
@@ -326,8 +327,8 @@ _EVERYDAY = (
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
 _LOWER_CASE_UNITS = frozenset(map(str.lower, UNITS))
 _METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # matches units such as m^2 and m/s^2
-# These units are recognized even without a space before them. Others, as in 2nm and 3mg, may be
-# products of variables.
+# These units are recognized even directly after a number, as in 5km. Other units need a space,
+# because 2nm and 3mg may be products of variables.
 _ATTACHED = frozenset(
     "km cm mm kg mL ml ft lb lbs hr hrs min sec mph Hz kHz MHz GHz kJ kW MW kN eV kV MB GB".split()
 )

@@ -10,9 +10,10 @@ import re
 from rlzoo.rewards.math.languages import ENGLISH_SCALES, IS
 from rlzoo.rewards.math.spelling import UNITS, unwrap_text
 
-# This many characters before a symbol are read to classify it.
+# To decide whether a symbol is a unit or a variable, this many characters before it are read.
 CONTEXT = 60
-# This word replaces a name such as CO_2, because it does not change the number before it.
+# A name such as CO_2 is replaced by this harmless word, so that its digit is not read as a number
+# and the number before it keeps its meaning.
 NEUTRAL = "units"
 
 _UNIT_WORDS = (
@@ -42,7 +43,7 @@ _CHEMICAL = re.compile(r"[^A-Z]*[A-Z][^A-Z]*[A-Z].*|(?:[HNOFI]|Cl|Br)\D*[23]\D*"
 _FORMULA = re.compile(r"\$([^$\n]{1,200})\$|\\\(([^\n]{1,200}?)\\\)")
 _UNIT_SIGNS = re.compile(r"\\(?:cdot|[dt]?frac|[,;: ])|[/·{}~]")
 
-# These patterns match the end of the text before a symbol.
+# The next three patterns match what precedes a symbol: a value, a preposition, or "is".
 _AFTER_VALUE = re.compile(
     rf"(?:[\dπ¼-¾]|\\pi|\b(?:per|in|square|cubic|{'|'.join(ENGLISH_SCALES)})\b)"
     rf"(?:{_GAP}|{_UNIT}(?: {{0,2}}\^-?\d|[²³])?(?: {{0,2}}(?:[/·⋅*]|\\cdot))?)*+\Z"
@@ -68,7 +69,7 @@ def _follows(context: re.Pattern[str], symbol: re.Match[str]) -> bool:
 
 
 def _without_power(symbol: re.Match[str]) -> str:
-    """Removes the power of a unit. A single letter is a variable, unless it follows a value."""
+    """Turns `cm^2` into `cm`. A single letter counts as a unit only if it follows a value."""
     unit = symbol[1]
     may_be_variable = len(unit) == 1 or _follows(_AFTER_COPULA, symbol)
     return unit if not may_be_variable or _follows(_AFTER_VALUE, symbol) else symbol[0]
@@ -83,7 +84,7 @@ def _without_index(symbol: re.Match[str]) -> str:
 
 
 def _as_plain_unit(formula: re.Match[str]) -> str:
-    """Removes the dollar signs around a unit, because any formula counts as a value."""
+    """Removes the LaTeX dollar signs around a unit, so that it is not mistaken for an answer."""
     words = _UNIT_SIGNS.sub(" ", formula[1] or formula[2]).split()
     is_unit = all(re.fullmatch(_UNIT, word) for word in words)
     if words == [NEUTRAL] or (words and is_unit and _follows(_AFTER_VALUE, formula)):

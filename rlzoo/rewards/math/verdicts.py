@@ -120,13 +120,13 @@ def _equality(reference_answer: str, text: str, tolerance: Fraction, question: s
 
 
 def answer_read(reference_answer: str, text: str, question: str = "") -> str:
-    """Returns the first reading of the answer in `text`, or "" if it has no answer."""
+    """Returns the first candidate for the final answer in `text`, or "" if there is none."""
     answers = read_answers(read_reference_answer(reference_answer), text, question)
     return next(iter(answers), "").strip()
 
 
 def symbolic_verdict(reference_answer: str, text: str) -> Verdict:
-    """Grades with math-verify alone, skipping `verdict`'s comparison of texts and numbers."""
+    """Grades with math-verify alone, without first comparing the answers as text or numbers."""
     answer = normalise(answer_read("", text))
     return _compare_expressions(finish(read_reference_answer(reference_answer)), answer)
 
@@ -219,7 +219,7 @@ def _differ_at_a_point(wanted: Basic | str, answer: Basic | str) -> bool:
 
 
 def _are_far(wanted: Parsed, answer: Parsed) -> bool:
-    """Returns whether two numbers differ, though math-verify rounds both to nearly 0."""
+    """Returns whether two numbers differ relatively, even if math-verify rounds both to 0."""
     pair = [x for parsed in (wanted, answer) for x in parsed[:1] if isinstance(x, Expr)]
     if len(pair) < 2 or pair[0] == pair[1] or not all(x.is_number for x in pair):
         return False

@@ -19,8 +19,8 @@ from rlzoo.utils.values import AtLeast1
 # A response that equals no reference answer. It is used to test whether reference answers can be
 # parsed.
 NO_ANSWER = r"\boxed{\text{no answer at all}}"
-# If a prompt accepts several answers, a response gets the first of these verdicts that any of them
-# gives.
+# If a prompt has several accepted answers, a response is graded against each of them. It gets the
+# best verdict, in this order.
 PRECEDENCE = (Verdict.RIGHT, Verdict.WRONG, Verdict.UNVERIFIABLE)
 
 
@@ -151,7 +151,8 @@ class MathReward(VerifierPool):
     def __init__(self, *, wrong: Annotated[float, Effect.REWARDS] = 0.0, **pool: Any) -> None:
         super().__init__(**pool)
         self.wrong = wrong
-        # Caches one instance of each `Prompt.grader` class.
+        # Caches one instance of each class that grades the answers to a generated task
+        # (`Prompt.grader`).
         self.graders: dict[type[Any], Any] = {}
 
     def __call__(
@@ -208,8 +209,8 @@ class MathReward(VerifierPool):
             [prompts[i].tolerance for i, _ in pairs],
             [prompts[i].full_question for i, _ in pairs],
         )
-        # Maps each response to the index of its (response, accepted answer) pair with the best
-        # verdict.
+        # Each response was graded against every accepted answer. This maps the response to the
+        # index in `pairs` of its best result.
         best = dict[int, int]()
         for pair in sorted(range(len(pairs)), key=lambda pair: PRECEDENCE.index(verdicts[pair])):
             best.setdefault(pairs[pair][0], pair)
