@@ -255,9 +255,7 @@ def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_si
 
 
 def check_opening_tag(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a reward expects responses to begin with `<think>`, which is already in the
-    prompt.
-    """
+    """Warns if a reward expects responses to open with `<think>`, which the prompt has."""
     # `[think]` is a control that is as long as `<think>`. It shows whether a higher score is due to
     # the tag or only to the extra length.
     openings = ("", "[think]", "<think>")

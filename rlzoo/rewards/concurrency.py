@@ -57,7 +57,8 @@ class Calls:
     def abandon(self) -> None:
         """Cancels all reward calls that have begun. Does nothing in a background thread.
 
-        The exception is for a reward function that closes another reward and then uses it again.
+        A background thread is exempt because a reward function may close another reward and then
+        use it again.
         """
         if _began.get() is None:
             self.abandoned_at = time.monotonic_ns()

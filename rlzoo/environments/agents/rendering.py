@@ -94,7 +94,7 @@ class Answer(NamedTuple):
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
-    """Returns a conversation's hash, from its last message and the hash of all earlier ones.
+    """Returns a conversation's digest (hash), from its last message and the previous digest.
 
     The digest ignores what frameworks tend to change: ids, JSON formatting, the spaces around an
     answer, and the form of its thoughts.

@@ -149,7 +149,7 @@ def setup_code(row: Mapping[str, Any]) -> str:
 
 
 def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Iterator[Test]:
-    """Parses the value of a data row's test column, and yields its tests.
+    """Parses one row's cell in the data column that holds the tests, and yields them.
 
     The cell holds `{"inputs": [...], "outputs": [...]}` with an optional `fn_name`, a list of
     `{"input": ..., "output": ...}`, a list of assert lines, or Python code. It may also hold the

@@ -48,7 +48,7 @@ class Grouping:
         return float((x * y).sum() / norm) if norm else 0.0
 
     def p_value(self, x: Values, y: Values) -> float:
-        """Returns an upper bound on the p-value of a positive correlation of x and y [N].
+        """Bounds the p-value: how likely chance alone correlates x and y [N] this positively.
 
         Chance means that every order of y within a group is equally likely. The correlation in a
         group of n responses then has mean 0 and variance 1 / (n - 1), and is at most 1. Hoeffding's

@@ -150,8 +150,8 @@ def _values(text: str, attached_units: bool) -> str:
 def _allowed_forms(reference: str, values: str, answer: str) -> set[Form]:
     """Returns the canonical expressions that an answer may contain without counting as a copy.
 
-    These are its values. An answer that has all of them may also end with another side of the
-    reference answer, as `z = x+y` does for `x+y = z`.
+    These are the reference answer's values. An answer that has all of them may also end with
+    another side of the reference answer, as `z = x+y` does for `x+y = z`.
     """
     allowed = _forms(_expressions(values))
     if allowed <= _forms(_expressions(answer)):
