@@ -42,9 +42,9 @@ class Request(NamedTuple):
     # response. `token_ids` end with that response and the tool's reply to it, so the engine may be
     # able to reuse the response's KV cache.
     continues: tuple[int, int] | None = None
-    # Set if `token_ids` end with an unfinished response that this request continues. An engine that
-    # can resume that response's random number stream does so instead of using `seeds`. It then
-    # samples the same tokens as if the response had never been interrupted.
+    # Set if this request continues an unfinished response, whose tokens are at the end of
+    # `token_ids`. If the engine can, it resumes that response's random number generator instead of
+    # using `seeds`. It then samples the same tokens as if the response had never been interrupted.
     prefix: Prefix | None = None
     # The hash of the prompt's images; see `Prompt`. An engine may reuse its cache for the same
     # tokens only if this hash is the same too.
@@ -63,9 +63,11 @@ class Response(NamedTuple):
     logprobs: Tensor  # [L] float32 nats, of the sampled tokens after temperature
     # Whether the token limit or an interruption (see `FollowUps`) cut the response off.
     truncated: bool
-    # The number of tokens whose sampling was so close that rounding may have changed the token.
+    # The number of tokens that were sampled in a near tie, where a rounding error could have
+    # selected another token.
     near_ties: int
-    # Extra per-token values, each [L], by the name of the field of `Rollouts` that they fill.
+    # Extra values with one entry per token. Each key is the name of the `Rollouts` field that
+    # receives the values.
     per_token: Mapping[str, Tensor] = {}
 
 
@@ -173,7 +175,7 @@ class FollowUps(Protocol):
 
 
 def is_interruptible(follow_ups: FollowUps | None) -> bool:
-    """Returns whether the caller may interrupt a `generate` call that has these follow-ups."""
+    """Returns whether the caller may stop generation early, through `follow_ups`."""
     return hasattr(follow_ups, "is_interrupted")
 
 
@@ -262,13 +264,14 @@ class Responses:
         self.on_response = on_response or (lambda request, index, response: None)
 
     def add(self, request: int, index: int, response: Response) -> None:
-        # Higher indices belong to follow-up requests, whose responses `generate` does not return.
+        # Only responses to the initial requests are stored. Higher indices belong to requests added
+        # during generation, such as later turns, whose responses `generate` does not return.
         if request < len(self.sizes):
             self.finished[request][index] = response
         self.on_response(request, index, response)
 
     def groups(self) -> list[list[Response]]:
-        """Returns the responses grouped by request, without those to follow-up requests.
+        """Returns the responses to the initial requests, grouped by request.
 
         Raises a KeyError if a response is missing.
         """
@@ -319,8 +322,8 @@ class BaseEngine:
     ) -> list[list[Response]]:
         check_version(self, expected_version)
         responses = Responses(requests, on_response)
-        # The argument is omitted if it is None, since a subclass that does not support follow-ups
-        # has no such parameter.
+        # `follow_ups` is passed on only if it is given, because subclasses that take no further
+        # requests during generation lack that parameter.
         further = () if follow_ups is None else (follow_ups,)
         self.sample_responses(requests, params, responses.add, *further)
         return responses.incomplete_groups() if is_interrupted(follow_ups) else responses.groups()

@@ -72,7 +72,7 @@ class StopSearch:
         self.tail = b""
 
     def add(self, token_ids: Sequence[int]) -> int | None:
-        """Appends tokens; returns how many of them it takes to complete a stop string.
+        """Appends tokens; if they complete a stop string, returns how many of them that took.
 
         The result is None if they complete no stop string.
         """

@@ -42,10 +42,11 @@ from rlzoo.types import BatchRow, collate
 
 log = logging.getLogger(__name__)
 
-# The measured pass has this many rows. With a single row, some reshapes would not copy their input.
+# The batch size of the pass that measures activation memory. With a batch of one, some reshapes
+# would not copy their input, and so would take less memory.
 ROWS = 2
-# The most tensor operations in a measured pass, which take about a second. Layers that loop over
-# tokens exceed it, and are measured with shorter rows.
+# The limit on tensor operations in one measuring pass; this many take about a second. A model whose
+# layers loop over tokens exceeds the limit, and is measured on shorter sequences.
 MAX_OPERATIONS = 20_000
 # Rows are never shortened to fewer tokens than this.
 SHORT_ROW = 64
@@ -64,7 +65,8 @@ class Layers:
     # The LoRA settings, which are only used if the `Setting` has adapters.
     lora: Mapping[str, Any] = field(compare=False)
     has_remote_code: bool = False
-    # False for a run that was started with an older rlzoo version, which did not fuse these norms.
+    # False for a run that was started with an older rlzoo version, which did not fuse bfloat16 RMS
+    # norms.
     fuses_bfloat16_norms: bool = True
 
 
@@ -132,8 +134,8 @@ def as_llama(layers: Layers) -> Layers:
         num_attention_heads=1,
         max_position_embeddings=2 * layers.longest,
     )
-    # Set after construction, because the constructor requires a width that is divisible by the
-    # number of heads.
+    # The sizes are set after construction, because the config's constructor would refuse a hidden
+    # size that is not divisible by the number of heads.
     config.update(
         {
             "hidden_size": shape.width,
@@ -191,7 +193,8 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
             attn_implementation=attention,
             trust_remote_code=layers.has_remote_code,
         )
-    # With the compute dtype "half", all weights are converted after loading, so none stays float32.
+    # Some weights stay in float32, except with the compute dtype "half", which converts all weights
+    # after loading.
     if setting.compute_dtype != "half":
         keep_in_float32(model)
     freeze_other_modalities(model)
@@ -243,7 +246,7 @@ def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
 
 @contextmanager
 def fast_paths(model: PreTrainedModel, setting: Setting) -> Iterator[None]:
-    """Enables, inside the context, the paths of `rlzoo.models.fast_paths` that affect memory."""
+    """Temporarily turns on those optimizations of `rlzoo.models.fast_paths` that affect memory."""
     has_cpu_paths = setting.device == "cpu" and setting.linear_bytes == 2 and is_wide(model)
     use_block_attention(model, has_cpu_paths)
     with ExitStack() as stack:

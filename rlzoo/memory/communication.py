@@ -20,15 +20,17 @@ HOST_BANDWIDTH = 10e9
 # The assumed latency, in seconds, of an all-reduce of a few bytes within a machine.
 NVLINK_LATENCY = 8e-6
 PCIE_LATENCY = 25e-6
-# DDP and FSDP overlap communication with computation. This share of whichever is shorter is assumed
-# to be hidden. DeepSpeed hides nothing, because `rlzoo.DeepSpeed` turns `overlap_comm` off.
+# DDP and FSDP overlap communication with computation. The estimate assumes that this fraction of
+# the shorter of the two takes no extra time. With DeepSpeed nothing overlaps, because
+# `rlzoo.DeepSpeed` turns `overlap_comm` off.
 OVERLAP = 0.8
 
 
 class Traffic(NamedTuple):
     """Bytes that a trainer gathers or scatters over all ranks. An all-reduce counts twice."""
 
-    # The bytes for the forward pass of each microbatch, and for each weight sync.
+    # The bytes exchanged in each microbatch's forward pass. Sending the weights to the inference
+    # engine exchanges the same amount.
     forward: float = 0
     backward: float = 0  # bytes for the backward pass of each microbatch
     update: float = 0  # bytes for each optimizer step

@@ -1,4 +1,7 @@
-"""Speeds up a measurement by running only one layer of each kind, and extrapolating to the rest."""
+"""Speeds up measuring activation memory by running only one model layer of each kind.
+
+The result is extrapolated to the other layers.
+"""
 
 from collections import Counter
 from collections.abc import Hashable, Iterator
@@ -49,7 +52,8 @@ class DistinctLayers:
         """Makes each repeated layer return the output of the layer before it."""
         for i in self.twins:
             self.layers[i].forward = lambda *_, **__: self.output
-            # Evaluation mode keeps gradient checkpointing away from the skipped layer.
+            # The skipped layer is put in evaluation mode, so that gradient checkpointing does not
+            # apply to it.
             self.layers[i].eval()
 
     @contextmanager

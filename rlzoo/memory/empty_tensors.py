@@ -142,7 +142,7 @@ def without_values(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> An
 
 
 def chooses_last(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Returns whether a call of one of `CHOICES` works along the last dimension."""
+    """Returns whether a `topk` or `sort` call operates on the last dimension."""
     names = [argument.name for argument in func._schema.arguments]
     dim = (dict(zip(names, args, strict=False)) | kwargs).get("dim", -1)
     return dim in (-1, args[0].ndim - 1)

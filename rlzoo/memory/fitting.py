@@ -1,4 +1,4 @@
-"""Finds settings that fit into memory, for a run that is too large and for an engine on its own."""
+"""Finds settings that fit into memory, for too large a run or for an engine without a trainer."""
 
 from collections.abc import Iterator
 from typing import Any, Literal
@@ -178,7 +178,8 @@ def resolve_engine_auto(cfg: Node) -> None:
         free -= SLACK["cpu"] * total
     room = free - SLACK[device] * total - CONTEXT[device]
     takes_vllm = why_not_vllm(cfg["trainer"]["accelerator"]) is None
-    # Resolves the settings of both engines between which engine=auto chooses.
+    # engine=auto may choose vLLM or transformers, so the settings of both are resolved where vLLM
+    # can run.
     for vllm in (True, False) if takes_vllm else (False,):
         engine = engine_memory(cfg["engine"], hardware, shape, setting, longest, vllm=vllm)
         rows = int((room - engine.fixed) // engine.row) if engine.row else MAX_ROWS

@@ -1,4 +1,4 @@
-"""Forecasts the device memory of a run before it starts; see formulas.py and activations.py.
+"""Estimates a run's device memory before the run starts; see formulas.py and activations.py.
 
 The forecast replaces `auto` in `algo.tokens_per_microbatch`, `engine.gpu_memory_share`,
 `engine.max_rows` and `model.gradient_checkpointing`, decides `offload_trainer=auto`, and refuses a
@@ -33,18 +33,20 @@ from rlzoo.utils.values import value_at
 FILE = "forecast.json"
 # The most tokens in an automatic microbatch, by device type. Larger microbatches are not faster.
 MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}
-# The same limit for a wide model on a CPU, whose caches favour small microbatches.
+# The most tokens in an automatic microbatch for a model with a large hidden size on a CPU, whose
+# caches favour small microbatches.
 WIDE_CPU_TOKENS = 2_048
 # A microbatch with this many tokens is enough to keep a GPU busy.
 ENOUGH_TOKENS = 8_192
-# A sharded trainer goes without gradient checkpointing only if this share of the memory then stays
-# free. It needs this margin because its ranks cannot repeat a pass that has run out of memory.
+# With sharding, gradient checkpointing is turned off only if this fraction of the memory still
+# stays free. The margin is needed because sharded ranks cannot retry a pass that has run out of
+# memory.
 FREE_SHARE = 0.2
 # The tokens of an automatic microbatch are a multiple of this number.
 TOKENS_STEP = 1_024
 # The most responses that engine=transformers decodes at once. More are not faster.
 MAX_ROWS = 1_024
-# Parts of the forecast with fewer bytes than this are not printed.
+# Items of the memory estimate that are smaller than this many bytes are not printed.
 MIN_PART = 5e7
 # A CPU run is refused if it needs more than this multiple of the machine's memory. Up to that, it
 # may swap.
@@ -62,7 +64,10 @@ NAMES = {
 
 
 class Forecast(NamedTuple):
-    """The estimated memory of a rank's device by phase and part, and the values for `auto`."""
+    """A run's estimated memory per device, and the values chosen for its `auto` settings.
+
+    The memory is given by phase, such as training or sampling, and by part within each phase.
+    """
 
     inputs: MemoryInputs
     tokens: int  # tokens per microbatch
@@ -77,7 +82,9 @@ class Forecast(NamedTuple):
     # The times with and without `offload_trainer`, if the run fits both ways and they were
     # compared.
     offload_times: OffloadTimes | None = None
-    layout_line: str = ""  # For `plan=`: what `auto` has chosen, and why.
+    # The line that `plan=` prints: which strategy and tensor parallelism `auto` has chosen, and
+    # why.
+    layout_line: str = ""
 
     @property
     def cache(self) -> float:
@@ -92,7 +99,7 @@ class Forecast(NamedTuple):
 
     @property
     def phases(self) -> dict[str, float]:
-        """The total bytes of each phase that the run has."""
+        """The total bytes needed in each phase of the run, such as training or sampling."""
         return {name: sum(parts.values()) for name in PHASES if (parts := getattr(self, name))}
 
 
@@ -105,7 +112,7 @@ def largest_microbatch(inputs: MemoryInputs, tokens: int) -> int:
 
 
 def forecast_memory(inputs: MemoryInputs) -> Forecast:
-    """Forecasts a run's memory, and decides `offload_trainer=auto`.
+    """Estimates a run's memory, and decides `offload_trainer=auto`.
 
     The trainer is offloaded if the run fits only that way, or if vLLM's larger cache saves clearly
     more time than moving the trainer costs.
@@ -138,7 +145,7 @@ def offloading_seconds(forecast: Forecast) -> float:
 
 
 def generation_seconds(forecast: Forecast, work: GenerationWork, gpu: Gpu) -> float:
-    """Returns vLLM's estimated seconds of generation, with the cache that a forecast gives it."""
+    """Returns vLLM's estimated seconds of generation, given the KV cache size in `forecast`."""
     engine = forecast.inputs.engine
     return decoding_seconds(
         work,
@@ -151,7 +158,7 @@ def generation_seconds(forecast: Forecast, work: GenerationWork, gpu: Gpu) -> fl
 
 
 def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
-    """Forecasts each phase of a run; `auto` becomes the largest value that fits."""
+    """Estimates the memory of each phase of a run, choosing the largest `auto` values that fit."""
     inputs = resolve_recompute(inputs)
     shape = inputs.shape
     setting = inputs.setting
@@ -166,8 +173,8 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
     resident = rest - offloaded + (engine.shared if offloads else 0)
-    # With offloading, the weights from host memory pass through the engine's working memory, which
-    # a prefill needs only later. So these bytes are not counted twice.
+    # With the trainer offloaded, a weight sync can use the engine's working memory, which is idle
+    # until the next prefill. `lent` is that overlap, which must not be counted twice.
     lent = min(engine.work, ENGINE_WORK, parameter) if offloads else 0
     available = tensor_bytes(inputs) - resident - (parameter - lent) - concurrent
     share = engine.share
@@ -237,8 +244,9 @@ def resolve_recompute(inputs: MemoryInputs) -> MemoryInputs:
     )
     if not fits_training(without, largest_microbatch(inputs, inputs.tokens or ENOUGH_TOKENS)):
         return inputs
-    # Shards are exchanged for each microbatch. Over a slow link, the smaller microbatches without
-    # checkpointing can therefore cost more time than checkpointing does.
+    # With sharding, the faster of the two options is chosen. Turning checkpointing off means
+    # smaller microbatches, and each microbatch exchanges shards, which can cost more time than
+    # checkpointing on a slow link.
     if is_sharded and inputs.gpu is not None:
         return min(without, inputs, key=token_seconds)
     return without
@@ -255,7 +263,8 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
     """Returns whether microbatches of `tokens` tokens fit into memory."""
     engine = inputs.engine
     engine_bytes = engine.asleep
-    # An engine that stays awake keeps its configured size during training, or else its minimum.
+    # An engine that does not free its memory during training takes its configured size. If no size
+    # is configured, its minimum is assumed.
     if not engine.sleeps:
         engine_bytes = engine.fixed + (engine.rows or 1) * engine.row if engine.host is None else 0
         if engine.share is not None:
@@ -366,7 +375,7 @@ def offload_times_note(times: OffloadTimes) -> str:
 
 
 def queue_note(inputs: MemoryInputs) -> str:
-    """Returns a log note on the host memory for responses to later rollout steps, or "".
+    """Returns a log note on the host memory of responses generated ahead of training, or "".
 
     The note is left out if that memory is negligible.
     """
@@ -379,7 +388,7 @@ def queue_note(inputs: MemoryInputs) -> str:
 
 
 def average_note(inputs: MemoryInputs) -> str:
-    """Returns a log note on the host memory of an averaged teacher, or "" if negligible."""
+    """Returns a log note on the host memory of a moving-average teacher, or "" if negligible."""
     size = formulas.host_average(inputs.shape, inputs.setting)
     if size < MIN_PART:
         return ""
@@ -390,7 +399,7 @@ def average_note(inputs: MemoryInputs) -> str:
 
 
 def quantization_note(inputs: MemoryInputs) -> str:
-    """Returns a log note if the trainer has 4 bits but the engine's copy does not, else ""."""
+    """Returns a log note if the trainer's weights are 4-bit but the engine's are not, else ""."""
     engine = inputs.engine
     is_whole = engine.parallel * engine.weights >= 2 * inputs.shape.parameters
     if not (inputs.setting.quantized and is_whole):
@@ -402,7 +411,7 @@ def quantization_note(inputs: MemoryInputs) -> str:
 
 
 def assumptions(inputs: MemoryInputs) -> list[str]:
-    """Lists the assumptions that a forecast makes about things it does not know."""
+    """Lists what the memory estimate had to assume because it is unknown."""
     applies = {
         UNKNOWN_OPTIMIZER: inputs.is_estimate,
         UNKNOWN_LAYERS: not inputs.activations.is_measured,
@@ -412,7 +421,7 @@ def assumptions(inputs: MemoryInputs) -> list[str]:
 
 
 def forecast_line(forecast: Forecast) -> str:
-    """Formats the forecast as one line for the log."""
+    """Formats the memory estimate as one line for the log."""
     inputs = forecast.inputs
     phases = forecast.phases
     device = "GPU" if inputs.setting.device == "cuda" else "process"
@@ -441,7 +450,7 @@ def forecast_line(forecast: Forecast) -> str:
 def write_forecast(
     forecast: Forecast, run_dir: Path, measured: Mapping[str, float] | None = None
 ) -> None:
-    """Writes `forecast.json`: bytes by phase and part, and the measured ones once they exist."""
+    """Writes the memory estimate to `forecast.json`, with the measured bytes once they exist."""
     content = {
         "device": forecast.inputs.setting.device,
         "bytes_of_a_device": forecast.inputs.total,
@@ -456,7 +465,7 @@ def write_forecast(
 
 
 def measured_line(forecast: Forecast, measured: Mapping[str, float]) -> str:
-    """Compares the memory of the first rollout step with the forecast, in one line.
+    """Returns a log line that compares the first rollout step's memory with the estimate.
 
     On a CPU, a process returns no memory to the system, so the peak of a phase includes that of
     earlier phases. Only the phase with the largest forecast is compared there.

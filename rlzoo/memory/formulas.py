@@ -27,7 +27,8 @@ from rlzoo.engines.transformers.states import num_layers_without_keys, state_ele
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 
 ComputeDtype = Literal["float32", "autocast", "half"]
-Sharding = Literal["ddp", "fsdp", "zero1", "zero2", "zero3"]  # "ddp" includes a single rank.
+# How the trainer is sharded over the ranks. A run with a single rank counts as "ddp".
+Sharding = Literal["ddp", "fsdp", "zero1", "zero2", "zero3"]
 PARTS = ("weights", "gradients", "optimizer")
 # The number of elements that DeepSpeed exchanges at once by default.
 BUCKET = 500_000_000
@@ -70,7 +71,7 @@ class Shape(NamedTuple):
         return self.used_by(1)
 
     def used_by(self, tokens: float) -> float:
-        """Returns the expected number of parameters that any of `tokens` tokens uses.
+        """Returns the expected number of parameters that a batch of `tokens` tokens uses.
 
         Each token is assumed to choose its experts at random.
         """
@@ -220,7 +221,7 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
 
 
 def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
-    """Returns the bytes, beyond `head`, for a divergence between policy and teacher.
+    """Returns the extra bytes, on top of `head`, for computing a policy-teacher divergence.
 
     These are further tiles, the hidden states of both models, the float32 sum of the head's
     gradients, and the heads that are gathered or cast as a whole.
@@ -257,7 +258,10 @@ def exchange(shape: Shape, setting: Setting) -> float:
 
 
 def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> dict[str, float]:
-    """Returns the peak bytes by part in an update of several microbatches of `tokens` each."""
+    """Returns the peak bytes of an optimizer step, split into weights, activations and so on.
+
+    The step has several microbatches of `tokens` tokens each.
+    """
     parts = module_states(shape, setting) | frozen_models(shape, setting)
     parts["casts"] = setting.models * casts(shape, setting)
     parts["exchange"] = setting.models * exchange(shape, setting)
@@ -372,7 +376,8 @@ def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     They take a forward pass without gradients, and tiles of logits.
     """
     tiles = TILES * TILE[setting.device]
-    # Without a backward pass, only one layer's casts exist at once, as with gradient checkpointing.
+    # This pass has no backward, so only one layer's bfloat16 weight copies exist at a time.
+    # `recompute=True` gives the same count.
     copies = casts(shape, setting._replace(recompute=True))
     return tokens * (layers.peak + 2 * 4 * shape.width) + copies + tiles
 

@@ -1,4 +1,4 @@
-"""Makes tensors without values take the memory that they would on a GPU, though they run on a CPU.
+"""Simulates a GPU's memory use for shape-only tensors, although the code runs on a CPU.
 
 A GPU differs in the operations that autocast computes in float32, and in its fused kernels for RMS
 norms and attention. `python -m tests.simulated_gpu.activations` checks this module.

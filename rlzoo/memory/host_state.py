@@ -74,7 +74,7 @@ class HostState:
 
 
 def stand_in(tensor: Tensor, host: Tensor) -> Tensor:
-    """Returns the object that replaces a tensor in its holder while its data is in host memory."""
+    """Returns the placeholder that a module or optimizer holds while a tensor is offloaded."""
     if not isinstance(tensor, nn.Parameter):
         return host
     parameter = nn.Parameter(host, tensor.requires_grad)
@@ -97,7 +97,7 @@ def holders(
 
 
 def gpu_tensors(holders: Iterable[MutableMapping[str, Any]]) -> dict[Tensor, list[Slot]]:
-    """Maps each tensor on a GPU to the slots that hold it.
+    """Maps each GPU tensor to the dictionary entries of modules and optimizers that hold it.
 
     Tensor subclasses whose data is in inner tensors, such as quantized ones, are left out.
     """

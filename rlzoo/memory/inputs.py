@@ -1,4 +1,4 @@
-"""Collects the inputs of the memory forecast from a workload and its model."""
+"""Collects the sizes and settings from which a run's memory is estimated."""
 
 import math
 from collections.abc import Callable, Iterable
@@ -52,13 +52,14 @@ ENGINE_WORK = 3.0e9
 CACHE_OVERHEAD = 1.25
 # Sampling holds this many tiles of logits: the logits, their distribution, and its sums in float64.
 SAMPLING_TILES = 3
-# The bytes of a generated token that waits for its rollout step: its id, log-prob and age.
+# The bytes that each generated token takes until it is trained on: its id, its log-prob, and the
+# age of the weights that sampled it.
 QUEUED_TOKEN = 16
 # The bytes of optimizer state per parameter, by the optimizer's class name.
 MOMENTS = {
     "AdamW": 8,
     "Adam": 8,
-    "SGD": 0,  # 4 with momentum
+    "SGD": 0,  # 4 bytes if SGD uses momentum
     "AdamW8bit": 2,
     "Adam8bit": 2,
 }
@@ -78,19 +79,19 @@ class EngineMemory(NamedTuple):
     max_parallel: int = 1  # devices per machine
     is_parallel_auto: bool = False  # Whether `tensor_parallel` is "auto".
     has_share: bool = False
-    share: float | None = None  # gpu_memory_share; None: auto
-    rows: int | None = None  # max_rows; None: auto
+    share: float | None = None  # the setting `gpu_memory_share`; None means "auto"
+    rows: int | None = None  # the setting `max_rows`; None means "auto"
     max_num_seqs: int = 0  # responses that vLLM decodes at once; 0 for all but vLLM on a GPU
-    # The bytes of one layer in both weight layouts, which exist while a weight sync sends it to
-    # vLLM.
+    # The bytes of one layer's weights in transformers' layout plus vLLM's. Both copies exist while
+    # a weight sync converts that layer.
     converted: float = 0
     asleep: float = 0  # bytes that stay allocated during training
-    sleeps: bool = True  # whether all other bytes are freed during training
+    sleeps: bool = True  # whether the engine frees all but `asleep` bytes during training
     # The bytes of host memory available to an engine that runs on the CPU while the trainer is on a
     # GPU.
     host: float | None = None
-    # The bytes of the trainer's weights that the engine reads directly. With offloading, it copies
-    # them from host memory.
+    # The bytes of the trainer's weights that the engine uses without a copy. If the trainer is
+    # offloaded, the engine has to copy them from host memory.
     shared: float = 0
 
     @property
@@ -104,7 +105,9 @@ class EngineMemory(NamedTuple):
         return self.fixed + self.row
 
     def auto_share(self, available: float, total: float) -> float:
-        """Returns the share for `gpu_memory_share=auto`: all that is available and useful.
+        """Returns the fraction of the GPU that vLLM gets with `gpu_memory_share=auto`.
+
+        It is all the memory that is available and useful.
 
         The share is capped at what responses can fill, because vLLM keeps an object for each block
         of its cache, and a tiny policy would get millions of blocks.
@@ -119,21 +122,23 @@ class EngineMemory(NamedTuple):
 
 
 class MemoryInputs(NamedTuple):
-    """The sizes and settings from which a memory forecast is computed."""
+    """The sizes and settings from which a run's memory is estimated."""
 
     shape: Shape
     layers: Layers
     setting: Setting
     total: float  # bytes of a rank's device
     longest: int  # tokens in the longest prompt plus response in training
-    # The tokens that cannot be split across microbatches: the longest sequence, or a pair of such
-    # sequences.
+    # The smallest possible microbatch, in tokens: the longest sequence, or two of them if the
+    # algorithm trains on pairs.
     unsplit: int
     tokens: int | None  # tokens per microbatch; None: auto
     engine: EngineMemory
     has_norms: bool  # whether the sampler computes gradient norms
     is_estimate: bool = False  # whether the optimizer is unknown and counted as AdamW
-    unknown_teachers: int = 0  # teachers of unknown size, counted as large as the policy
+    # The number of teacher models whose size is unknown. Each is assumed to be as large as the
+    # policy.
+    unknown_teachers: int = 0
     reward_model: float = 0  # bytes of classifiers and reward models beside the policy
     update_tokens: float = math.inf  # tokens in a rank's largest update
     responses: float = math.inf  # responses that a rank generates at once
@@ -146,12 +151,14 @@ class MemoryInputs(NamedTuple):
     # The work of one engine in a typical rollout step. It is None unless the engine is vLLM on a
     # GPU.
     step: GenerationWork | None = None
-    # The GPU whose speed is assumed when `auto` settings are chosen. With None, the choices ignore
-    # time.
+    # The GPU whose speed is used to choose among `auto` settings. If None, the choices ignore
+    # speed.
     gpu: Gpu | None = None
-    # The bytes of host memory that a rank may use for offloading if that only saves time.
+    # The bytes of host memory that a rank may use to offload the trainer when offloading is
+    # optional and only saves time.
     spare_host: float = math.inf
-    # The most bytes of host memory that a rank's responses to later rollout steps take.
+    # The most host memory, in bytes per rank, for responses that are generated ahead of the rollout
+    # step that trains on them.
     queued: float = 0
     is_integrated: bool = False  # see `Hardware`
     longest_validated: int = 0  # tokens in the longest prompt plus response in validation
@@ -178,7 +185,7 @@ def memory_inputs(
     size: DataSize | None = None,
     read_config: Callable[..., PretrainedConfig] = load_config,
 ) -> MemoryInputs:
-    """Collects the inputs of a workload's memory forecast.
+    """Collects the sizes and settings from which a run's memory is estimated.
 
     Args:
         model: the policy's model, which may be on the meta device.
@@ -246,8 +253,8 @@ def with_generation(
     hardware = workload.hardware
     ranks = inputs.setting.ranks
     trained = generation.responses_per_step
-    # With partial rollouts a response takes several steps, so the responses of that many steps may
-    # run, and end, together.
+    # With partial rollouts, a response is generated over several rollout steps. So the responses of
+    # that many steps may be in progress together, and may all finish in the same step.
     if generation.partial_rollout_tokens:
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     generated = trained * generation.max_oversampling
@@ -431,7 +438,7 @@ def engine_memory(
     vllm: bool,
     is_ahead: bool = False,
 ) -> EngineMemory:
-    """Returns the memory of the engine that `node` configures; 0 for a server on other devices.
+    """Estimates an engine's memory from its config, `node`; 0 for a server on other devices.
 
     Args:
         is_ahead: whether later rollout steps are being generated during updates. An engine in its
@@ -535,7 +542,7 @@ def decoder_memory(
 
 
 def shared_model_bytes(shape: Shape, setting: Setting, size: int) -> tuple[float, float]:
-    """Returns the bytes of a 4-bit policy that engine=transformers copies, and that it shares.
+    """Returns (bytes copied, bytes shared) when engine=transformers uses a 4-bit policy.
 
     Args:
         size: bytes per element of the engine's dtype. Embeddings and head are copied if they have

@@ -1,4 +1,4 @@
-"""The rules by which `strategy=auto` and `engine.tensor_parallel=auto` choose among layouts.
+"""The rules that resolve `strategy=auto` and `engine.tensor_parallel=auto`.
 
 A layout says how the trainer and the inference engine are spread over the GPUs. The time estimates
 behind the rules were not measured, so a more complex layout must be clearly faster to be chosen.
@@ -10,15 +10,16 @@ from typing import NamedTuple
 from rlzoo.memory.formulas import Sharding
 from rlzoo.memory.inputs import MemoryInputs
 
-# Layouts count as equally fast if their rollout steps take at most this many times as long as the
-# fastest.
+# A GPU layout (strategy and tensor parallelism) counts as tied with the fastest if its rollout step
+# takes at most this many times as long.
 NEARLY_EQUAL = 1.1
 # Tensor parallelism is chosen only if it makes generation at least this many times as fast.
 MIN_GENERATION_GAIN = 1.5
 # The strategies that `auto` may choose, the simplest first.
 SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
-# The features that are tested to train and resume with tensor parallelism under each of these
-# strategies, in tests/simulated_gpu/test_tensor_parallel.py. With any other feature of
+# With these features, `auto` may choose tensor parallelism:
+# tests/simulated_gpu/test_tensor_parallel.py trains and resumes with them under each strategy in
+# `SHARDINGS`. If a run has any other feature listed in
 # `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU for each engine.
 RUN_WITH_TENSOR_PARALLELISM = {"LoRA", "a critic", "partial rollouts", "extend_rollouts"}
 
@@ -51,7 +52,7 @@ class Layout(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """A layout that fits, with the estimated seconds of a typical rollout step."""
+    """A GPU layout that fits into memory, with its estimated seconds per rollout step."""
 
     layout: Layout
     generation: float
@@ -75,7 +76,7 @@ def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
 
 
 def choose(candidates: Sequence[Candidate], has_nvlink: bool) -> Candidate:
-    """Returns the simplest layout that no other layout beats clearly.
+    """Returns the simplest GPU layout, unless another one is clearly faster.
 
     An engine gets several GPUs only if it does not fit on one, or if they have NVLink and generate
     much faster.

@@ -25,8 +25,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# Up to this many of the moved bytes may stay reserved on the GPU without a warning, because they
-# lie in blocks that other tensors share.
+# After the trainer is offloaded, up to this many of its bytes may stay reserved on the GPU without
+# a warning. They lie in allocator blocks that other tensors still use.
 MAX_HELD = 2e8
 ENGINE_ELSEWHERE = "the engine does not generate on the trainer's GPU"
 ENGINE_STAYS_AWAKE = "the engine does not free the GPU during training (engine.sleep_level=0)"
@@ -144,7 +144,9 @@ class Offload(NoOffload):
         self.engine.load_weights(engine_weights(self.algo, self.engine.dtype), version)
 
     def release(self) -> None:
-        """Turns all tensors into ordinary CPU tensors, before and after the strategy uses them.
+        """Moves the trainer's tensors to the CPU and stops tracking them as offloaded.
+
+        This is done before and after the Lightning strategy uses the tensors.
 
         It is called before, because transformers loads a model into one block of GPU memory. That
         block cannot be freed once it holds a tensor that stays on the GPU, such as a DDP bucket. It
@@ -155,11 +157,12 @@ class Offload(NoOffload):
             with self.algo.ledger.phase("offload"):
                 self.move_to_host()
         except RuntimeError as error:
-            # The move fails after an earlier CUDA error. That error is the one to show, so this is
-            # only a warning.
+            # Only a warning is logged: the move fails after an earlier CUDA error, and raising here
+            # would hide that error.
             log.warning(f"The trainer could not be moved to host memory: {first_line(error)}")
         self.state.bring_back(torch.device("cpu"))
-        # The old state's host buffers have become the weights, so they must not be reused.
+        # A new `HostState` is needed: the old one's host buffers are now the weights themselves,
+        # and must not be reused.
         self.state = HostState()
 
 

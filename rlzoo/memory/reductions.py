@@ -1,4 +1,4 @@
-"""The settings that a run reduces when it has less memory than the forecast assumed.
+"""The settings that a run lowers when it turns out to have less memory than estimated.
 
 The order is: smaller microbatches, then gradient checkpointing, then moving the trainer to host
 memory. A sharded run that began without gradient checkpointing turns it on first.
@@ -59,22 +59,27 @@ def combine(reductions: Iterable[Reductions]) -> Reductions:
 
 
 class Leeway(NamedTuple):
-    """What a run may reduce: which of its settings are `auto`, and its microbatches' bounds."""
+    """Which settings a run may change to save memory, and the limits on its microbatch size.
+
+    Only settings that are `auto` may change.
+    """
 
     auto_tokens: bool = False
     auto_checkpointing: bool = False
     auto_offload: bool = False
     auto_rows: bool = False
-    longest: int | None = None  # tokens of the longest sequence; None without a forecast
-    # The tokens that cannot be split across microbatches: one sequence, or a pair.
+    longest: int | None = None  # tokens in the longest sequence; None without a memory estimate
+    # The smallest possible microbatch, in tokens: one sequence, or two if the algorithm trains on
+    # pairs.
     min_tokens: int = MIN_TOKENS
     update_tokens: float = math.inf  # tokens in a rank's largest update
     # Whether the run has an agent, which writes its own prompts instead of using those of the data.
     has_agent: bool = False
-    checkpoints_first: bool = False  # Whether checkpointing comes before smaller microbatches.
+    # Whether to try gradient checkpointing before smaller microbatches when memory runs out.
+    checkpoints_first: bool = False
 
     def allowed(self, reductions: Reductions) -> Reductions:
-        """Returns the reductions without those of settings that the user has fixed."""
+        """Returns `reductions` without the changes to settings that are not `auto`."""
         return replace(
             reductions,
             tokens_per_microbatch=reductions.tokens_per_microbatch if self.auto_tokens else None,
@@ -84,7 +89,10 @@ class Leeway(NamedTuple):
         )
 
     def shortened(self, longest: int) -> "Leeway":
-        """Returns a copy for sequences of at most `longest` tokens, if that is shorter."""
+        """Returns a copy whose token counts are scaled down to a smaller `longest` length.
+
+        If `longest` is not smaller, nothing changes.
+        """
         if self.longest is None or longest >= self.longest or self.has_agent:
             return self
         return self._replace(
@@ -122,7 +130,7 @@ def leeway_of(forecast: Forecast) -> Leeway:
 
 
 def write_reductions(run_dir: Path, reductions: Reductions) -> None:
-    """Saves the reductions of a run that has to exit, so that its next start uses them."""
+    """Saves the memory-saving settings of a run that has to exit, for use at its next start."""
     write_json(reserve(run_dir, FILE), asdict(reductions), rank=world()[0])
 
 

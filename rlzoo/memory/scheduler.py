@@ -25,8 +25,8 @@ NUM_BISECTIONS = 24
 class Request(NamedTuple):
     """A response, or the part of one that a rollout step generates."""
 
-    cached: int  # Tokens that it takes in the cache before its first decoding step.
-    new: int  # Tokens that it generates.
+    cached: int  # tokens that the request has in the cache before its first decoding step
+    new: int  # tokens that the request generates
 
 
 class Schedule(NamedTuple):

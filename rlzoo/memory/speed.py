@@ -39,11 +39,12 @@ BLOCK_TOKENS = 16
 # The scheduler is simulated for at most this many responses. The time for more is extrapolated
 # linearly.
 MAX_SCHEDULED = 2048
-# Offloading the trainer is a clear gain if both of the following conditions hold.
-# The decoding time that it saves is at least this multiple of the time that moving the trainer
-# takes.
+# `MIN_SAVING_PER_MOVING` and `MIN_SAVED_SHARE` must both be met for offloading the trainer to count
+# as a clear gain. First, the decoding time saved must be at least this multiple of the time spent
+# moving the trainer.
 MIN_SAVING_PER_MOVING = 2.0
-# The net saving is at least this share of the decoding time.
+# Offloading the trainer counts as a clear gain only if its net time saving is at least this
+# fraction of the decoding time.
 MIN_SAVED_SHARE = 0.1
 
 
@@ -54,7 +55,9 @@ class GenerationWork(NamedTuple):
     prompt: float  # mean tokens of a prompt
     mean: float  # mean tokens of a response
     longest: int  # tokens of the longest response
-    segment: int | None = None  # See `segment_length`; None generates whole responses.
+    # The most tokens of a response that one rollout step generates; see `segment_length`. None
+    # means whole responses.
+    segment: int | None = None
     group: float = 1  # number of responses that share a prompt in the cache
 
 
@@ -81,7 +84,7 @@ def with_known_speed(gpu: Gpu) -> Gpu:
 
 
 def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness: int) -> int:
-    """Returns how many tokens of a response one rollout step has to wait for.
+    """Returns the most tokens of one response that are generated within a single rollout step.
 
     With `max_staleness`, the decoding of a response is spread over all steps during which it runs.
 
@@ -137,7 +140,8 @@ def decoding_seconds(
     copies = max(1.0, devices / shape.key_heads)
     steps, recomputed = engine_schedule(work, shape, cache / copies, rows)
     seconds = sum(count * batch_seconds(shape, gpu, devices, x) for x, count in steps.items())
-    # A rollout step waits for the longest response of all engines.
+    # Adds decoding steps up to the maximum length, because a rollout step waits for the longest
+    # response of any engine.
     tail = max(0, min(work.longest, work.segment or work.longest) - steps.total())
     seconds += tail * batch_seconds(shape, gpu, devices, 1)
     requests = segments(work)

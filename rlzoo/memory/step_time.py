@@ -1,4 +1,4 @@
-"""Estimates the trainer's seconds in a rollout step, for the layout of a forecast."""
+"""Estimates how long the trainer takes per rollout step, given how it is spread over GPUs."""
 
 import math
 from typing import NamedTuple
@@ -25,13 +25,18 @@ class StepSize(NamedTuple):
 
 
 class TrainerWork(NamedTuple):
-    """The trainer's work in a rollout step if all responses train, independent of the layout."""
+    """The trainer's work in a rollout step, however it is spread over the GPUs.
+
+    It assumes that all responses are trained on.
+    """
 
     sequences: float
     length: float  # Mean tokens of a sequence.
     forward: float  # Operations of the policy's forward pass over a sequence.
-    scoring_passes: float  # Forward passes of the policy's size over all sequences.
-    # The same for teachers, each weighted by its size relative to the policy's.
+    # The number of scoring passes over all sequences, by the policy, the reference or the critic.
+    scoring_passes: float
+    # The number of teacher passes over all sequences, each weighted by the teacher's size relative
+    # to the policy's.
     teacher_passes: float
     epochs: int  # Training passes over all sequences.
     updates: int  # Optimizer steps of an epoch.
@@ -40,7 +45,7 @@ class TrainerWork(NamedTuple):
 def trainer_work(
     algo: Trainable, model: PreTrainedModel, inputs: MemoryInputs, step: StepSize
 ) -> TrainerWork:
-    """Counts the passes of an algorithm.
+    """Counts the forward and training passes that an algorithm makes in a rollout step.
 
     Args:
         model: the policy's model, which may be on the meta device.

@@ -52,13 +52,14 @@ class Generation(NamedTuple):
     max_staleness: int = 0
     max_oversampling: int = 1  # see `Sampler`
     responses_per_prompt: int = 1
-    # The value that `engine.tensor_parallel=auto` has resolved to, and the values that it may take.
+    # `tensor_parallel` is the value chosen for `engine.tensor_parallel=auto`. The next field lists
+    # the values that `auto` may choose from.
     tensor_parallel: int = 1
     parallel_sizes: tuple[int, ...] = (1,)
 
 
 class ScoringPasses(Protocol):
-    """The members of `LogprobPasses` that the forecast reads."""
+    """The members of `LogprobPasses` that are needed to estimate a run's memory and time."""
 
     @property
     def read_scores(self) -> tuple[str, ...]: ...
@@ -67,7 +68,7 @@ class ScoringPasses(Protocol):
 
 
 class Trainable(Described, Protocol):
-    """The members of a `PolicyAlgorithm` that the forecast reads."""
+    """The members of a `PolicyAlgorithm` that are needed to estimate a run's memory and time."""
 
     optimizer_factory: OptimizerFactory
     has_auto_microbatches: bool
@@ -85,7 +86,7 @@ class Trainable(Described, Protocol):
 
 
 class Workload(NamedTuple):
-    """Everything about a run that its memory forecast needs."""
+    """Everything about a run that is needed to estimate its memory."""
 
     algo: Trainable  # constructed, but its models are not built yet
     # The arguments of `load_policy`. Missing ones have their defaults.
@@ -94,10 +95,11 @@ class Workload(NamedTuple):
     max_prompt_tokens: int
     max_response_tokens: int
     generation: Generation | None  # None: supervised training
-    has_suites: bool = False  # whether validation has prompts from outside the data
+    has_suites: bool = False  # whether validation includes benchmarks besides the run's data
     # The largest response length limit that any validation sets for itself.
     val_response_tokens: int = 0
-    # Whether the run has an agent, which writes its own prompts and any number of sequences.
+    # Whether a user's agent program drives generation. It writes its own prompts, and may produce
+    # any number of sequences.
     has_agent: bool = False
 
 

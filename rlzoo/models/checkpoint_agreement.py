@@ -16,8 +16,8 @@ from rlzoo.models.checkpoints import JOIN_SHARDS
 
 # A network file system may take this long to show a new file to all ranks.
 VISIBILITY_SECONDS = 30
-# Only this many bytes at the end of a file are hashed: `torch.save` puts the checksums of all
-# tensors there.
+# To compare checkpoints, only this many bytes at the end of a file are hashed. That is enough,
+# because `torch.save` puts the checksums of all tensors there.
 TAIL_BYTES = 65_536
 NO_CHECKPOINT = "no checkpoint"
 
@@ -25,7 +25,7 @@ Gather = Callable[[str], list[str]]
 
 
 def gather_until_equal(look: Callable[[], str], gather: Gather) -> list[str]:
-    """Returns the result of `look()` on each rank, retrying for a while if they differ.
+    """Gathers the result of `look()` from all ranks, retrying for a while until all agree.
 
     `look` describes what a rank sees in the file system.
     """
@@ -39,7 +39,7 @@ def gather_until_equal(look: Callable[[], str], gather: Gather) -> list[str]:
 
 
 def describe_checkpoint(location: str | os.PathLike[str] | None) -> str:
-    """Returns a description with a checksum, which is equal for copies of a checkpoint.
+    """Describes a checkpoint by a checksum, so that all its copies get the same description.
 
     Only the end of each file is read.
     """

@@ -38,7 +38,8 @@ BEST = re.compile(r"weights_\d{6,}\.ckpt")
 UNFINISHED = re.compile(r"((step|weights)_\d{6,}|last|best)\.ckpt\.partial")
 # This key marks a checkpoint that has no optimizer state.
 WEIGHTS_ALONE = "weights_alone"
-# Under this key, a checkpoint with 4-bit weights stores their `type` and `was_conv1d`.
+# Under this key, a checkpoint with 4-bit weights stores the quantization `type`, and `was_conv1d`:
+# whether the quantized layers were `Conv1D` layers.
 QUANTIZATION = "quantization"
 DEEPSPEED_TAG = "checkpoint"  # Lightning's name for the folder of DeepSpeed's shards
 # Lightning's name for the file with the state that FSDP does not shard.
@@ -67,9 +68,9 @@ FSDP_CLASSES = {
     ),
 }
 
-# torch reads `.metadata` with plain pickle, and that file contains the checkpoint's path. Python
-# 3.13 pickles a path as a class of `pathlib._local`, so older versions need an alias to read it.
-# Python 3.14 has such an alias itself.
+# torch reads FSDP's `.metadata` file with plain pickle, and the file contains a path object. Python
+# 3.13 pickles paths under the module name `pathlib._local`, which older versions lack, so an alias
+# is registered for them. Python 3.14 has that alias built in.
 if sys.version_info < (3, 13):
     sys.modules.setdefault("pathlib._local", pathlib)
 
@@ -149,11 +150,11 @@ def read_deepspeed(path: Path) -> dict[str, Any]:
         raise missing_shards(path, "the state of rank 0")
     num_ranks = states[0]["dp_world_size"]
     num_missing = num_ranks - sum(shard.name.endswith("optim_states.pt") for shard in shards)
-    # Without ZeRO the optimizer state is not sharded but part of `states[0]`, so no shards are
-    # expected.
+    # Missing optimizer shards are an error only with ZeRO. Without ZeRO, the whole optimizer state
+    # is in `states[0]`.
     if states[0]["optimizer"] is None and num_missing > 0:
         raise missing_shards(path, f"the shards of {num_missing} of its {num_ranks} ranks")
-    # Only rank 0 has the loggers' state.
+    # Rank 0's state is returned, because only that one includes the loggers' state.
     return states[0]
 
 
@@ -235,10 +236,11 @@ def run_state(state: dict[str, Any]) -> dict[str, Any]:
     Raises:
         UserError: see `data_state`.
     """
-    # A Trainer loads its checkpoint without `read_state`, so the keys may not be upgraded yet.
+    # Old key names are upgraded here too, because a Trainer loads its checkpoint without
+    # `read_state`, which would have upgraded them.
     upgrade_checkpoint(state)
     if "Loop" not in state.get("callbacks", {}):
-        # Raises a UserError if rlzoo did not write the checkpoint.
+        # Called only for its check: it raises a UserError if rlzoo did not write the checkpoint.
         data_state(state)
     run: dict[str, Any] = state["callbacks"]["Loop"]
     return run

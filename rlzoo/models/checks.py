@@ -1,4 +1,4 @@
-"""Checks that rlzoo computes a model's log-probs correctly, and whether its rows can be packed.
+"""Checks that rlzoo computes a model's log-probs correctly, and if sequence packing is safe.
 
 Packing concatenates the rows of a batch into one sequence without padding. A model family is packed
 if transformers supports flash attention for it, which takes the same arguments as
@@ -34,20 +34,24 @@ from rlzoo.models.vocabulary import Head, backbone_of, transform_of, vocabulary_
 
 log = logging.getLogger(__name__)
 
-# With this value of `model.attention`, rows are packed if the model family supports it. Otherwise
-# transformers' default attention is used.
+# With this value of `model.attention`, sequences are packed without padding if the model family
+# supports it. Otherwise transformers' default attention is used.
 AUTO = "auto"
-# Keys of config.json that contain one of these words may transform the logits. The error of
-# `check_policy` lists them.
+# A config.json key that contains one of these words may scale or cap the logits. When
+# `check_policy` finds wrong log-probs, its error message lists such keys.
 LOGIT_WORDS = ("logit", "lm_head", "scal", "multipl", "softcap")
 PROBE_TOKENS = 16
-# The check of packing shrinks a model's sliding window to this many tokens.
+# While sequence packing is tested, a model's sliding attention window is shrunk to this many
+# tokens.
 PROBE_WINDOW = 4
 OTHER_LOGPROBS = "log-probs differ from those of padded rows, in positions or a sliding window"
 
 
 class ExpectedLogprobs:
-    """Holds the [M, V] log-probs of a trusted forward pass, `compute`, for comparisons."""
+    """The log-probs that another implementation must reproduce, [positions, vocabulary].
+
+    They come from `compute`, a forward pass that is known to be correct.
+    """
 
     def __init__(self, policy: PreTrainedModel, compute: Callable[[], Tensor]) -> None:
         self.policy = policy
@@ -69,7 +73,7 @@ class ExpectedLogprobs:
         return float(typical_error(self.policy, errors))
 
     def mismatch(self, actual: Tensor) -> str | None:
-        """Describes how `actual` differs, or returns None if rounding explains the difference."""
+        """Describes how `actual` differs from the expected log-probs; None if by rounding only."""
         difference = self.difference(actual)
         limit = self.tolerance.limit(difference, lambda: self.difference(self.compute()))
         if difference <= limit:
@@ -219,7 +223,7 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
 
 
 def check_after_placement(policy: PreTrainedModel) -> None:
-    """Checks a model from `load_frozen` and packs its rows if possible, unless already done.
+    """Runs the log-prob check and the packing setup that `load_frozen` has postponed, if any.
 
     All ranks must call it if ZeRO-3 shards the model.
     """
@@ -230,7 +234,7 @@ def check_after_placement(policy: PreTrainedModel) -> None:
 
 
 def pack_if_supported(policy: PreTrainedModel, attention: str, source: str) -> None:
-    """Switches a model to packed rows if `attention` (`model.attention`) and the family allow it.
+    """Turns on sequence packing if the `attention` setting and the model family allow it.
 
     All ranks must call it if ZeRO-3 shards the model.
 
@@ -250,7 +254,7 @@ def pack_if_supported(policy: PreTrainedModel, attention: str, source: str) -> N
 
 @torch.no_grad()
 def packing_obstacle(policy: PreTrainedModel) -> str | None:
-    """Switches a model to packed rows; returns the reason if that is not possible."""
+    """Tries to turn on sequence packing; returns why that failed, or None on success."""
     if not (policy._supports_flash_attn and policy._supports_attention_backend):
         return "transformers has no flash attention for it"
     if reads_images(policy) and has_image_blocks(policy.config):
@@ -268,7 +272,9 @@ def packing_obstacle(policy: PreTrainedModel) -> str | None:
 
 
 def switch_to_packing(policy: PreTrainedModel) -> str | None:
-    """Tries packed rows with and without shared prompts; returns the reason if both fail.
+    """Turns on sequence packing and tests it; returns why it fails, or None on success.
+
+    Packing is tried first with sequences sharing the tokens of a common prompt, and then without.
 
     The first row of the test batch is NaN. If any information leaks from one row to the next, as in
     a convolution or a recurrent state, NaN leaks too. That is visible in any precision, however

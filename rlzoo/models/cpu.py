@@ -11,8 +11,9 @@ from transformers.pytorch_utils import Conv1D
 
 from rlzoo.models.malloc import keep_freed_memory as keep_freed_memory
 
-# From this hidden size on, matrix products take most of the time of a pass. Narrower models are
-# limited by the overhead of kernel calls, and gain nothing from bfloat16 or rlzoo's CPU kernels.
+# From this hidden size on, matrix products take most of the time of a pass on a CPU. Narrower
+# models are limited by the overhead of kernel calls, and gain nothing from bfloat16 or rlzoo's CPU
+# kernels.
 MIN_WIDTH = 384
 # In a layer with at least this many weights, oneDNN's speed outweighs its higher call overhead.
 LARGE_LAYER = 2**16

@@ -20,7 +20,7 @@ QUERY_BLOCK = 128
 
 
 class Block(NamedTuple):
-    """A block of a row's queries, with the range of keys that they attend to."""
+    """A block of one sequence's attention queries, with the range of keys they attend to."""
 
     queries: slice
     keys: slice
@@ -56,7 +56,7 @@ def attention_blocks(query: Tensor, key: Tensor, scale: float, window: int) -> I
 
 
 class BlockAttention(torch.autograd.Function):
-    """Causal attention within one row, whose last Q tokens are the queries.
+    """Causal attention within one sequence, where only its last tokens need be queries.
 
     The output is [Q, heads, value size].
 

@@ -30,7 +30,7 @@ class ModelDefaults(NamedTuple):
     them and names their sources.
     """
 
-    # `default_lr` decides which learning rate a run really gets.
+    # This is only a starting point: `default_lr` chooses the learning rate that a run uses.
     lr: float = FULL_LR
     critic_lr: float = 1e-5
     prompts_per_epoch: int = 1024
@@ -68,7 +68,7 @@ def model_defaults(path: str | os.PathLike[str] | None) -> ModelDefaults:
 
 
 def declared_defaults(path: str | os.PathLike[str] | None) -> dict[str, Any]:
-    """Returns the defaults that a model directory declares, or else those of its base model.
+    """Returns the default settings from a model's config.json, or else from its base model's.
 
     The base model is the one that it was trained from.
 
@@ -86,7 +86,7 @@ def declared_defaults(path: str | os.PathLike[str] | None) -> dict[str, Any]:
 
 
 def defaults_of_config(config: Any) -> dict[str, Any]:
-    """Returns the declared defaults of a loaded model, from its config or from its directory."""
+    """Returns the default settings that a loaded model declares in its config or directory."""
     return getattr(config, DECLARED, None) or declared_defaults(config.name_or_path)
 
 
@@ -94,7 +94,7 @@ def read_declared(file: Path) -> dict[str, Any]:
     try:
         declared = json.loads(file.read_bytes()).get(DECLARED) or {}
     except (OSError, ValueError, AttributeError):
-        # Loading the model reports an unreadable config.json later.
+        # An unreadable config.json is ignored here, because loading the model reports it later.
         return {}
     if not isinstance(declared, dict) or not declared.keys() <= {*ModelDefaults._fields}:
         raise UserError(

@@ -33,7 +33,8 @@ class Block(NamedTuple):
     """A block of positions, with the function that reduces their distributions to a few values."""
 
     positions: Tensor  # [m] int64
-    # The function takes the [m, D] hidden states and the head, and returns [m, ...] float32.
+    # Maps the block's [positions, hidden size] hidden states and the output head to [positions,
+    # ...] float32 values.
     reduce: Callable[[Tensor, Head], Tensor]
 
 
@@ -143,7 +144,9 @@ def reduce_distributions(
 
 
 class Blockwise(torch.autograd.Function):
-    """Reduces each block without a graph, and recomputes the block in the backward pass.
+    """Computes `reduce_distributions` block by block, recomputing each in the backward pass.
+
+    The forward pass builds no autograd graph for the blocks.
 
     All memory of a block is freed before the next block. With `torch.utils.checkpoint`, the small
     graph nodes of each block would survive, and keep glibc from reusing the logits' memory between

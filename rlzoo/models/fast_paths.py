@@ -1,4 +1,6 @@
-"""Chooses a run's fast paths: the optimizations that are correct on its device and precision.
+"""Tests optional speed optimizations ("fast paths"), and turns on those that are correct.
+
+They are tested on the run's device and in its precision.
 
 A fast path is correct if the scores and gradients of `rlzoo.models.probe` equal those of the plain
 pass. The plain pass uses transformers' layers and attention on one row at a time, and PyTorch's
@@ -56,7 +58,7 @@ def choose_fast_paths(
     precision: Callable[[], AbstractContextManager[None]],
     entropy_gradient: bool = False,
 ) -> list[FastPath]:
-    """Switches on the fast paths that give correct results, and warns about the others.
+    """Turns on the speed optimizations that give correct results, and warns about the others.
 
     All ranks must call it.
 
@@ -76,7 +78,8 @@ def choose_fast_paths(
     switches = Switches([trained, *frozen], models)
     probes = [Probe(model, precision, model is policy, entropy_gradient) for model in models]
     paths = switches.available(policy, precision)
-    # The machines may have different processors, so only paths that all ranks have are kept.
+    # Only the optimizations that are available on every rank are kept, since machines may have
+    # different processors.
     available = all_gather(paths)
     paths = [path for path in paths if all(path in of_rank for of_rank in available)]
     comparisons = [Comparison(probe, switches) for probe in probes]
@@ -99,7 +102,7 @@ def is_language_model(model: nn.Module) -> bool:
 def add_one_by_one(
     paths: Sequence[FastPath], find_fault: Callable[[Collection[FastPath]], str | None]
 ) -> list[FastPath]:
-    """Tries the paths one at a time, on top of those accepted, and returns the correct ones."""
+    """Enables the optimizations one at a time, and returns those that keep results correct."""
     proven: list[FastPath] = []
     for path in paths:
         if path in NEED_PACKING and FastPath.PACKING not in proven:
@@ -116,7 +119,7 @@ def add_one_by_one(
 
 
 class Switches:
-    """Turns the fast paths of a run's models on and off.
+    """Turns the optional speed optimizations of a run's models on and off.
 
     Args:
         modules: all networks of the run.
@@ -136,7 +139,7 @@ class Switches:
     def available(
         self, policy: PreTrainedModel, precision: Callable[[], AbstractContextManager[None]]
     ) -> list[FastPath]:
-        """Returns the paths that the models can use on the policy's device in this precision."""
+        """Returns the optimizations that the models can use on this device and precision."""
         weight = next(policy.parameters())
         device = weight.device
         with precision():
@@ -154,7 +157,7 @@ class Switches:
         return [path for path in FastPath if is_available[path]]
 
     def set(self, paths: Collection[FastPath]) -> None:
-        """Switches these paths on and all others off."""
+        """Turns on the optimizations in `paths`, and turns off all others."""
         for module in self.modules:
             use_flash_attention(module, FastPath.FLASH_ATTENTION in paths)
             use_block_attention(module, FastPath.BLOCK_ATTENTION in paths)
@@ -174,7 +177,10 @@ class Switches:
 
 
 class Comparison:
-    """Compares a model's results with and without fast paths. All ranks must call each method."""
+    """Compares a model's results with and without the optional speed optimizations.
+
+    All ranks must call each method.
+    """
 
     def __init__(self, probe: Probe, switches: Switches) -> None:
         self.probe = probe
@@ -185,14 +191,14 @@ class Comparison:
         self.tolerance = Tolerance(probe.model, OTHER_KERNELS)
 
     def run_plain_pass(self) -> bool:
-        """Computes the expected results; returns whether that was possible."""
+        """Computes the expected results with all optimizations off; returns False on failure."""
         problem = self.on_all_ranks(self.set_expected)
         if problem is not None:
             warn(f"The fast paths of {self.family} are not checked. In its plain pass, {problem}.")
         return problem is None
 
     def find_fault(self, paths: Collection[FastPath]) -> str | None:
-        """Describes the first fault that any rank finds with these paths, or returns None."""
+        """Runs with the optimizations in `paths`; describes any rank's failure or returns None."""
         return self.on_all_ranks(lambda: self.set_actual(paths)) or self.on_all_ranks(self.compare)
 
     def run(self, paths: Collection[FastPath]) -> Results:

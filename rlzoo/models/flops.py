@@ -57,7 +57,7 @@ def policy_flops(policy: PreTrainedModel, lengths: Tensor, responses: Tensor) ->
 
 
 class Gpu(NamedTuple):
-    """A GPU's specifications from its data sheet. Only `memory` is the value that torch reports."""
+    """A GPU's specifications: `memory` as torch reports it, the rest from the data sheet."""
 
     name: str  # a substring of the device's name
     memory: float  # bytes

@@ -6,13 +6,13 @@ from typing import Any
 
 from rlzoo.models.malloc import return_freed_memory
 
-# Algorithms whose models are large enough to justify a garbage collection, which takes tenths of a
-# second.
+# The algorithm objects that hold large models. Only these are worth a forced garbage collection,
+# which takes tenths of a second.
 _large_algorithms: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 def return_memory_when_freed(algo: object) -> None:
-    """Arranges for the heap to be trimmed once a large algorithm is freed.
+    """Arranges for malloc's free memory to go back to the system once `algo` is collected.
 
     On its own, malloc only returns memory at the end of the heap to the system.
     """
@@ -22,7 +22,7 @@ def return_memory_when_freed(algo: object) -> None:
 
 
 def trim_after_collection() -> None:
-    """Schedules a trim of the heap for the end of the garbage collection.
+    """Schedules the release of malloc's free memory for the end of the garbage collection.
 
     A finalizer runs before the collector frees the tensors, so trimming at once would be too early.
     """

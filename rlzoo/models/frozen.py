@@ -27,10 +27,11 @@ from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import RolloutBatch
 from rlzoo.utils.ranks import all_gather, world
 
-# The log-probs of the frozen model NAME are the score called NAME_logprobs.
+# A frozen model's log-probs are requested by the model's name plus this suffix, as in
+# "ref_logprobs".
 SUFFIX = "_logprobs"
-# The name of the frozen model that is a moving average of the policy, with the rate
-# `Traits.average_rate`.
+# The name of the frozen model whose weights are a moving average of the policy's.
+# `Traits.average_rate` sets how fast the average moves.
 AVERAGE = "average"
 
 
@@ -52,7 +53,10 @@ def lasting_weights(model: PreTrainedModel) -> dict[str, Tensor]:
 
 
 def checkpoint_key(name: str) -> str:
-    """Returns the checkpoint key for a frozen model that has been moved towards the policy."""
+    """Returns the checkpoint key for the weights of a frozen model that changed in training.
+
+    Such a model has been moved towards the policy by `move_towards`.
+    """
     return "reset_reference" if name == "ref" else f"reset_reference/{name}"
 
 
@@ -65,7 +69,7 @@ def full_weight(weight: Tensor) -> Tensor:
 def advance_average(
     target: Tensor, previous: Tensor | None, values: Tensor, rate: float
 ) -> Tensor | None:
-    """Moves a float32 moving average towards `values`, and writes it, rounded, into `target`.
+    """Updates a float32 moving average with `values`, and writes a rounded copy to `target`.
 
     `target` is a half-precision weight, in which such small steps would be rounded away. All ranks
     must call this function.
@@ -154,7 +158,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
                 averages[key] = advance_average(target, previous, values, rate)
 
     def moved_state(self, name: str) -> dict[str, Tensor]:
-        """Returns the state to save for a frozen model that was moved towards the policy.
+        """Returns a frozen model's weights for a checkpoint, after `move_towards` changed them.
 
         Rank 0 gets the full weights, and all ranks get the buffers. A weight that has a float32
         average is returned in float32. All ranks must call this method.
@@ -179,7 +183,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
         }
 
     def load_moved_models(self, checkpoint: Mapping[str, Any]) -> None:
-        """Restores the frozen models that had been moved towards the policy from a checkpoint.
+        """Loads from a checkpoint the frozen models whose weights `move_towards` had changed.
 
         All ranks must call it.
         """
@@ -188,19 +192,22 @@ class FrozenModels(dict[str, PreTrainedModel]):
                 self.load_moved_state(name, checkpoint[checkpoint_key(name)])
 
     def gives(self, score: str) -> bool:
-        """Returns whether a frozen model computes this score, such as "ref_logprobs"."""
+        """Returns whether `score`, such as "ref_logprobs", names a frozen model's log-probs."""
         name = score.removesuffix(SUFFIX)
         return name != score and (name in self or name == "ref")
 
     def passes(self, names: Iterable[str]) -> int:
-        """Counts the forward passes for these scores: one per frozen model, one for the rest."""
+        """Counts the forward passes needed to compute the named log-probs and other outputs.
+
+        Each frozen model takes one pass, and all other names together take one more.
+        """
         is_frozen = [self.gives(name) for name in names]
         return sum(is_frozen) + (not all(is_frozen))
 
     def scores(
         self, names: Iterable[str], policy: PreTrainedModel, batch: RolloutBatch, temperature: float
     ) -> dict[str, Tensor]:
-        """Returns a microbatch's [B, T] log-probs for those `names` that frozen models compute.
+        """Returns the frozen models' [B, T] log-probs that `names` asks for, on a microbatch.
 
         The reference of a policy with LoRA is the same network with its initial adapters.
         """

@@ -1,4 +1,4 @@
-"""Fused versions of transformers' layers, with less of the memory traffic that limits a GPU.
+"""Fused versions of transformers' layers, which are faster because they move less GPU memory.
 
 Under autocast, hidden states are float32 and matrix products are half precision. With weights in
 bfloat16, as under ZeRO, FSDP and LoRA, hidden states are bfloat16 too. Llama's code, which most
@@ -41,7 +41,7 @@ ROTARY = {name: code_of(getattr(llama, name)) for name in ("apply_rotary_pos_emb
 
 
 def has_code(function: Any, code: Any) -> bool:
-    """Returns whether a function is known to compute `code`, a result of `code_of`."""
+    """Returns whether a function's bytecode equals `code`, a result of `code_of`."""
     return code is not None and code_of(function) == code
 
 
@@ -148,7 +148,9 @@ def cast_input(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any])
 def rotary(
     original: Any, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1
 ) -> Any:
-    """Computes `apply_rotary_pos_emb`; under autocast it rounds once, to attention's dtype.
+    """Replaces `apply_rotary_pos_emb`; under autocast, rounds only the final result.
+
+    That result has the dtype in which attention computes.
 
     In bfloat16 the results must be exactly those of the original, because inference engines and
     other models in the process share this function. In that dtype, most of the time is saved in the
@@ -196,7 +198,7 @@ def rotate(x: Tensor, cos: Tensor, sin: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def rotate_bfloat16(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Computes `rotate` with the rounding of Llama's code: each product, and then their sum."""
+    """Computes `rotate`, rounding each product and then their sum, as Llama's code does."""
     half = x.shape[-1] // 2
     result = x * cos
     crossed = x * sin

@@ -114,7 +114,7 @@ def gathered_in_place(
 
 
 def track_prefetches(module: nn.Module) -> None:
-    """Gives each parameter a reference to its ZeRO-3 engine's registry of running prefetches."""
+    """Lets each ZeRO-3 parameter find its engine's list of weight prefetches in progress."""
     prefetches = module.ds_inflight_param_registry
     for parameter in module.parameters():
         vars(parameter)["prefetches"] = prefetches
@@ -225,7 +225,9 @@ def without_partitioning() -> Iterator[None]:
 
 
 def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:
-    """Calls the function as if it were the module's forward, if FSDP shards the module.
+    """Calls `function` inside the module's forward hooks, so that FSDP gathers the weights.
+
+    If FSDP does not shard the module, the function is simply called.
 
     FSDP gathers a module's parameters only around its forward. rlzoo calls backbone and head
     separately, never the full policy, so that [tokens, V] logits never exist at once.
@@ -338,7 +340,8 @@ def match_policy_precision(model: PreTrainedModel, trainer: Trainer | None) -> N
     dtype = DTYPES.get(name)
     if not trainer or not dtype:
         return
-    if any(map(is_partitioned, model.parameters())):  # ZeRO-3's engine converts them.
+    # Under ZeRO-3, DeepSpeed converts the parameters itself.
+    if any(map(is_partitioned, model.parameters())):
         return
     # Buffers are not converted; `float_buffers` explains why.
     parameters = list(model.parameters())

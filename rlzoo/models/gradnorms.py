@@ -33,15 +33,15 @@ from rlzoo.models.vocabulary import (
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
 
-# The Gram form is used for responses up to this multiple of the hidden size. For longer responses,
-# computing the gradient itself is cheaper.
+# For responses of at most this many times the hidden size in tokens, the gradient norm is computed
+# from token-by-token Gram matrices. For longer responses, computing the gradient itself is cheaper.
 MAX_GRAM_LENGTH = 2
 # A Gram matrix is computed in blocks of this many rows, which skips most of its upper triangle.
 GRAM_ROWS = 64
 
 
 def norm_parameters(policy: PreTrainedModel, norm_of: NormOf) -> list[nn.Parameter]:
-    """Returns the trainable parameters that `norm_of` names.
+    """Returns the trainable parameters in the part of the model that `norm_of` selects.
 
     Raises:
         UserError: they are sharded, or none of them is trained.
@@ -148,7 +148,9 @@ def matrix_norm(head: Head, hidden: Tensor, tokens: Tensor) -> Tensor:
 
 
 def gram_norms(head: Head, hidden: Sequence[Tensor], tokens: Sequence[Tensor]) -> Tensor:
-    """Returns the [B] norms by the Gram form, in one sweep over the tiles of logits.
+    """Returns each response's gradient norm for the output head, [B], from Gram matrices.
+
+    It takes one sweep over the tiles of logits.
 
     Let q_t = 1 - p_t(a_t), and p'_t the softmax with 0 at the token itself. Then delta_t is
     (q_t onehot(a_t) - p'_t) f' / tau. The sums of p'_t . p'_s are updated with the softmax. No
@@ -188,7 +190,7 @@ def gram_norm(
     mass: Tensor,
     others: Tensor,
 ) -> Tensor:
-    """Returns one response's norm, a scalar, from the sums that `gram_norms` has accumulated.
+    """Returns one response's gradient norm from the sums that `gram_norms` has accumulated.
 
     Args:
         gram: [T, T] dot products of the softmax weights at each pair of positions; see

@@ -1,4 +1,7 @@
-"""Finds the class of a vision-language model, and marks it if it gets images (docs/vision.md)."""
+"""Chooses a vision-language model's class, and flags whether its prompts may have images.
+
+See docs/vision.md.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -86,7 +89,7 @@ def expect_images(model: PreTrainedModel, source: str) -> None:
 
 
 def reads_images(model: nn.Module) -> bool:
-    """Returns whether `expect_images` has marked a model."""
+    """Returns whether a model's prompts may have images, as set by `expect_images`."""
     return TOWER in vars(model)
 
 
@@ -106,7 +109,7 @@ def tower_names(model: PreTrainedModel) -> list[str]:
 def image_pass(
     model: PreTrainedModel, input_ids: Tensor, images: Sequence[Images | None]
 ) -> ImageBackbone | None:
-    """Returns a backbone that computes hidden states for [B, S] tokens with these images.
+    """Returns a callable that runs the model's backbone on a batch of tokens with these images.
 
     The result is None if no row has an image.
     """

@@ -79,7 +79,10 @@ def check_trainable(model: nn.Module) -> None:
 
 
 def check_all_quantized(model: PreTrainedModel) -> None:
-    """Raises a UserError if `load_policy` would quantize layers that this model has excluded."""
+    """Raises a UserError if a quantized model keeps some of its linear layers unquantized.
+
+    `load_policy` would quantize those layers too.
+    """
     skipped = getattr(model.config.quantization_config, "llm_int8_skip_modules", None)
     head = model.get_output_embeddings()
     layers = [x for name, x in model.named_modules() if not is_adapter(name)]

@@ -104,8 +104,8 @@ def weight_files(directory: str) -> list[Path]:
     """Returns the weight files that transformers would load for a model."""
     for name in FILE_NAMES:
         index_name = f"{name}.index.json"
-        # Checks the cache first: if the hub is unreachable, it cannot confirm that a sharded model
-        # has no single weight file.
+        # The local cache is checked first to see whether the model is sharded, because an
+        # unreachable hub could not confirm that the single weight file is absent.
         is_sharded = is_cached(directory, index_name) and not is_cached(directory, name)
         index = model_file(directory, index_name) if is_sharded else None
         if index is None and (file := model_file(directory, name)):
@@ -317,7 +317,7 @@ def weights_beside_decoder(policy: PreTrainedModel) -> list[torch.nn.Parameter]:
 
 
 def has_trainable_tower(policy: PreTrainedModel) -> bool:
-    """Returns whether weights that text never passes through may have `requires_grad`.
+    """Returns whether a multimodal model may have trainable weights that text never uses.
 
     These are the adapters in the vision tower of a model that gets no images, and the towers that
     Phi-4 has inside its decoder. Freezing them would make the optimizer differ from that of

@@ -51,13 +51,16 @@ from rlzoo.models.vocabulary import (
 )
 from rlzoo.types import BatchRow, RolloutBatch, collate
 
-# A value of `model.attention`, and the name under which transformers knows `packed_attention`.
+# The value of `model.attention` that selects sequence packing. `packed_attention` is registered
+# with transformers under the same name.
 PACKED = "packed"
-# The name of `packed_attention` for models in which rows with the same prompt share its tokens.
+# A second registered name of `packed_attention`. Under this name, a prompt that several sequences
+# have in common is computed only once.
 SHARED_PROMPTS = "packed_shared_prompts"
 # For rows with more queries than this, causal sdpa is faster than sdpa with a mask.
 LONG_ROW = 1024
-# The fewest tokens in a block of `plain_scores`, which reads the whole head for each block.
+# `plain_scores` processes at least this many tokens at a time, because it reads the output head's
+# whole weight for each block of tokens.
 PLAIN_BLOCK = 64
 # The largest head size that PyTorch's flash attention kernel supports (flash_api.cpp).
 LARGEST_FLASH_HEAD = 256
@@ -112,7 +115,10 @@ def token_scores(
 
 
 def use_tiles(head: nn.Module, enabled: bool) -> None:
-    """Sets whether `token_scores` computes with `Scored`, the default, or `plain_scores`."""
+    """Sets whether `token_scores` computes logits tile by tile (the default) or in plain PyTorch.
+
+    The two implementations are `Scored` and `plain_scores`.
+    """
     vars(head)["uses_tiles"] = enabled
 
 
@@ -280,8 +286,8 @@ def packed_attention(
     rows = zip(*(x.split(sizes, dim=2) for x, sizes in parts), strict=True)
     outputs = []
     for q, k, v in rows:
-        # A long row gets queries of zeros for its shared prompt. Queries and keys then have the
-        # same length, so sdpa needs no mask.
+        # A sequence that reuses another's prompt has fewer queries than keys. If it is long, its
+        # queries are padded with zeros to the number of keys, so that sdpa needs no mask.
         shared = k.shape[2] - q.shape[2]
         added = shared if q.shape[2] > max(3 * shared, LONG_ROW) else 0
         q = pad(q, (0, 0, added, 0)) if added else q
@@ -447,7 +453,11 @@ def packed_hidden(
 
 
 def shared_lengths(batch: RolloutBatch) -> Tensor:
-    """Returns each sequence's prompt length if an earlier one has the same prompt, else 0; [Q]."""
+    """Returns, per sequence, how many prompt tokens it can reuse from an earlier sequence.
+
+    That is its prompt length if an earlier sequence has the same prompt, and otherwise 0. The shape
+    is [Q].
+    """
     sequences = batch.read_sequences()
     rows = torch.arange(len(sequences.starts), device=sequences.starts.device)
     return sequences.prompt_lengths * (sequences.prompt_rows != rows)

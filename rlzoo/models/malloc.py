@@ -14,9 +14,9 @@ OPTIONS = {"trim_threshold": -1, "top_pad": -2, "mmap_threshold": -3, "mmap_max"
 NEVER = -1
 KEEPING = {"mmap_max": 0, "trim_threshold": NEVER, "top_pad": 2**26}
 DEFAULTS = {"mmap_max": 65536, "trim_threshold": 2**17, "top_pad": 2**17}
-# By default glibc raises both thresholds, up to these values, as a program frees large blocks.
-# Setting any option disables that for good, and at the initial 128 KiB most tensors would need a
-# fresh mmap.
+# The largest values to which glibc raises these two thresholds by itself, as a program frees large
+# blocks. Setting any malloc option turns that adjustment off for good, so rlzoo sets these values
+# explicitly: at the initial 128 KiB, most tensors would need a fresh mmap.
 RAISED_THRESHOLDS = {"mmap_threshold": 2**25, "trim_threshold": 2**26}
 
 _is_keeping = False
@@ -72,8 +72,9 @@ def restored_malloc() -> Iterator[None]:
     finally:
         if _is_keeping and not was_keeping:
             _is_keeping = False
-            # If the user has set any option, glibc has never raised its thresholds, so they go back
-            # to their initial values.
+            # glibc raises its mmap and trim thresholds by itself only if the user has set no malloc
+            # option. So the raised values are restored only in that case, and otherwise the initial
+            # ones.
             set_options(DEFAULTS if users_options() else DEFAULTS | RAISED_THRESHOLDS)
             return_freed_memory()
 

@@ -35,7 +35,7 @@ LAYER = re.compile(r".*?\.\d+\.")
 
 
 def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
-    """Returns a shallow copy of a model that saves a given state_dict as plain `dtype` weights.
+    """Returns a shallow copy of a model, for saving a state_dict as ordinary `dtype` weights.
 
     Call its `save_pretrained(state_dict=...)`.
     """
@@ -131,7 +131,8 @@ def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = No
     if not takes_images(model.config):
         return
     for path in filter(None, (origin, model.name_or_path)):
-        with suppress(UserError, OSError):  # The model is no longer there.
+        # A path is skipped if the model's files are no longer there.
+        with suppress(UserError, OSError):
             files = [model_file(model_directory(path), name) for name in PROCESSOR_FILES]
             for file in filter(None, files):
                 shutil.copyfile(file, folder / file.name)

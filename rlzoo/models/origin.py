@@ -1,4 +1,4 @@
-"""The information besides weights that exporting a policy needs. Checkpoints record it."""
+"""What a checkpoint stores besides weights, so that its policy can be exported later."""
 
 import copy
 import tempfile
@@ -22,7 +22,8 @@ class Origin(TypedDict, total=False):
     """Where a policy came from and how it was trained. Unknown values are missing or None."""
 
     model: str | None  # the directory or hub name that the model was loaded from
-    # For a model that was passed as an object, the files that describe it; see `read_files`.
+    # The model's files other than weights, in the format of `read_files`. Set only if the model was
+    # passed as an object.
     model_files: dict[str, str] | None
     # The directory or hub name of the tokenizer, if it is not the model's own.
     tokenizer: str | None
@@ -97,8 +98,8 @@ def trained_generation_config(
         set_private(config, "_from_model_config", False, "transformers")
     if (stop := origin.get("stop")) is not None:
         config.stop_strings = stop or None
-    # `vllm serve` applies `max_new_tokens` to every request. So an existing limit is raised to the
-    # training length, but none is added.
+    # `vllm serve` applies `max_new_tokens` to every request. So if the config has this limit, it is
+    # raised to the response length used in training. If the config has none, none is added.
     if config.max_new_tokens is not None:
         config.max_new_tokens = max(config.max_new_tokens, origin.get("max_response_tokens") or 0)
     return config

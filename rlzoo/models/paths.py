@@ -15,7 +15,8 @@ TINY = Path(__file__).parent / "tiny"  # the policy that comes with rlzoo
 INCLUDED = {"tiny": TINY}
 # The file beside a policy's weights that holds the settings of its training.
 SETTINGS = "rlzoo_config.yaml"
-# The name prefix of a temporary folder that describes a model that was passed as an object.
+# A model that is passed as an object gets a temporary folder for its config. The folder's name
+# starts with this prefix.
 LOADED_MODEL = "rlzoo-loaded-model-"
 # The keys of config.json that give a model's architecture and size.
 SHAPE = ("model_type", "hidden_size", "num_hidden_layers", "vocab_size")
@@ -91,8 +92,9 @@ def model_directory(path: str, key: str = "model.path") -> str:
             " Convert a GGUF file with"
             f" `python -m rlzoo.models.from_gguf FILE DIRECTORY`.{hidden}"
         )
-    # If OWNER in OWNER/NAME is a local folder, the path is probably mistyped. The exception is a
-    # folder of downloaded models that is named after their owner on the hub.
+    # If the OWNER of OWNER/NAME is a local folder, the user probably mistyped a local path, so an
+    # error is raised. If that folder holds downloaded models, the name is still treated as a hub
+    # name.
     if local.parent.is_dir() and not any(local.parent.glob("*/config.json")):
         raise UserError(
             f"{key}={path}: there is no folder {path}. For a model on the hub, write"

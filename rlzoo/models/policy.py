@@ -145,7 +145,7 @@ def warn_of_second_quantization(path: str) -> None:
 
 
 def check_when_placed(policy: PreTrainedModel, source: str, attention: str) -> None:
-    """Checks a model and packs its rows now, or defers that if the model cannot run yet.
+    """Checks a model's log-probs and sets up sequence packing, now or once the model can run.
 
     `check_after_placement` does the deferred work once the model is on its device.
     """

@@ -1,4 +1,4 @@
-"""Computes scores and gradients of a few random rows, so that two implementations can be compared.
+"""Computes log-probs and gradients on random sequences, to compare two implementations.
 
 Gradients are taken for the input embeddings, to which every layer's backward pass contributes, and
 for the output head. They come from `torch.autograd.grad`, and the head is a detached copy. So no
@@ -34,23 +34,27 @@ from rlzoo.models.vocabulary import has_float32_output, transform_of, use_float3
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.private_names import require_private
 
-# Tokens in the longest row, by device type. On a GPU the row spans several blocks of an attention
-# kernel, and reaches positions that bfloat16 cannot represent exactly.
+# The length in tokens of the longest test sequence, by device type. On a GPU it spans several
+# blocks of an attention kernel, and reaches positions that bfloat16 cannot represent exactly.
 LONG_ROW = {"cpu": 44, "cuda": 640}
 PROMPT = 12  # tokens
 # This many tokens at the end of each row are scored.
 RESPONSE = 16
-# A sliding window is shrunk to this many tokens during the probe's passes.
+# A model's sliding attention window is shrunk to this many tokens during the test passes.
 WINDOW = 8
 # Not 1, so that a mistake in applying the temperature is detected.
 TEMPERATURE = 0.8
 
-# Maps each quantity, such as "log-probs", to its parts: [n] or [n, D] tensors on the CPU.
+# Maps each compared quantity, such as "log-probs", to a list of CPU tensors. Each is [n] for
+# scores, or [n, width] for gradients.
 Results = dict[str, list[Tensor]]
 
 
 class Row(NamedTuple):
-    """A row as indices into the probe's tokens. Rows with the same prompt share its indices."""
+    """A test sequence, given as indices into `Probe.tokens`.
+
+    Sequences with the same prompt have the same prompt indices.
+    """
 
     prompt: Tensor
     response: Tensor
@@ -58,7 +62,7 @@ class Row(NamedTuple):
 
 @dataclass(eq=False)
 class Probe:
-    """Runs a model on three random rows, and collects scores and gradients.
+    """Runs a model on three random sequences, and collects log-probs, entropies and gradients.
 
     The first row is long, the second has another prompt, and the third has the first row's prompt.
 
@@ -87,7 +91,7 @@ class Probe:
         self.num_scored = response
 
     def run(self) -> Results:
-        """Returns the results of the model with its current fast paths.
+        """Returns the model's scores and gradients with the optimizations that are now on.
 
         All ranks must call it if the model is sharded.
         """
@@ -179,7 +183,9 @@ class Probe:
             self.model.reset_iter_state()
 
     def differences(self, actual: Results, expected: Results) -> dict[str, float]:
-        """Returns, for each quantity, the typical difference in the part that differs most.
+        """Returns how far each quantity in `actual`, such as log-probs, is from `expected`.
+
+        A quantity has several tensors. The result is the largest of their `typical_error`s.
 
         Differences are in nats for scores, and relative for gradients. They are infinite if a value
         is not finite.
@@ -193,7 +199,9 @@ class Probe:
 
 
 def token_errors(actual: Tensor, expected: Tensor) -> Tensor:
-    """Returns [n] errors: absolute for [n] scores, relative to the mean norm for [n, D] ones.
+    """Returns one error per token: absolute for scores, and relative for gradients.
+
+    Scores are [n]. A gradient's error is divided by the mean norm of the expected gradients.
 
     The [n, D] values are gradients.
     """

@@ -33,12 +33,14 @@ EPSILON = {"float32": 2**-18, "tf32": 2**-10, "float16": 2**-10, "bfloat16": 2**
 ROUNDING_FACTOR = 3.0
 MAX_MEASUREMENTS = 3
 
-# Differences up to these sizes pass without a measurement, when two passes use the same or
-# different kernels. They are in nats, or relative for gradients.
+# Differences up to these sizes are accepted without measuring the rounding error. `SAME_KERNELS`
+# applies if the two compared passes use the same kernels, and `OTHER_KERNELS` if not. The unit is
+# nats for log-probs; gradient differences are relative.
 SAME_KERNELS = 1e-4
 OTHER_KERNELS = 1e-3
-# The same thresholds for comparisons with an inference engine, whose kernels the trainer cannot
-# run. 8-bit formats count as bfloat16.
+# The log-prob differences between trainer and inference engine that are accepted without measuring
+# the rounding error, by number format. The trainer cannot run the engine's kernels. 8-bit formats
+# count as bfloat16.
 ENGINE_KERNELS = {"float32": OTHER_KERNELS, "tf32": 0.0125, "float16": 0.0125, "bfloat16": 0.1}
 
 CHECKS_VARIABLE = "RLZOO_CHECKS"
@@ -46,7 +48,7 @@ CHECKS_VARIABLE = "RLZOO_CHECKS"
 
 @dataclass(eq=False)
 class Tolerance:
-    """Decides how far results may differ from those of a model's trusted pass due to rounding.
+    """Decides how much rounding can make results differ from a known-correct forward pass.
 
     Args:
         floor: differences up to this size are always accepted.
@@ -86,7 +88,7 @@ class Tolerance:
         return limit
 
     def on_any_shard(self, condition: bool) -> bool:
-        """Returns whether a condition holds on any rank that shares a sharded model's passes.
+        """Returns whether a condition holds on any of the ranks that shard the model.
 
         For an unsharded model, only this rank counts.
         """
@@ -96,7 +98,9 @@ class Tolerance:
 
 
 def fail_check(message: str, error: type[Exception] = UserError) -> None:
-    """Raises the error of a failed check that has no fallback, or warns if `RLZOO_CHECKS=warn`.
+    """Raises an error for a failed numerical check, or only warns if `RLZOO_CHECKS=warn`.
+
+    It is for checks that have no fallback.
 
     The setting is an environment variable since it has to reach every place that loads a model:
     teachers, evaluations, the processes of engines, and a user's own code.
@@ -138,7 +142,7 @@ def coarsest_format(*formats: torch.dtype | str) -> str:
 
 @contextmanager
 def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int) -> Iterator[None]:
-    """Perturbs a model inside the context with rounding errors at least as large as `formats`'."""
+    """Temporarily adds noise to a model, at least as large as the rounding errors of `formats`."""
 
     def perturb(values: Tensor) -> Tensor:
         # Computed inside the pass, because autocast and the dtype in which FSDP gathers weights are
@@ -153,8 +157,9 @@ def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int)
             device = next(model.parameters()).device
             stack.enter_context(torch.autocast(device.type, getattr(torch, coarsest)))
         stack.enter_context(changed_output(model.get_input_embeddings(), perturb))
-        # The logits are perturbed too. Large logits would otherwise round just as before, unlike in
-        # an engine with another format.
+        # For comparisons with an inference engine, noise is added to the logits too. Otherwise
+        # large logits would round to the same values as before, which they do not in an engine with
+        # another dtype.
         if formats:
             stack.enter_context(changed_output(model.get_output_embeddings(), perturb))
         yield

@@ -89,12 +89,12 @@ class PolicySource:
         # The user's model object, or the first model that the user's function has returned.
         self.model: PreTrainedModel | None = None
         self.is_prepared = False
-        # Whether it is known that a checkpoint will overwrite the trained weights.
+        # True if a checkpoint is known to overwrite the model's trainable weights later.
         self.is_resumed = False
         self.is_taken = False  # whether `build` has returned `model`
         if isinstance(policy, str | os.PathLike):
             policy = partial(load_policy, os.fspath(policy), gradient_checkpointing="auto")
-        # None is allowed, for an algorithm of which only the hooks are called.
+        # `policy` may be None, for an algorithm that is only used to call its hooks.
         if policy is not None and not callable(policy):
             raise UserError(
                 f"policy={policy!r:.80} is no model. Pass the directory or hub name of a model, a"
@@ -145,7 +145,10 @@ class PolicySource:
 
     @property
     def initial_model_path(self) -> str | None:
-        """`init_from` if it names a model with weight files; None for a checkpoint or if gone."""
+        """The `init_from` path if it is a model with weight files, otherwise None.
+
+        It is None for a checkpoint, and for a model that no longer exists.
+        """
         path: str = self.options.get("init_from") or ""
         if not path:
             return None
@@ -225,8 +228,9 @@ class PolicySource:
         The first model is copied if the function may return the same object on every call.
         """
         first = self.initial_model()
-        # Calling a function such as `lambda: get_peft_model(model, ...)` again would replace the
-        # adapters of the first model.
+        # The user's function is not called again if the first model has LoRA adapters, unless
+        # ZeRO-3 shards it. A second call of `lambda: get_peft_model(model, ...)` would replace
+        # those adapters.
         is_safe = lora_of(first) is None or any(map(is_partitioned, first.parameters()))
         if self.factory is not None and is_safe:
             model = self.factory()

@@ -34,10 +34,10 @@ from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)
 
-# A text for testing tokenizers. One of the wrong class loses its spaces or newlines, or splits its
-# digits, LaTeX or accents differently.
+# A text that shows whether a tokenizer was loaded with the wrong class. Such a tokenizer loses
+# spaces or newlines, or splits the digits, LaTeX or accents differently.
 SAMPLE_TEXT = "What is 12 + 3045?\n\nLet $x = \\frac{1}{2}$.  Où est-ce ?"
-# Jinja code that converts each message's text into a list of parts. It is prepended to chat
+# Jinja code that converts each message's text into a list of content items. It is prepended to chat
 # templates that only accept such lists, as LLaVA's does.
 TEXTS_AS_PARTS = (
     "{%- set as_parts = namespace(messages=[]) -%}{%- for message in messages -%}"
@@ -112,7 +112,7 @@ def adopt_processor_template(
 
 
 def check_has_tokenizer(directory: Path) -> None:
-    """Raises a UserError if the directory describes a user's model object without a tokenizer."""
+    """Raises a UserError if the policy was passed as a model object and has no tokenizer."""
     if directory.name.startswith(LOADED_MODEL) and not any(directory.glob("tokenizer*")):
         raise UserError(
             "The policy was not loaded from a directory with a tokenizer. Pass one:"

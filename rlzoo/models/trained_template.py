@@ -20,10 +20,11 @@ from rlzoo.utils.values import unescape
 
 log = logging.getLogger(__name__)
 
-# Under this key, a recorded template holds the templates of a data mixture's sources, by name.
+# When a run mixes several data sets, its saved prompt template stores each data set's template
+# under this key, by name.
 SOURCES = "sources"
 NO_TEXTS: dict[str, Any] = {"system": None, "user_prefix": "", "user_suffix": ""}
-# The template settings that affect a prompt, each with the value that adds nothing to it.
+# The prompt template settings that affect a prompt, each with its neutral value.
 PLAIN = NO_TEXTS | {
     "apply_chat_template": True,
     "arguments": None,
@@ -71,7 +72,10 @@ def hub_settings(name: str) -> Any:
 
 
 def template_in(settings: Any) -> Mapping[str, Any] | None:
-    """Returns `data.template` of a run's settings, with its sources' templates, or None."""
+    """Returns the prompt template in a run's settings, or None if there is none.
+
+    It is `data.template`, plus the template of each data set in a mixture.
+    """
     data = settings.get("data") if isinstance(settings, Mapping) else None
     template = data.get("template") if isinstance(data, Mapping) else None
     if not isinstance(template, Mapping):

@@ -47,8 +47,8 @@ def add_old_names(folder: Path, config: PretrainedConfig) -> None:
         (merged[section] if section else merged).update(additions)
         result = kind.from_dict(copy.deepcopy(merged)).to_dict()
         if all(result.get(key) == value for key, value in expected.items()):
-            # The old keys are kept only if they change no value. In some families an old key
-            # overrides the new one.
+            # The added transformers 4 keys are kept only if the config still loads with the same
+            # values. In some model families, an old key overrides its new counterpart.
             new = merged
     write_json(path, new)
     add_old_tokenizer_names(folder)
@@ -68,13 +68,14 @@ def add_old_tokenizer_names(folder: Path) -> None:
 def missing_keys(
     new: Json, original: Json, section: str | None = None
 ) -> Iterator[tuple[str | None, Json]]:
-    """Yields pairs of a section of config.json and version 4's keys that the section lacks.
+    """Yields (section of config.json, the transformers 4 keys that this section lacks).
 
     Keys that only make sense together come in one pair.
     """
     missing = {k: v for k, v in original.items() if k not in new and k not in NOT_COPIED}
     rope = {key: missing.pop(key) for key in [*missing] if key.startswith(ROPE)}
-    # The original config was written by version 5 too, so the old keys must be derived.
+    # If the original config has no transformers 4 keys for RoPE, they are derived from
+    # `rope_parameters`.
     if not rope and "rope_parameters" in new:
         rope = old_rope(new["rope_parameters"] or {}, new.get("model_type", ""))
         rope = {key: value for key, value in rope.items() if key not in new}

@@ -22,7 +22,8 @@ CAPS = ("final_logit_softcapping", "logits_soft_cap", "output_logit_soft_cap")
 FACTORS = ("logit_scale", "lm_head_multiplier")
 # Config keys whose values divide the logits, or the hidden states before the head.
 DIVISORS = ("logits_scaling",)
-# In these families the values of `DIVISORS` multiply instead.
+# In these model families, the config keys in `DIVISORS` multiply the logits instead of dividing
+# them.
 MULTIPLIED = ("hyperclovax",)
 # Config keys that a family has but transformers ignores.
 UNUSED = {"mpt": ("logit_scale",)}
@@ -33,7 +34,8 @@ TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
 # The logits are stored for the backward pass if there are at most this many (1 GiB). Otherwise they
 # are recomputed.
 MAX_STORED_LOGITS = 2**28
-# On devices without a kernel for it, `float32_product` casts this many rows of a head at a time.
+# Where no kernel multiplies half precision into float32, `float32_product` casts the output head's
+# weight to float32, this many rows at a time.
 CAST_ROWS = 4096
 
 
@@ -114,7 +116,9 @@ def has_float32_output(head: nn.Module) -> bool:
 
 
 class Tile(NamedTuple):
-    """A block of [m, v] logits divided by the temperature, stored as `values * scale`.
+    """A [positions, vocabulary slice] block of logits, divided by the temperature.
+
+    The logits are `values * scale`. Its shape is written [m, v].
 
     Memory bandwidth limits every pass over logits. So the values stay as the head returns them,
     which may be in half precision, until one kernel casts, scales and shifts them.
@@ -134,7 +138,9 @@ class Tile(NamedTuple):
 
 
 class Head(NamedTuple):
-    """The output head, or a part of its vocabulary, with everything that is applied to its output.
+    """The output head's weights, with the temperature and logit transform to apply.
+
+    It may cover only a slice of the vocabulary.
 
     `dtype` is the dtype of the matrix products. With `float32_output`, the logits are not rounded
     to it.
@@ -188,7 +194,7 @@ class Head(NamedTuple):
         return logits if self.temperature == 1 else logits.div_(self.temperature)
 
     def tile(self, hidden: Tensor) -> Tile:
-        """Returns the logits as a `Tile`, which defers casting and scaling unless capped."""
+        """Returns the logits as a `Tile`, not yet cast or scaled unless they are soft-capped."""
         if self.transform.cap is not None:
             return Tile(self.logits(hidden), 1.0)
         if takes_onednn(hidden, self.weight):
@@ -261,7 +267,7 @@ def full_precision(like: Tensor) -> torch.autocast:
 
 
 def takes_onednn(one: Tensor, other: Tensor) -> bool:
-    """Returns whether oneDNN is faster for a product in the head of a wide model.
+    """Returns whether oneDNN is the faster CPU library for this product in the output head.
 
     `other` is a part of the head's weight, or hidden states.
     """
@@ -285,7 +291,10 @@ def add_product(total: Tensor, one: Tensor, other: Tensor) -> None:
 
 
 def times(tile: Tensor, factor: Tensor | float, dtype: torch.dtype) -> Tensor:
-    """Returns `tile * factor` in `dtype` from one kernel; in place if the tile has that dtype."""
+    """Returns `tile * factor` in `dtype`, overwriting `tile` if it already has that dtype.
+
+    It takes a single kernel.
+    """
     if not isinstance(factor, Tensor) and factor == 1:
         return tile.to(dtype)
     out = tile if tile.dtype == dtype else torch.empty_like(tile, dtype=dtype)

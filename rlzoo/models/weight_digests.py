@@ -1,4 +1,4 @@
-"""Identifies the weights of a model or a checkpoint by all their values, however they are stored.
+"""Hashes the weights of a model or a checkpoint, regardless of how they are stored.
 
 A copy that `save_pretrained` has written may have other files, tensor names and dtypes, and lack
 buffers and tied weights. So each tensor has its own digest, of its values as bfloat16.
@@ -69,7 +69,11 @@ def stored_tensors(file: Path) -> Iterator[tuple[str, Tensor]]:
 
 
 def tensor_digest(tensor: Tensor) -> str:
-    """Returns "OLD:NEW": the digest that released versions stored, and a hash of all values."""
+    """Returns two hashes of a tensor as "OLD:NEW".
+
+    OLD covers only the leading values, and is what released rlzoo versions stored. NEW covers all
+    values.
+    """
     digest = xxhash.xxh3_64()
     for chunk in tensor.detach().flatten().split(CHUNK_VALUES):
         digest.update(chunk.bfloat16().cpu().contiguous().view(torch.int16).numpy().data)

@@ -44,11 +44,14 @@ from rlzoo.utils.ranks import all_gather, world
 
 T = TypeVar("T")
 
-# At most this many responses of a rollout step are scored again to test the hypotheses.
+# To find the cause of a log-prob mismatch, at most this many responses of a rollout step are scored
+# again.
 MAX_RESPONSES = 8
-# Only this many tokens at the start of each response are scored to test the hypotheses.
+# To find the cause of a log-prob mismatch, only this many tokens at the start of each response are
+# scored.
 MAX_TOKENS = 32
-# A hypothesis is accepted only if it leaves at most this fraction of the log-prob difference.
+# A possible cause is accepted only if simulating it shrinks the trainer-engine log-prob difference
+# to at most this fraction.
 MAX_REMAINDER = 1 / 3
 PROBE_SEQUENCES = 8
 # To compare engine and trainer on images, the engine responds to this many prompts with images.
@@ -100,7 +103,8 @@ class NumberFormats(NamedTuple):
         return f"the trainer computes in {self.trainer}, the engine in {self.engine}{cache}"
 
 
-# The result of comparing engine and trainer on a few given tokens, rather than on rollouts.
+# The result of comparing the log-probs of engine and trainer on a few test sequences, rather than
+# on training rollouts.
 class Probe(NamedTuple):
     mismatch: float  # mean absolute difference of the log-probs, nats per token
     # The largest acceptable mismatch: the user's limit, or else the amount that rounding explains.
@@ -140,7 +144,7 @@ def find_cause(
 def tested_cause(
     module: TrainedModule, rollouts: Rollouts | None, mean: float, probe: Probe | None
 ) -> str:
-    """Tests the hypotheses on a few responses, and returns the cause that this rank finds."""
+    """Tests possible causes of a log-prob mismatch on a few responses; returns this rank's best."""
     cause = "unknown: check the engine's own sampling settings and the prompt's tokens"
     test = rollout_test(module, rollouts, probe)
     if test is not None:
@@ -156,7 +160,7 @@ def tested_cause(
 def rollout_test(
     module: TrainedModule, rollouts: Rollouts | None, probe: Probe | None
 ) -> "HypothesisTest | None":
-    """Builds a `HypothesisTest` on a few responses that the current weights sampled.
+    """Sets up the search for a mismatch's cause, on a few responses from the current weights.
 
     Returns None if there are no such responses. All ranks must call it.
     """
@@ -178,7 +182,10 @@ def spread(responses: Sequence[T]) -> Sequence[T]:
 def rows_test(
     module: TrainedModule, rows: Sequence[BatchRow], probe: Probe | None
 ) -> "HypothesisTest":
-    """Builds a `HypothesisTest` on responses that the engine sampled. All ranks must call it."""
+    """Sets up the search for a log-prob mismatch's cause, on responses that the engine sampled.
+
+    All ranks must call it.
+    """
     formats = NumberFormats() if probe is None else probe.formats
     return HypothesisTest(
         module, rows, module.temperature, formats, module.trainer.precision_plugin.forward_context
@@ -322,8 +329,8 @@ def compare_rows(
     # All ranks must take the same branch, since both branches contain collective operations.
     if all(all_gather(test.mismatch <= limit)):
         is_exact = all(all_gather(test.mismatch <= OTHER_KERNELS))
-        # With LoRA, engine and trainer agree while the adapters are still 0. Later, a 16-bit engine
-        # rounds the adapters, since it receives them merged into the weights.
+        # With LoRA, a 16-bit engine matches the trainer only at the start, while the adapters are
+        # 0. Later it receives the adapters merged into 16-bit weights, which rounds them.
         rounds_adapters = lora_of(module.policy) is not None and "16" in formats.engine
         in_process = (
             is_exact and not rounds_adapters and not capabilities(engine).runs_in_own_process
@@ -360,7 +367,8 @@ class HypothesisTest:
         self.engine_logprobs = batch.engine_logprobs[batch.response_mask].to(self.device)
         self.logits = self.compute_logits()
         self.logprobs = token_logprobs(self.logits / self.temperature, self.tokens)
-        # The mean absolute log-prob difference before any hypothesis is applied, nats per token.
+        # The mean absolute difference between the trainer's and the engine's unmodified log-probs,
+        # in nats per token.
         self.mismatch = float(mean_difference(self.logprobs, self.engine_logprobs))
         self.tolerance = Tolerance(self.policy, formats=self.formats.names)
 
@@ -401,7 +409,7 @@ class HypothesisTest:
         return cause if remainders[cause] <= limit else None
 
     def hypotheses(self) -> Iterator[tuple[str, Tensor]]:
-        """Yields each possible cause, with the logits that the engine would have under it."""
+        """Yields each possible cause of the mismatch, with the logits that it would produce."""
         if self.policy.training:
             yield (
                 "dropout: it is on while the trainer scores (set the rates of the model's own"

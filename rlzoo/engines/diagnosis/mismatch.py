@@ -31,7 +31,8 @@ SAME = 1e-5
 # Tokens whose log-probs differ by more than this many nats are counted in `logprob_gap/far`. A mean
 # difference above it can stop the run.
 FAR = 0.1
-# In later rollout steps, the mean difference may be this many times that of the first step.
+# After the first rollout step, the mean trainer-engine log-prob difference may grow to this
+# multiple of the first step's difference without stopping the run.
 LATER_FACTOR = 5.0
 
 
@@ -43,11 +44,12 @@ class MismatchMonitor:
     limit: float | Literal["auto"]
     # The mean difference in the run's first rollout step, in nats; None until it is measured.
     first: float | None = None
-    # The comparison made at the start of the run; None without `callbacks.logprob_check`.
+    # The result of comparing engine and trainer at the start of the run. None if
+    # `callbacks.logprob_check` is off.
     probe: Probe | None = None
-    # True with `max_staleness`. Timing then decides how many tokens of a step come from the current
-    # weights, and there may be too few to check the limit. `WeightSync` checks the limit after each
-    # weight sync instead.
+    # True if generation runs ahead of training (`max_staleness`). A step may then have too few
+    # tokens from the current weights to check the limit on the log-prob difference, depending on
+    # timing. So `WeightSync` checks the limit after each weight sync instead.
     is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
@@ -127,7 +129,8 @@ class MismatchMonitor:
         """
         if self.first is None or self.probe is None or rollouts.is_first:
             return False
-        # An asynchronous run uses the trainer's log-probs in every step, as its replay would.
+        # Tokens from older weights need the trainer's log-probs. An asynchronous run uses the
+        # trainer's in every step, so that a replay of its saved rollouts gives the same result.
         if rollouts.has_old_tokens or self.is_asynchronous:
             return False
         return self.first <= SAME and self.probe.in_process and rollouts.comparable
@@ -167,7 +170,7 @@ class MismatchMonitor:
     def allows_deviation(
         self, module: TrainedModule, rows: Sequence[BatchRow], deviation: float
     ) -> bool:
-        """Returns whether the engine's distribution may deviate this much from the trainer's.
+        """Returns whether it is acceptable that the engine samples `deviation` off the policy.
 
         It may if older weights or rounding explain the deviation, or if the user's limit allows it.
         `deviation` is in nats per token of `rows`. All ranks must call this method.
@@ -219,11 +222,11 @@ class MismatchMonitor:
 
     @property
     def comparable(self) -> bool:
-        """Whether this run's engine sampled the step with the trainer's current weights."""
+        """Whether the step's responses come from this run's engine with the current weights."""
         return self.rollouts is not None and self.rollouts.comparable
 
     def figures(self) -> dict[str, float]:
-        """Returns the `mismatch_figures` of the tokens of all ranks.
+        """Returns statistics of the log-prob difference over all ranks; see `mismatch_figures`.
 
         If tokens were added since the last call, it gathers them from all ranks. So either all
         ranks or none must have added tokens.

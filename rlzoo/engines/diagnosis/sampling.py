@@ -43,16 +43,21 @@ from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import shuffled
 
-# The sample takes no more responses once it holds this many sampled tokens.
+# The test of the engine's sampling stops collecting responses once it has this many generated
+# tokens.
 MAX_SAMPLED_TOKENS = 2**14
-# The sample is also full at this many tokens in total, including prompts and tool replies.
+# The test of the engine's sampling also stops collecting responses at this many tokens in total,
+# including prompts and tool replies.
 MAX_PASS_TOKENS = 2**16
-# The test compares the policy's temperature with these multiples of it.
+# To detect a wrong sampling temperature, the tokens' likelihood is also computed at these multiples
+# of the configured temperature.
 TEMPERATURE_RATIOS = (0.5, 0.75, 0.9, 0.95, 1.05, 1.1, 1.3, 2.0)
-# The test reports a bias for a correct sampler with at most this probability.
+# The highest probability with which the test wrongly reports that a correct engine's sampling is
+# biased.
 FALSE_ALARM = 1e-6
 MIN_EVIDENCE = -math.log(FALSE_ALARM)
-# The test allows the sampler's own arithmetic to favor each token by this many nats.
+# The sampling test tolerates an error of this many nats per token, for rounding in the engine's
+# sampling code.
 SAMPLER_ERROR = SAME_KERNELS
 
 
@@ -113,8 +118,12 @@ class SampleScores(NamedTuple):
 class SamplingResult(NamedTuple):
     num_tokens: int
     deviation: float  # the mean of log-prob plus entropy, nats per token
-    evidence: float  # `log_evidence` that the tokens do not follow the policy's log-probs
-    engine_evidence: float  # `log_evidence` that they do not follow the engine's log-probs
+    # The evidence that the tokens were not sampled from the policy's log-probs, as a log likelihood
+    # ratio; see `log_evidence`.
+    evidence: float
+    # The evidence that the tokens were not sampled from the log-probs that the engine reported, as
+    # a log likelihood ratio.
+    engine_evidence: float
     temperature_ratio: float  # the entry of TEMPERATURE_RATIOS that fits the tokens best
 
     @property

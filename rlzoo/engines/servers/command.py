@@ -23,14 +23,15 @@ from rlzoo.utils.server_split import SERVER_SHARE, ServerSplit
 
 LOCALHOST = "127.0.0.1"
 LOOPBACK = ("localhost", LOCALHOST, "::1")
-# Users cannot set these in `engine.options`, nor the options that `serve_command` sets.
+# Users cannot set these vLLM options in `engine.options`. The options that `serve_command` sets are
+# reserved too.
 RESERVED_OPTIONS = (
     *("dtype", "tensor_parallel_size", "trust_remote_code", "weight_transfer_config"),
     *("api_key", "uds", "config"),
 )
-# A server does not inherit these environment variables. With a launcher's variables, it would join
-# the trainer's process group. The vLLM variables would give all servers the same port, or were left
-# behind by a vLLM engine in this process.
+# Matches the environment variables that are removed before a server starts. A distributed
+# launcher's variables would make the server join the trainer's process group. vLLM's variables
+# would give all servers the same port, or are leftovers of a vLLM engine in this process.
 NOT_INHERITED = re.compile(
     r"((LOCAL|NODE|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)"
     r"|(TORCHELASTIC|SLURM|OMPI|PMIX?)_.*"

@@ -1,4 +1,4 @@
-"""Holds back a server's responses until it is confirmed that it had this run's weights.
+"""Holds back a server's responses until a check shows that it still has this run's weights.
 
 Every weight sync has a random id, which a replica (one server) forgets when it restarts or gets
 other weights. If the replica still has the id after it has answered a request, it had the weights
@@ -19,7 +19,9 @@ LOST_WEIGHTS = "it no longer has the weights of this run: it was restarted, or a
 
 
 class Confirmations:
-    """Confirms that the answers in one `Replicas.post_all` came from this run's weights.
+    """Confirms that the servers generated a batch of responses with this run's weights.
+
+    One instance serves one call of `Replicas.post_all`.
 
     One check of a replica confirms all answers that the replica gave before the check.
 

@@ -39,18 +39,22 @@ POLL_SECONDS = 0.005
 IDLE_POLL_SECONDS = 0.025
 # A request is retried this often on one replica before another replica gets it.
 NUM_RETRIES = 4
-# A replica that still answers /health may go this many timeouts without a token or a result.
+# A server that answers /health but sends no token or result counts as failed after this many
+# timeout periods.
 MAX_TIMEOUTS = 6
 # The time between two polls of a server that is starting.
 START_SECONDS = 0.5
 # A proxy answers with these statuses while the server behind it is starting. `Replicas.status` also
 # returns 504 if there is no answer at all.
 STARTING_STATUSES = (502, 503, 504)
-# While a call is unanswered, the replica is checked at this interval for whether it still listens.
+# While a server has not answered a call, the client checks at this interval that the server's port
+# is still open.
 LISTENING_SECONDS = 30.0
-# This many file descriptors are kept free of connections, for the rest of the process.
+# This many file descriptors are reserved for the process's other files, and are not used for HTTP
+# connections.
 SPARE_FILES = 256
-# The seconds within which /health must answer, and so must a failed replica to be used again.
+# The timeout, in seconds, for a server's /health check. A failed server must also answer within
+# this time to be used again.
 RETURN_TIMEOUT = 10.0
 # The body of a `/collective_rpc` request that calls `SyncWorker.rlzoo_describe`.
 DESCRIBE = {"method": "rlzoo_describe", "args": list[Any]()}
@@ -159,7 +163,8 @@ class Replicas:
             elif isinstance(result, BaseException):
                 raise result
             elif address in self.alive:
-                # The check is needed, since another request may have removed the replica meanwhile.
+                # The server's last error is cleared only if it is still in `alive`, since another
+                # request may have marked it as failed meanwhile.
                 self.errors.pop(address, None)
         if not results:
             fix = f"Start one with: {self.start_command}" if self.start_command else RESUME

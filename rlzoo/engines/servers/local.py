@@ -144,15 +144,16 @@ class LocalServers:
 
 def stop_servers(servers: Sequence[LocalServer], owner: int) -> None:
     """Stops the servers, and waits until all their processes have ended."""
-    # A forked child of the owner also runs this finalizer on exit, and must not stop the servers.
+    # Only the process that started the servers may stop them. Its forked children also run this
+    # finalizer when they exit.
     if os.getpid() != owner:
         return
     for server in servers:
         server.process.send_signal(supervisor.STOP_REQUEST)
     for server in servers:
         has_cleaned_up = server.process.wait() >= 0
-        # A supervisor that was killed could not clean up, so that is done here, unless its process
-        # id has been reused by another process.
+        # If the supervisor was killed before it could clean up, its server's processes are killed
+        # here. This is skipped if another process has reused the supervisor's process id.
         if not has_cleaned_up and not psutil.pid_exists(server.process.pid):
             supervisor.kill_members(server.process.pid)
         server.reservation.close()

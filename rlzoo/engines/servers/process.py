@@ -67,7 +67,8 @@ class EngineProcess(TransformersEngine):
         precision: Precision = "32-true",
         num_threads: Threads | None = None,
     ) -> None:
-        # The extra `partial` makes the base class build the model at once, even for a 4-bit policy.
+        # The extra `partial` hides the factory's type, so that the base class builds the model at
+        # once. For a 4-bit policy it would otherwise wait for the first weight sync.
         policy = partial(operator.call, without_lora(policy))
         arguments = (policy, list(eos_token_ids), pad_token_id, max_rows, "cpu", precision)
         super().__init__(*arguments)
@@ -193,7 +194,10 @@ class SharedTokenBytes:
 
 
 class RemoteFollowUps:
-    """A proxy in the engine's process for the `FollowUps` of the trainer's process."""
+    """Lets the engine's process fetch new requests, such as next turns, from the trainer's.
+
+    It is a proxy for the trainer's `FollowUps`.
+    """
 
     is_open = True
 
@@ -208,7 +212,7 @@ class RemoteFollowUps:
 
 
 class InterruptibleFollowUps(RemoteFollowUps):
-    """The proxy for `FollowUps` through which the trainer may also interrupt the engine."""
+    """A `RemoteFollowUps` through which the trainer can also interrupt generation."""
 
     @property
     def is_interrupted(self) -> bool:

@@ -1,4 +1,4 @@
-"""Log-probs of given tokens from a model behind `vllm serve MODEL`, such as a teacher."""
+"""Gets the log-probs of existing sequences from a `vllm serve` model, such as a teacher."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -62,7 +62,8 @@ class ScoringServer:
         """
         batch = batch.to("cpu")
         ids, wanted = sequence_inputs(batch)
-        # Ids beyond the tokenizer's are clamped, since the server's vocabulary may be padded less.
+        # Token ids are clamped to the tokenizer's last id, since the server's embedding may have
+        # fewer padding rows than the policy's.
         ids = ids.clamp(max=self.last_token)
         rows = zip(ids.tolist(), batch.read_sequences().lengths.tolist(), strict=True)
         scores = pad_sequence(self.score([row[:end] for row, end in rows]), batch_first=True)

@@ -1,4 +1,4 @@
-"""Builds the HTTP request for one response, and reads the server's stream of events."""
+"""Builds the HTTP request for one response, and reads the tokens that the server streams back."""
 
 import json
 from collections.abc import Callable
@@ -15,8 +15,8 @@ from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.vllm.base import StreamedResponse, make_response
 from rlzoo.types.images import vision
 
-# The server streams this many tokens per event. Handling an event takes the GIL from training, so
-# events should be rare. But an interruption loses the tokens since the last event.
+# The server sends this many tokens in each streamed message. Fewer would slow training, since
+# parsing each message takes the GIL. More would lose more tokens when generation is interrupted.
 TOKENS_PER_EVENT = 32
 # This is the largest priority that vLLM 0.36 accepts.
 MAX_PRIORITY = 2**31 - 1

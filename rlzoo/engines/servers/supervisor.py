@@ -1,4 +1,4 @@
-"""Runs one server, and kills all its processes when the server or its owner ends.
+"""Runs one server, and kills all its processes when the server or the parent process ends.
 
 The owner is the process that started this script. This works even if the owner gets SIGKILL.
 
@@ -23,13 +23,14 @@ from pathlib import Path
 
 import psutil
 
-# These signals may be sent to all processes of a job. They are blocked, since the run still needs
-# its servers to finish the current step.
+# A terminal or a job scheduler may send these signals to all processes of a job. The supervisor
+# blocks them, since the run still needs its servers to finish the current step.
 JOB_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-# The owner sends this signal to the supervisor to stop the server.
+# The process that started the supervisor sends it this signal to stop the server.
 STOP_REQUEST = signal.SIGALRM
 POLL_SECONDS = 0.1
-# Python's resource tracker is spared this long, to remove what the killed processes left behind.
+# Python's resource tracker gets this many seconds to clean up after the server's killed processes,
+# before it is killed too.
 TRACKER_SECONDS = 5.0
 # The supervisor waits up to this long for killed processes to exit and release their GPUs.
 KILL_SECONDS = 60.0
@@ -38,7 +39,7 @@ SHARED_MEMORY = re.compile(r" (/dev/shm/(?:psm_|nccl-|[^/\n]*cpushm)[^/\n]*)$", 
 
 
 def supervise(owner: int, pattern: str, command: list[str]) -> int:
-    """Runs the server until it or the owner ends, or the owner asks to stop it.
+    """Runs the server until it exits, or until the parent process ends or asks to stop it.
 
     Returns the server's exit code as a shell would report it.
     """

@@ -1,4 +1,4 @@
-"""Runs vLLM's API server while keeping blocked the signals that its supervisor blocked.
+"""Starts vLLM's API server so that it keeps ignoring the stop signals its supervisor blocked.
 
 Python unblocks SIGINT and SIGTERM when it starts its resource tracker. This script starts the
 tracker first and then blocks them again. vLLM's processes share this tracker, so they do not start
@@ -28,7 +28,8 @@ def keep_signal_mask(command: Sequence[str]) -> list[str]:
 
 
 if __name__ == "__main__":
-    # Leaving this block restores the inherited signal mask, which starting the tracker changes.
+    # Starting Python's resource tracker unblocks SIGINT and SIGTERM. Leaving this `with` block
+    # restores the inherited signal mask.
     with stop_signals_blocked():
         resource_tracker.ensure_running()
     runpy.run_module(API_SERVER, run_name="__main__", alter_sys=True)

@@ -498,7 +498,7 @@ class VLLMServerEngine(VLLMBase):
             self.replicas.call_all(lambda s, a: self._call_workers(s, a, *arguments))
 
         replicas = list(self.replicas.call_all(self._describe_transfer).values())
-        # The replicas carry no weights id until all weights have been sent.
+        # Clears the id that identifies each server's weights, until all new weights have been sent.
         label("")
         dtypes = {name: self._sent_dtype(weight) for name, weight in weights.items()}
         send_by_nccl(
@@ -613,7 +613,10 @@ class VLLMServerEngine(VLLMBase):
             self._report_interrupted(unfinished.values(), add)
 
     def _report_interrupted(self, responses: Iterable[PostedResponse], add: OnResponse) -> None:
-        """Reports the partial responses of the replicas that still have this run's weights."""
+        """After an interruption, reports the unfinished responses generated so far.
+
+        Only those from replicas that still have this run's weights are reported.
+        """
         self._check_weights()
         for posted in responses:
             if posted.has_tokens and posted.address in self.replicas.alive:
@@ -626,7 +629,8 @@ class VLLMServerEngine(VLLMBase):
         if request.images is not None:
             fields |= vision("engines").server_fields(request)
         elif request.media_hash:
-            # Without a salt, the prefix cache would match any prompt with the same tokens.
+            # The image hash is added to the prefix cache's key. Otherwise prompts with the same
+            # tokens but different images would share cache entries.
             fields["cache_salt"] = request.media_hash
         return fields
 

@@ -18,8 +18,8 @@ from rlzoo.engines.vllm.errors import describe_cause
 from rlzoo.engines.vllm.model import register_loader, reload_weights
 from rlzoo.engines.vllm.options import describe_speculation
 
-# These calls run on import, because a vLLM worker imports this module before it reports usage
-# statistics and before it builds its model.
+# These calls must run before a vLLM worker reports usage statistics or builds its model. The worker
+# imports this module before both, so they run on import.
 turn_off_usage_stats()
 if "vllm" in sys.modules:
     register_loader()
@@ -64,7 +64,7 @@ class SyncWorker:
         return self.rlzoo_describe()
 
     def rlzoo_unlabel(self, change: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Clears the weights' id, then calls `change`, a method that changes the weights."""
+        """Calls `change`, which modifies the weights, after clearing the id of the weight sync."""
         self.rlzoo_weights_id = ""
         return change(*args, **kwargs)
 

@@ -45,9 +45,11 @@ log = logging.getLogger(__name__)
 ATTENTION = "rlzoo_decoding"
 # `attention` gives the same results as these implementations, so it may replace them.
 REPLACED_ATTENTIONS = ("sdpa", PACKED, SHARED_PROMPTS)
-# The lengths of the rows in a `RowBlock` differ by at most 1/8 of the batch's width.
+# Rows that share one attention call (a `RowBlock`) differ in length by at most 1/8 of the batch's
+# padded length.
 BLOCK_SHARE = 8
-# The rows in a block may always differ by this many columns, however narrow the batch is.
+# Rows that share one attention call may always differ in length by this many tokens, however short
+# the batch's sequences are.
 MIN_BLOCK_COLUMNS = 64
 # Some models take their cache under one of these names instead of `past_key_values`.
 CACHE_ARGUMENTS = ("cache", "cache_params")
@@ -112,7 +114,8 @@ def attention(
     if row_blocks is None or not is_plain_step:
         return sdpa(module, query, key, value, attention_mask, scaling=scaling, **kwargs), None
     rows, heads = query.shape[:2]
-    grouped = query.reshape(rows, key.shape[1], -1, query.shape[-1])  # [R, groups, H, D]
+    # [rows, key-value heads, query heads per key-value head, head size]
+    grouped = query.reshape(rows, key.shape[1], -1, query.shape[-1])
     outputs = [
         scaled_dot_product_attention(
             grouped[first:last],
@@ -173,10 +176,11 @@ class CachedDecoder:
     """
 
     kv_layer = KVLayer
-    # Whether `read` can continue a finished row, as the next turn of a conversation needs.
+    # Whether the `read` method can append tokens to a finished sequence, which is needed for the
+    # next turn of a conversation.
     can_read = True
-    # [R] offsets from each row's length to its next position id. They are set only if images have
-    # made the two differ.
+    # [R] each row's next position id minus its length. Set only for prompts with images, which can
+    # make the two differ.
     shifts: Tensor | None = None
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
@@ -276,7 +280,8 @@ class CachedDecoder:
         ids = pad_sequence([torch.tensor(row) for row in tokens], True, self.pad_token_id)
         columns = torch.arange(ids.shape[1], device=self.device)
         mask = torch.cat([self.mask[:, :start], columns < lengths[:, None]], dim=1)
-        # Padding repeats a row's last position, since the model may have no later one.
+        # Padding tokens reuse the position id of the row's last token, since higher ids might
+        # exceed the model's context length.
         positions = self.lengths[:, None] + columns.minimum(lengths[:, None] - 1)
         hidden = self._hidden(ids.to(self.device), mask, positions)
         self.lengths = self.lengths + lengths
@@ -475,7 +480,8 @@ def is_cache_correct(
             hidden += [*decoder.read(replies)]
             positions += [starts[0], starts[1] + 1]
     except Exception as error:
-        # Treating this error as a failed test would make the whole run decode without a cache.
+        # Out-of-memory errors are raised again. Counting one as a failed test would make the whole
+        # run decode without a KV cache.
         if is_out_of_memory(error):
             raise
         log.info("%s does not work for %s: %r", kind.__name__, type(model).__name__, error)

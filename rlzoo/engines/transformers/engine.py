@@ -69,18 +69,21 @@ log = logging.getLogger(__name__)
 
 # Once this fraction of the batch's rows has finished, new responses take their place.
 REFILL_SHARE = 1 / 8
-# This replaces REFILL_SHARE when the queue is empty and only the next turns of conversations can
-# come. It is higher, since reading the tools' replies costs a forward pass.
+# When no response is queued, the batch takes up conversations' next turns once this fraction of its
+# rows has finished. It is higher than REFILL_SHARE, since processing the tools' replies costs a
+# forward pass.
 REPLY_SHARE = 1 / 4
-# Interruptible follow-ups are polled once per this many decoding steps. Adding rows costs a forward
-# pass and a copy of the cache, which take about as long as two steps.
+# When generation can be interrupted, the engine checks for new requests once per this many decoding
+# steps. Adding rows costs a forward pass and a copy of the cache, which take about as long as two
+# steps.
 POLL_STEPS = 8
 # At most this many float32 logits (256 MiB) are computed at once.
 MAX_LOGITS = 2**26
 # On a CPU, sampling handles this many logits at once, so that they stay in the processor's cache
 # over several passes.
 MAX_SAMPLED_LOGITS = {"cpu": 2**22}
-# A token counts as a near tie if a change of probability this small could have changed it.
+# A sampled token counts as a near tie if shifting the probabilities by this much could have
+# selected another token.
 NEAR_TIE = 1e-5
 # To sample a token, probabilities are first summed over blocks of this many vocabulary entries.
 CDF_BLOCK = 512
@@ -237,7 +240,7 @@ class Backlog:
         return deque(self.unfinished)
 
     def take_follow_ups(self, wait_for: Literal["no", "all"]) -> list[PendingResponse]:
-        """Takes the new follow-up requests, and returns the responses that they ask for.
+        """Fetches the requests added during generation; returns the responses to generate.
 
         See `FollowUps.take` for `wait_for`.
         """
@@ -334,8 +337,8 @@ class TransformersEngine(BaseEngine):
             share_weights(self.model, self.shared_policy, self.device, self.weight_dtype)
         if has_states(self.model.config):
             suggest_kernels(self.model)
-            # These kernels round even in float32, so the weights are cast before the decoder is
-            # tested.
+            # The optional GPU kernels for recurrent layers round even in float32. If any is
+            # installed, the weights are cast before the decoder is tested.
             if any(optional_kernels(self.model).values()):
                 self._round_weights()
         # The decoder is tested before the weights are cast, since the test is strictest in float32.
@@ -399,7 +402,8 @@ class TransformersEngine(BaseEngine):
             weight.data.copy_(tensor)
 
     def checksum(self) -> int | None:
-        # With shared 4-bit weights, the engine holds no merged weights to compare.
+        # There is no checksum if the engine shares the trainer's 4-bit weights, because it then
+        # holds no merged weights to compare.
         if self.shared_policy is not None:
             return None
         return weights_checksum(self.weights.items(), getattr(torch, self.dtype))
@@ -427,7 +431,8 @@ class TransformersEngine(BaseEngine):
     ) -> None:
         backlog = Backlog(requests, params, add, follow_ups)
         layers: nn.Module = self.model
-        # The vision tower is left out of the packing, since the engine's model does not call it.
+        # Only the language model's weights are prepacked for oneDNN, since the engine's model never
+        # calls its vision tower.
         if self.reads_images:
             layers = nn.ModuleList([self.model.get_decoder(), self.model.get_output_embeddings()])
         with packed_weights(layers):
@@ -494,8 +499,8 @@ class TransformersEngine(BaseEngine):
             if is_refill or is_poll:
                 turns = backlog.take_follow_ups("all" if is_refill else "no")
             if is_refill or turns:
-                # Maps the row that holds a conversation's last turn to the response for its next
-                # turn.
+                # For conversations that continue: maps the batch row of the finished turn to the
+                # pending response of the next turn.
                 resumed: dict[int, PendingResponse] = {}
                 if turns:
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
@@ -668,7 +673,8 @@ def sample_tokens(
     cdf = masses.cumsum(-1)  # [R, blocks]
     target = noise[:, None] * cdf[:, -1:]
     block = first_above(cdf, target)
-    # The target's position within the chosen block, as a fraction of the block's probability.
+    # Where the random draw falls within the chosen block of the vocabulary, as a fraction of that
+    # block's probability.
     share = 1 - (cdf.gather(1, block) - target) / masses.gather(1, block)
     tokens = block * CDF_BLOCK + torch.arange(CDF_BLOCK, device=logits.device)  # [R, CDF_BLOCK]
     block_probs = probs.gather(1, tokens.clamp(max=size - 1)).double() * (tokens < size)

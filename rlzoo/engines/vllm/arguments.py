@@ -24,7 +24,8 @@ def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, A
         "logprobs_mode": "processed_logprobs",  # log-probs after the temperature is applied
         # The model's own generation config would add more end tokens.
         "generation_config": "vllm",
-        "scheduling_policy": "priority",  # Older episodes are served first.
+        # Lets vLLM serve the turns of older multi-turn episodes first.
+        "scheduling_policy": "priority",
     }
     if images:
         return arguments | {"limit_mm_per_prompt": IMAGES_ALONE}
@@ -66,8 +67,8 @@ def vllm_arguments(
         # The profiling pass with images only measures memory, so it is skipped on a CPU.
         arguments["skip_mm_profiling"] = not cuda
     if cuda:
-        # With a KV cache of fixed size, vLLM uses this share only to check that so much memory is
-        # free.
+        # With a fixed KV cache size, vLLM uses `gpu_memory_utilization` only to check that this
+        # fraction of the GPU is free.
         arguments["gpu_memory_utilization"] = gpu_memory_share if kv_cache_gb is None else 0.01
     else:
         # With the default of 128, prompts shorter than 128 tokens would not be cached.
@@ -90,7 +91,7 @@ def cpu_compilation_config() -> dict[str, Any]:
 def check_tensor_parallel(
     config: PretrainedConfig, size: int, processes: int | None = None
 ) -> None:
-    """Raises a UserError unless `size` evenly divides the model and the ranks of a node."""
+    """Raises a UserError unless `size` evenly divides the model and the ranks of a machine."""
     heads = getattr(config.get_text_config(), "num_attention_heads", None)
     if (processes or 0) % size or (heads or 0) % size:
         devices = "" if processes is None else f"trainer.devices={processes} and "

@@ -359,8 +359,8 @@ def cuda_stream(stream: torch.cuda.Stream | None = None) -> Iterator[None]:
 
 def switch_stream(old: torch.cuda.Stream, new: torch.cuda.Stream) -> None:
     """Makes `new` the current CUDA stream, and has it wait for the work queued on `old`."""
-    # Waiting records an event, which would open a CUDA context on this thread's GPU, perhaps the
-    # wrong one. So it is skipped if the stream stays the same.
+    # Nothing is done if the stream stays the same. `wait_stream` records an event, which would open
+    # a CUDA context on this thread's current GPU, and that may be the wrong GPU.
     if new != old:
         new.wait_stream(old)
         torch.cuda.set_stream(new)

@@ -7,13 +7,14 @@ from typing import Any
 
 from rlzoo.utils.private_names import require_private
 
-# This method of vLLM's CompilationConfig refuses batches that are too large for the cache.
+# The name of the method of vLLM's CompilationConfig that refuses batches too large for the KV
+# cache.
 CHECK = "resolve_cudagraph_mode_and_sizes"
 # This field of CompilationConfig exists in vLLM 0.36, but not in 0.32.
 DECODE_SIZES = "decode_cudagraph_capture_request_sizes"
-# While episodes run, vLLM starts no new response unless this fraction of its KV cache stays free.
-# In `rlzoo bench episode_cache`, halving the fraction makes vLLM compute each token 2.1 times
-# instead of 1.5 times.
+# During multi-turn episodes, vLLM starts a new response only if this fraction of its KV cache stays
+# free, so that earlier turns stay cached. In `rlzoo bench episode_cache`, vLLM computes each token
+# 1.5 times with this value, and 2.1 times with half of it.
 EPISODE_WATERMARK = 0.2
 
 

@@ -61,8 +61,8 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
         for name, value in vars(kind).items()
         if name not in original.attributes or value is not original.attributes[name]
     }
-    # vLLM 0.36 adds a harmless `__new__`. It stays, because CPython could not instantiate the class
-    # after its deletion.
+    # The `__new__` that vLLM 0.36 adds to the class is left in place. It is harmless, and CPython
+    # could not instantiate the class if it were deleted.
     changes.pop("__new__", None)
     kind.__bases__ = original.bases
     for name in changes:
@@ -70,9 +70,9 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
             setattr(kind, name, original.attributes[name])
         else:
             delattr(kind, name)
-    # The subclass gets its own copy of `forward`. During each of its passes, vLLM swaps the
-    # function's code for compiled code, while a model of the original class may run in another
-    # thread.
+    # The subclass gets its own copy of `forward`, because vLLM swaps that function's code for
+    # compiled code during each pass. A shared function would affect a model of the original class
+    # that runs in another thread.
     forward = changes.get("forward", inspect.getattr_static(kind, "forward"))
     changes["forward"] = copy_function(forward)
     # The subclass keeps the name and module, by which transformers looks up some model properties.

@@ -17,11 +17,12 @@ from rlzoo.engines.vllm.classes import private_model_classes, replace_classes
 DUMMY_SAMPLES = "rlzoo_dummy_samples"
 # In this attribute, a model caches the result of `unset_parameters`.
 UNSET = "rlzoo_unset_parameters"
-# About this many values of each parameter are compared to see whether a weight sync has set it.
+# To detect whether a weight sync has overwritten a parameter, about this many of its values are
+# compared with their initial dummy values.
 SAMPLE_SIZE = 8
-# The names of the attention sinks of gpt-oss and MiMo, which these models set without a
-# `weight_loader`. The sinks must stay in place during a reload, while vLLM replaces the other
-# parameters with placeholders.
+# The parameter names of the attention sinks in gpt-oss and MiMo. These models load them without a
+# `weight_loader`, so they must not be replaced with placeholders during a reload, as the other
+# parameters are.
 COPIED_DIRECTLY = ("sinks", "attention_sink_bias")
 
 
@@ -113,7 +114,8 @@ def reload_weights(worker: Any, weights: Iterable[tuple[str, Tensor]]) -> list[s
     if head_bias is not None:
         restore_head_bias(model, head_bias)
     unset = unset_parameters(model)
-    # They are zeroed at every sync, since sleeping discards their values.
+    # Parameters that the trainer never sends are zeroed at every weight sync, since vLLM's sleep
+    # discards their values.
     for name in unset:
         model.get_parameter(name).detach().zero_()
     repack_weights(model)

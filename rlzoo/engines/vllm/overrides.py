@@ -25,9 +25,8 @@ def shorter_window(config: PretrainedConfig) -> Settings:
     return {"sliding_window": config.sliding_window and config.sliding_window - 1}
 
 
-# For each type of text model, the config values with which vLLM computes the same as transformers.
-# Most of them are hard-coded in transformers, so a config.json has them only if it comes from the
-# hub.
+# Config overrides that make vLLM compute the same as transformers, by text model type. transformers
+# hard-codes most of these values, so only a config.json from the hub contains them.
 SETTINGS: dict[str, Callable[[PretrainedConfig], Settings]] = {
     "cohere2": shorter_window,
     "cohere2_moe": shorter_window,

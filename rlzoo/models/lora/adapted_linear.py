@@ -17,7 +17,9 @@ from rlzoo.models.vocabulary import product_dtype
 
 
 def rounds_once(layer: Any) -> bool:
-    """Returns whether a peft layer can use `linear_plus`.
+    """Returns whether a peft layer can add its adapter's output inside the base matrix product.
+
+    `linear_plus` does this, so that the sum is rounded only once.
 
     A 4-bit layer cannot, because its matrix product accepts no term to add.
     """
@@ -31,8 +33,8 @@ def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tens
     if options or layer.active_adapters != [adapter] or not rounds_once(layer):
         output: Tensor = type(layer).forward(layer, x, **options)
         return output
-    # The same kernels are used without adapters, so that the reference exactly equals the untrained
-    # policy.
+    # With adapters disabled, the same kernel runs and adds zeros. This makes the reference model's
+    # output exactly equal to the untrained policy's.
     if layer.disable_adapters:
         return linear_plus(layer.base_layer, x, x.new_zeros(*x.shape[:-1], layer.out_features))
     down = layer.lora_A[adapter]

@@ -69,7 +69,9 @@ def base_difference(
     weights: Iterable[tuple[str, Tensor]],
     generation: GenerationConfig,
 ) -> str | None:
-    """Describes how the stored model `name` differs from a policy's base model, or returns None.
+    """Describes how the model on disk or hub `name` differs from a LoRA policy's base model.
+
+    Returns None if it does not differ.
 
     The stored model is the one that peft would load as the adapters' base. A model keeps its name
     when a program merges, resizes or edits it, so the contents are compared. transformers
@@ -89,7 +91,8 @@ def base_difference(
                 use_kernels=False,
             )
     except Exception as error:
-        # The policy must still be saved, whatever is wrong with these files.
+        # Any load error becomes a description instead of being raised, because the policy must
+        # still be saved.
         return f"cannot be loaded ({first_line(error)})"
     if stop_conditions(stored.generation_config) != stop_conditions(generation):
         return "has other end tokens or stop strings"

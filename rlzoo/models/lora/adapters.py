@@ -382,7 +382,8 @@ class PolicyWeights:
 
     @classmethod
     def of(cls, policy: PreTrainedModel, device: torch.device | None = None) -> Self:
-        # If peft has already merged the adapters, the settings remain but no LoRA layers do.
+        # The policy counts as having adapters only if it still has LoRA layers. After peft has
+        # merged them, only the settings remain.
         lora = lora_of(policy) if lora_layers(policy) else None
         return cls(stored_weights(policy), lora, replaces_conv1d(policy), device)
 
@@ -459,8 +460,9 @@ class PolicyWeights:
         adapter = self.adapter(name)
         if adapter is None:
             return self.base_weight(name)
-        # A 4-bit weight is rounded to the nearest value, because the trainer also rounds such a
-        # layer's output before adding the adapter's; see `rounds_once`.
+        # A 4-bit weight is rounded to the nearest value, not stochastically. This imitates the
+        # trainer, which rounds a 4-bit layer's output before it adds the adapter's output; see
+        # `rounds_once`.
         is_quantized = quant_state(self.frozen[name]) is not None
         # Experts' weights are rounded to the nearest value too, as they are in the trainer.
         is_experts = adapter_of_experts(name) is not None
@@ -555,7 +557,7 @@ def add_initial_adapter(layer: Any, inputs: tuple[Tensor, ...], output: Tensor) 
 
 @contextmanager
 def initial_policy(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
-    """Reverts a LoRA policy to its state before training, the reference, inside the context."""
+    """Temporarily turns a LoRA policy back into its untrained state, the reference model."""
     with adapters_off(policy), ExitStack() as hooks:
         for layer in lora_layers(policy):
             if getattr(layer, "initial_adapter", None) is not None:

@@ -15,7 +15,7 @@ from rlzoo.models.gather import full_shape
 
 # The two weights of an experts module, in the order in which peft wraps them.
 WEIGHTS = ("gate_up_proj", "down_proj")
-# In a parameter's name, peft's two wrappers put this between the experts module and the weight.
+# peft wraps an experts module twice, which inserts this string into the names of its weights.
 WRAPPED = ".base_layer.base_layer."
 
 
@@ -67,7 +67,7 @@ def is_expert_adapter(layer: Any) -> bool:
 
 
 def adapter_of_experts(name: str) -> str | None:
-    """Returns the name of the layer with an experts weight's adapter; None for other weights."""
+    """Returns the name of the peft layer that adapts this weight of experts, or else None."""
     module, _, weight = name.partition(WRAPPED)
     return {WEIGHTS[0]: f"{module}.base_layer", WEIGHTS[1]: module}.get(weight)
 

@@ -29,7 +29,7 @@ TRANSLATED = {"r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora"}
 WITHOUT_EFFECT = {
     "auto_mapping",
     "base_model_name_or_path",
-    "fan_in_fan_out",  # The class of a layer determines it.
+    "fan_in_fan_out",  # follows from the layer's class
     "inference_mode",
     "megatron_core",
     "peft_type",
@@ -94,7 +94,9 @@ def settings_of_config(config: Any) -> dict[str, Any]:
 
 
 def unwrap(model: nn.Module) -> nn.Module:
-    """Returns the transformers model inside a PeftModel, adapters included; others unchanged.
+    """Returns the transformers model inside a PeftModel, or any other model as it is.
+
+    The adapters stay in the model.
 
     Raises:
         UserError: the PeftModel uses a method other than LoRA.

@@ -24,7 +24,7 @@ from rlzoo.models.loading import explain_errors, load_model, model_file, short_l
 from rlzoo.models.lora.adapters import is_adapter
 from rlzoo.models.paths import INCLUDED, local_folder, model_directory
 
-# The state_dict key under which the omitted weights are described.
+# The state_dict key that describes the frozen weights that were left out of the state_dict.
 FROZEN_WEIGHTS = "frozen_weights"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -57,7 +57,7 @@ def locate_base(path: str) -> BaseLocation:
 
 
 class FrozenBase:
-    """The checksums of a base model, by which a state_dict can refer to its tensors.
+    """Checksums of a LoRA base model's tensors, used to leave them out of checkpoints.
 
     Args:
         dtypes: the dtypes in which the run holds frozen weights.
@@ -73,7 +73,7 @@ class FrozenBase:
         }
 
     def omit_from(self, state: dict[str, Tensor]) -> None:
-        """Replaces the tensors that equal the base model's with a description, in place."""
+        """Removes from `state` the tensors that the base model has, and lists them instead."""
         omitted = {}
         for name, tensor in list(state.items()):
             if is_adapter(name) or not isinstance(tensor, Tensor):
@@ -122,7 +122,8 @@ def find_tensors(
     omitted: Mapping[str, OmittedTensor], recorded: str, images: bool, model: str | None
 ) -> dict[str, Tensor]:
     if model and model != recorded:
-        # If this model does not match, the recorded one is tried, and its error is reported.
+        # The weights are first read from the model that the user has named. If that fails, the base
+        # model named in the checkpoint is tried, and only its error is reported.
         with suppress(UserError):
             return read_tensors(omitted, model, images)
     try:

@@ -32,8 +32,8 @@ from rlzoo.models.serialization.stand_ins import (
 from rlzoo.utils.thread_override import ThreadOverride
 
 torch_load = ThreadOverride(torch, "load")
-# The stand-in classes are allowed for one thread only; `add_safe_globals` would allow them in all
-# threads.
+# Lets one thread unpickle rlzoo's harmless substitutes for OmegaConf's and NumPy's classes.
+# `add_safe_globals` would allow them in all threads.
 user_globals = ThreadOverride(_weights_only_unpickler, "_get_user_allowed_globals")
 
 
@@ -85,7 +85,8 @@ def replace_stand_ins(state: Any) -> Any:
         if type(value) is AttributeDict:
             return AttributeDict(converter(dict(value), path))
         if hasattr(value, "__dict__") and not isinstance(value, type | Tensor):
-            # An instance of an allowed class may hold stand-ins for arrays in its attributes.
+            # The object's attributes are converted too, since they may hold placeholders for NumPy
+            # arrays.
             vars(value).update(converter(vars(value), path))
         return restore_mapping(value)
 
@@ -98,7 +99,7 @@ def replace_stand_ins(state: Any) -> Any:
 
 
 def restore_attribute_access(state: Any) -> Any:
-    """Gives attribute access back to the mappings that had it when they were saved."""
+    """Restores `mapping.key` access for the mappings that had it when they were saved."""
     if type(state) is not dict or ATTRIBUTE_DICTS not in state:
         return state
     paths = set(state.pop(ATTRIBUTE_DICTS))
@@ -140,14 +141,15 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
 def belongs_to(file: Any, checkpoint: Any) -> bool:
     """Tells whether a path or a stream that `torch.load` gets is a part of a checkpoint."""
     if not isinstance(checkpoint, str | os.PathLike) or "://" in str(checkpoint):
-        # A URL or a stream has no path to compare: a download gets another path. Lightning then
-        # reads a single file and runs no hook meanwhile, so every call belongs to the checkpoint.
+        # The checkpoint is a URL or a file object, so paths cannot be compared (a download gets
+        # another path). In this case Lightning reads only that one file and runs no hook meanwhile,
+        # so every `torch.load` call is for the checkpoint.
         return True
     root = Path(checkpoint).expanduser().resolve()
     name = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
     if not isinstance(name, str | os.PathLike):
-        # A stream without a name counts only for FSDP, whose values PyTorch reads from in-memory
-        # copies of the shards.
+        # A file object without a name belongs to the checkpoint only under FSDP, where PyTorch
+        # reads values from in-memory copies of the shards.
         return any(root.glob("*.metadata"))
     path = Path(name).absolute()
     return any(part.resolve() == root for part in (path, *path.parents))

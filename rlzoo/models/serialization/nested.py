@@ -11,7 +11,8 @@ KeyPath = tuple[Any, ...]  # the keys and indices that lead to a value
 SCALARS = {type(None), bool, int, float, str, bytes}
 DICTS = {dict, OrderedDict, Counter}
 CONTAINERS = {*DICTS, list, tuple}
-# The checkpoint key that lists the paths of the mappings that had attribute access.
+# The checkpoint key that lists which nested mappings allowed `mapping.key` access when they were
+# saved.
 ATTRIBUTE_DICTS = "attribute_dicts"
 
 

@@ -111,7 +111,7 @@ class CheckpointPreparer:
 
 
 def needs_trial(value: Any, is_key: bool) -> bool:
-    """Returns whether a value must be saved and loaded on trial to know that it is readable.
+    """Returns whether only a trial save and load can show that a value is safely loadable.
 
     A container needs a trial only as a dict key, because `Converter` does not look into keys.
     """

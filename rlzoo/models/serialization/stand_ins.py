@@ -71,7 +71,7 @@ def numpy_scalar(dtype: Dtype, data: bytes) -> Any:
 
 
 def marked_mapping(build: partial[Any]) -> OrderedDict[Any, Any]:
-    """Returns an OrderedDict that stands in for a dict subclass, tagged with its constructor.
+    """Returns an OrderedDict in place of a pickled dict subclass, noting how to rebuild it.
 
     torch's safe unpickler only adds items to the dict classes that it knows.
     """
