@@ -52,8 +52,8 @@ class Generation(NamedTuple):
     max_staleness: int = 0
     max_oversampling: int = 1  # see `Sampler`
     responses_per_prompt: int = 1
-    # `tensor_parallel` is the value chosen for `engine.tensor_parallel=auto`. The next field lists
-    # the values that `auto` may choose from.
+    # `tensor_parallel` is the value chosen for `engine.tensor_parallel=auto`. `parallel_sizes`
+    # lists the values that `auto` may choose from.
     tensor_parallel: int = 1
     parallel_sizes: tuple[int, ...] = (1,)
 

@@ -1,4 +1,4 @@
-"""Starts vLLM's API server so that it keeps ignoring the stop signals its supervisor blocked.
+"""Starts vLLM's API server with the stop signals still blocked, as its supervisor set them.
 
 Python unblocks SIGINT and SIGTERM when it starts its resource tracker. This script starts the
 tracker first and then blocks them again. vLLM's processes share this tracker, so they do not start
