@@ -79,7 +79,7 @@ def copy_if_object(value: Any, path: KeyPath) -> Any:
 
 
 class PublishingIO(TorchCheckpointIO):
-    """Writes a checkpoint, then calls `publish` to make it the run's last one.
+    """Writes a checkpoint, then calls `publish`, which makes it the run's `last.ckpt`.
 
     If the user has given a checkpoint plugin, that writes the file. Lightning's default plugin is
     bypassed, since it first copies the whole checkpoint in memory, and again in $TMPDIR.
@@ -130,7 +130,7 @@ def removed_on_error(partial: Path) -> Iterator[None]:
 
 
 def save_error(error: BaseException, path: Path) -> BaseException:
-    """Returns an error that explains why a save failed, or `error` if none is clearer."""
+    """Returns a clearer error for a failed save, or `error` itself if there is none."""
     # FSDP bundles the errors of all ranks into one exception. The lowest rank's error is used.
     if isinstance(error, CheckpointException):
         error, _ = error.failures[min(error.failures)]

@@ -1,4 +1,4 @@
-"""Checks at the start of a run for other runs and writers in its checkpoint folder."""
+"""Checks at startup whether another run or callback also uses the checkpoint folder."""
 
 import itertools
 import logging
@@ -25,7 +25,9 @@ def is_own_name(name: str) -> bool:
 
 
 def find_trunk(checkpoint: Path, folder: Path) -> Path | None:
-    """Returns the checkpoint's folder if it belongs to another run than the one in `folder`.
+    """Returns the folder of the run that this run branches off from, or None.
+
+    That is the checkpoint's folder, if it belongs to another run than the one in `folder`.
 
     That other run is the trunk from which this run branches off. A single copied checkpoint, or a
     file of ModelCheckpoint, gives None, since it may come from the run in `folder`.
@@ -51,7 +53,7 @@ def keep_earlier_run(folder: Path) -> None:
 
 
 def keep_foreign_checkpoints(folder: Path) -> None:
-    """Moves aside other programs' files that rlzoo would overwrite, and claims the folder.
+    """Moves aside other programs' files that rlzoo would overwrite; marks the folder as its own.
 
     In older versions of rlzoo, a plain Trainer kept no list of the files it wrote. So each file's
     content decides whether it is rlzoo's.

@@ -92,7 +92,10 @@ class Curriculum(Callback):
 
     @learns_from("verdicts")
     def on_boundary(self, run: Run, algo: PolicyAlgorithm) -> None:
-        """Adds the next level if the last rollout step was accurate enough; all ranks agree."""
+        """Unlocks the next difficulty level if the last rollout step was accurate enough.
+
+        All ranks reach the same decision.
+        """
         assert run.rollouts is not None
         level = self.levels[self.highest]
         run.row["curriculum/level"] = level if isinstance(level, int | float) else self.highest

@@ -7,7 +7,8 @@ from rlzoo.config.records import Record
 from rlzoo.declarations import Effect
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
 
-# These settings of a validation suite do not change its expected score.
+# These settings of a benchmark (how often it runs, and its responses per question) do not change
+# its expected score.
 SUITE_SCHEDULE = (".every", ".k")
 
 
@@ -23,7 +24,10 @@ class ScoreBasis(NamedTuple):
 
     @classmethod
     def from_state(cls, data_state: dict[str, Any], record: dict[str, Any] | None) -> "ScoreBasis":
-        """Builds it from the data module's state and `rlzoo.callbacks.state.Run`'s record."""
+        """Builds a `ScoreBasis` from the data module's state and the run's recorded settings.
+
+        `record` is that of `rlzoo.callbacks.state.Run`.
+        """
         fingerprint = data_state.get("fingerprint") or {}
         return cls(fingerprint.get("val"), Record.from_dict(record or {}))
 

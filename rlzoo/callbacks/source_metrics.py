@@ -75,7 +75,10 @@ def mean_prompt_reward(rollouts: Rollouts, k: int) -> float:
 
 
 def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
-    """Returns each prompt's `scored_mean`, [P] float64, from rewards and verdicts [P, k]."""
+    """Returns each prompt's mean reward over its scored responses, [P] float64.
+
+    `rewards` and `verdicts` are [P, k]. See `scored_mean`.
+    """
     means = map(scored_mean, rewards.double(), verdicts == UNVERIFIABLE)
     return rewards.double().new_tensor([*means])
 
@@ -112,7 +115,7 @@ def unscored_shares(rollouts: Rollouts) -> Metrics:
 
 
 def part_means(rollouts: Rollouts) -> Metrics:
-    """Returns the unweighted mean of each part of a reward that has several parts.
+    """Returns the unweighted mean of each reward function, if the reward combines several.
 
     Each mean covers only the responses to which that part applies.
     """
@@ -124,7 +127,7 @@ def part_means(rollouts: Rollouts) -> Metrics:
 
 
 def accept_rate(rollouts: Rollouts) -> Metrics:
-    """Returns the share of correct responses among the graded ones that have a verdict.
+    """Returns the share of correct responses among those judged either correct or wrong.
 
     The result is empty if there are no such responses.
     """
@@ -149,7 +152,7 @@ def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]
 
 
 def describe_shares(sources: Sequence[str | None], budgets: Sequence[int]) -> str:
-    """Describes how the budgets divide among sources, as in "responses: math 82%, code 18%".
+    """Describes how responses divide among data sets, as in "responses: math 82%, code 18%".
 
     `sources` and `budgets` have one entry for each prompt.
     """

@@ -128,7 +128,7 @@ class WeightSync(Callback):
         self.sync(run, data, algo)
 
     def restart_checks(self) -> None:
-        """Makes the next syncs count as the first ones, so that they are verified again.
+        """Resets the count of weight syncs, so that the next ones are verified like the first.
 
         It is called when the engine is put to sleep before the first update.
         """
@@ -194,7 +194,10 @@ class WeightSync(Callback):
         on_device: OnDevice,
         longest: int,
     ) -> str | None:
-        """Does what `compare` does, with the log-probs of a few prompts; see `probe_mismatch`."""
+        """Describes how the engine's log-probs of a few prompts differ from the trainer's.
+
+        Returns None if they agree, like `compare`. See `probe_mismatch`.
+        """
         from rlzoo.engines.diagnosis.causes import probe_mismatch
 
         prompts = data.train_prompts

@@ -37,8 +37,8 @@ class EarlyEnds(NamedTuple):
     num_episodes: int
     num_early: int
     kind: Kind
-    # The cause of one example episode. `num_with_cause` also counts the episodes with the same type
-    # of exception but another message.
+    # The cause of the early end, taken from one example episode. `num_with_cause` counts all
+    # episodes with this cause, including the same exception type with another message.
     cause: str
     num_with_cause: int
 
@@ -83,7 +83,10 @@ class EarlyEnds(NamedTuple):
 
 
 def abort_cause(episode: Episode | None) -> str | None:
-    """Returns the limit or error that aborted an episode; None if it had a result or failed."""
+    """Returns the limit or error that aborted an episode, or None if it was not aborted.
+
+    An episode that had a result, or that failed, does not count as aborted.
+    """
     if episode is None or not episode.is_aborted:
         return None
     return f"{AT_LIMIT}{episode.limit}" if episode.limit else episode.error
@@ -104,7 +107,9 @@ def main_fact(episodes: Sequence[Episode | None]) -> str | None:
 def count_early_ends(
     failures: Sequence[str | None], aborts: Sequence[str | None]
 ) -> EarlyEnds | None:
-    """Summarizes early ends like `early_ends`, from each episode's failure and abort cause.
+    """Summarizes the episodes without a result, given each one's failure and abort cause.
+
+    The result is like that of `early_ends`.
 
     A rollout file stores these in the columns `environment_error` and `aborted_by`.
     """

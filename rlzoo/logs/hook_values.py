@@ -97,7 +97,7 @@ class HookValues:
         return take_floats(self._early)
 
     def take_late(self) -> dict[str, float]:
-        """Returns and clears the values of hooks that may run after their row was written."""
+        """Returns and clears values logged by hooks that may run after a step's row is written."""
         return take_floats(self._late)
 
 

@@ -15,15 +15,16 @@ from rlzoo.logs.limits import Spent
 from rlzoo.logs.machine import process_peak, reset_process_peak
 from rlzoo.utils.ranks import rank_status
 
-# A stream is the purpose for which a response is generated. The responses of these streams count
-# towards `limits`; those of validation do not.
+# Responses generated for these purposes, called streams, count towards `limits`. Validation
+# responses do not.
 PAID = ("train", "pilot", "added")
 # The phase in which the trainer computes advantages and log-probs. It is called "scoring" because
 # stored columns use that name. Rewards are computed in the phase "verifying".
 LOGPROB_PHASE = "scoring"
 # The trainer is idle during these phases.
 WAITING = ("sampling", "verifying", "gathering", "waiting")
-# The ways in which a training token can be used; see `Ledger.record_token_usage`.
+# Each token of a training response is trained on with an advantage, trained on with an advantage of
+# 0, or filtered out; see `Ledger.record_token_usage`.
 TOKEN_USES = ("credit", "no_credit", "filtered")
 
 
@@ -52,7 +53,7 @@ class Ledger:
         self.peaks: Peaks | None = None
         self.engine_clock = EngineClock()
         self.idle_seconds = 0.0
-        # The reading of `engine_clock` at the time `_mark`.
+        # The engine's total generation time, read from `engine_clock` at the timestamp `_mark`.
         self._engine_mark = 0.0
         self._earlier = 0.0  # seconds that the run spent before it was resumed
         self._stack: list[str] = []
@@ -89,7 +90,7 @@ class Ledger:
             self.counts["decoding_steps"] += max(lengths, default=0)
 
     def move_responses(self, stream: str, to: str, lengths: list[int]) -> None:
-        """Moves already counted responses and their tokens from one stream to another."""
+        """Recounts responses and their tokens under another purpose, such as "train"."""
         self.counts[f"responses/{stream}"] -= len(lengths)
         self.counts[f"tokens/{stream}"] -= sum(lengths)
         self.record_responses(to, lengths)
@@ -201,7 +202,7 @@ class Ledger:
         return Spent(steps, self.responses, pilots, self.tokens, self.updates, self.seconds, added)
 
     def time_share(self, phase: str) -> float:
-        """Returns the share of the run's time that went to a phase or to a stream.
+        """Returns the share of the run's time spent in a phase, or on a purpose like "val".
 
         A stream such as "pilot" includes all of its phases.
         """
@@ -284,7 +285,7 @@ def gpu_peak() -> float:
 
 
 def vllm_bytes(asleep: bool) -> int:
-    """Returns the bytes of vLLM's weights and cache that are unmapped (`asleep`), or mapped."""
+    """Returns the bytes of vLLM's weights and cache: released if `asleep`, else on the GPU."""
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
     allocations = [] if allocator is None else allocator.pointer_to_data.values()

@@ -18,7 +18,8 @@ MAX_STEPS = 10**12
 class Limits:
     """The limits that end a run. They are checked before each rollout step; None means no limit."""
 
-    # Counts training responses, including those that are filtered out, and pilot responses.
+    # Counts training responses, including those that are filtered out, and pilot responses, which a
+    # sampler generates to estimate a prompt's difficulty.
     max_responses: AtLeast1 | None = None
     # Counts the generated tokens of the responses that `max_responses` counts.
     max_tokens: AtLeast1 | None = None
@@ -42,23 +43,28 @@ class StepCosts(NamedTuple):
 
     responses: int
     updates: int
-    # The number of pilot responses that the sampler generates at the start of each epoch.
+    # The number of pilots: responses that the sampler generates at the start of each epoch to
+    # estimate each prompt's difficulty.
     pilots: int = 0
     steps_per_epoch: int = 1
     # The mean length of a response, in tokens; 0 if it is unknown.
     tokens: float = 0
-    # How many of `pilots` are reused for training, and so are part of the steps' `responses`.
+    # How many of the difficulty-estimating responses in `pilots` are also trained on. They are
+    # included in the steps' `responses`.
     reused: int = 0
     # The number of responses that `extend_rollouts` generates in addition to `responses`.
     added: int = 0
 
     @property
     def mean_responses(self) -> float:
-        """The mean responses per step, with its share of the pilots but without `added`."""
+        """The mean responses generated per step, including `pilots` but not `added`."""
         return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
 
     def with_added(self, added: AddedResponses) -> "StepCosts":
-        """Returns the costs with added responses, which also change the mean length."""
+        """Returns these costs plus the responses from `extend_rollouts`.
+
+        Those responses also change the mean length.
+        """
         number = round(added.number * self.responses)
         share = number / (self.mean_responses + number)
         return self._replace(added=number, tokens=self.tokens * (1 - share * (1 - added.length)))
@@ -69,7 +75,8 @@ class Spent(NamedTuple):
 
     steps: int = 0
     responses: int = 0
-    pilots: int = 0  # how many of `responses` were pilots
+    # How many of `responses` were generated to estimate prompts' difficulty.
+    pilots: int = 0
     tokens: int = 0
     updates: int = 0
     seconds: float = 0.0
@@ -77,7 +84,9 @@ class Spent(NamedTuple):
 
 
 def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
-    """Returns whether a run trains on its pilot responses, resolving `sampler.reuse=auto`.
+    """Returns whether responses sampled to estimate difficulty (pilots) are also trained on.
+
+    This resolves `sampler.reuse=auto`.
 
     `sampler` and `data` may be the sampler and the data module, or their settings.
     """

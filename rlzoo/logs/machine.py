@@ -19,7 +19,8 @@ from pathlib import Path
 
 import psutil
 
-# Some functions repeat this comparison, because mypy does not narrow the platform by a constant.
+# Some functions compare `sys.platform` directly instead of using this constant, because mypy
+# understands only the direct comparison.
 IS_LINUX = sys.platform == "linux"
 GROUPS = Path("/sys/fs/cgroup")
 MEMBERSHIP = Path("/proc/self/cgroup")
@@ -78,7 +79,7 @@ def read_numbers(file: Path) -> list[int]:
 
 @contextmanager
 def restored_affinity() -> Iterator[None]:
-    """Resets the CPU affinity of all threads after the block, to the caller's affinity before it.
+    """After the block, gives all threads the CPU affinity that the caller had before it.
 
     It does nothing on other systems than Linux, which do not bind threads to cores.
     """
@@ -191,8 +192,8 @@ def watch_process(process: psutil.Process, parent: int, extra_bytes: int) -> Non
             # The descriptor that was used to list /dev/fd is already closed.
             with suppress(OSError):
                 os.close(int(descriptor))
-        # The limit starts from the parent's resident memory, because inherited pages count towards
-        # a forked process as it uses them.
+        # The limit is the parent's resident memory plus `extra_bytes`, because a forked process is
+        # also charged for the inherited pages that it uses.
         limit = psutil.Process(parent).memory_info().rss + extra_bytes
         while os.getppid() == process.pid:
             if process.ppid() != parent or process.memory_info().rss > limit:

@@ -42,8 +42,8 @@ class Pace:
             step_seconds = (now.seconds - self.start.seconds) / steps
             self.measure(now)
         ends = [] if self.last_step is None else [self.last_step]
-        # Once steps have been measured, `max_updates` is handled below with the measured rate.
-        # Skipped updates do not count, so a step may average only a fraction of an update.
+        # Once steps have been measured, the end at `max_updates` is predicted below from the
+        # measured updates per step. That can be less than 1, since skipped updates do not count.
         limits = replace(self.limits, max_updates=None) if steps else self.limits
         if length := run_length(limits, self.costs, done=self.measured_until):
             ends.append(length[0])
@@ -60,8 +60,9 @@ class Pace:
         spent = Spent._make(x - before for x, before in zip(now, self.start, strict=True))
         self.costs = self.costs._replace(tokens=spent.tokens / max(1, spent.responses))
         if self.costs.pilots and now.steps % self.costs.steps_per_epoch:
-            # Between two rounds of pilots, the sampler spreads a fixed total of responses unevenly
-            # over the steps. So the mean per step is updated only at the end of that period.
+            # Update the mean responses per step only when the sampler is about to estimate
+            # difficulties again. Until then, it spreads a fixed total of responses unevenly over
+            # the steps.
             return
         self.measured_until = now
         self.costs = self.costs._replace(

@@ -1,4 +1,4 @@
-"""Finds the settings of each part of a run's reward, by the part's name in the metrics."""
+"""Finds the settings of each of a run's reward functions, by its name in the metrics."""
 
 import re
 from collections.abc import Mapping
@@ -7,19 +7,20 @@ from typing import Any, NamedTuple
 from rlzoo.types.sources import source_keys
 from rlzoo.utils.values import unescape
 
-# SOURCE_KEY matches the start of a key in the reward of one data source. PART_KEY matches the start
-# of a key in a part of any reward.
+# Both patterns match the start of a dotted config key: SOURCE_KEY in the reward of one data set,
+# and PART_KEY in one reward function of any reward.
 SOURCE_KEY = re.compile(r"reward_by_source\.(?P<source>[^.]+)(?=\.)")
 PART_KEY = re.compile(rf"(?:reward|{SOURCE_KEY.pattern})\.parts\.(?P<part>[^.]+)")
 
 
 class PartSetting(NamedTuple):
-    key: str  # the dotted key under which the part is configured
+    # The dotted config key of this reward function.
+    key: str
     weight: float
 
 
 def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
-    """Returns the reward's parts by their names in metrics and rollout files.
+    """Returns each reward function's settings, by its name in metrics and rollout files.
 
     A name is `PART`, or `SOURCE.PART` for the reward of one data source.
 
@@ -33,7 +34,8 @@ def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
             match[0], config.get(f"{match[0]}.weight", 1.0)
         )
         for match in matches
-        # If the part's key is itself a leaf of the settings, the part was set to null.
+        # Skip a reward function that was set to null. In that case its key holds a value instead of
+        # further keys.
         if match and match[0] not in config
     }
 

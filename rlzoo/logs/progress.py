@@ -28,7 +28,7 @@ from rlzoo.utils.ranks import rank_status
 
 # The table's header is repeated after this many lines, so that it stays on the screen.
 HEADER_EVERY = 20
-# The table shows at most this many parts of the reward.
+# The table shows at most this many of the individual reward functions.
 MAX_PARTS = 4
 PART_COLUMN = re.compile(r"(?:val/)?reward/(?!failed$)([^/]+)")
 NOTEBOOK_SECONDS = 0.5  # the interval at which a notebook's progress line is updated
@@ -36,7 +36,8 @@ NOTEBOOK_SECONDS = 0.5  # the interval at which a notebook's progress line is up
 HEARTBEAT_SECONDS = 60
 # A column with this format is written by `format_duration`.
 DURATION = "duration"
-# A column with this format shows the smallest and the largest budget, such as 5-16.
+# A column with this format shows the smallest and largest number of responses per prompt, such as
+# 5-16.
 BUDGETS = "budgets"
 LABEL_WIDTH = 12  # the width of the labels in the table at the start of a run
 # Maps each title in the table of steps to its source (a column of metrics.csv or a field of
@@ -122,13 +123,13 @@ def format_cell(metrics: Mapping[str, float], column: str, style: str) -> str:
 
 
 def logged_parts(columns: Iterable[str]) -> list[str]:
-    """Returns the names of the reward's parts that have a training or validation column."""
+    """Returns the names of the reward functions that have a training or validation column."""
     matches = (PART_COLUMN.fullmatch(column) for column in columns)
     return [match[1] for match in matches if match]
 
 
 def append_parts(line: str, width: int, cells: Mapping[str, str]) -> str:
-    """Pads a table line to `width`, and appends a cell for each part of the reward."""
+    """Pads a table line to `width`, and appends a value for each reward function."""
     texts = (text.rjust(max(7, len(part) + 1)) for part, text in cells.items())
     return " ".join([line.ljust(width), *texts]).rstrip()
 
@@ -179,7 +180,8 @@ class ProgressBars:
         self.enabled = enabled
         self.k = 8  # the k of the table's avg@k column; the run sets it
         self.has_verdicts = True  # whether the table has accuracies
-        self.has_budgets = False  # whether the table shows the prompts' budgets
+        # Whether the table shows the number of responses per prompt.
+        self.has_budgets = False
         self._console = console or Console()
         # IPython's display handle for the progress line that is updated in place.
         self._notebook_line: Any = None
@@ -197,8 +199,10 @@ class ProgressBars:
         self._has_debugger = False
         self._depth = 0
         self._steps = 0
-        self._header = ""  # the last header, without the columns for reward parts
-        self._parts: list[str] = []  # the parts of the reward that the table shows
+        # The last header, without the columns of the individual reward functions.
+        self._header = ""
+        # The names of the reward functions that the table shows.
+        self._parts: list[str] = []
         self._last_line = time.monotonic()
         self._progress = Progress(
             TextColumn("{task.description}"),

@@ -127,7 +127,10 @@ def mean_shares(
 
 
 def count_histogram(times: Mapping[int, int], num_prompts: int) -> Histogram:
-    """Returns the histogram of training counts. Prompts that are not in `times` have count 0."""
+    """Returns how many prompts were trained on 0, 1, 2, ... times.
+
+    Prompts that are not in `times` count as never trained on.
+    """
     histogram = np.bincount(np.fromiter(times.values(), np.int64), minlength=1).astype(np.float64)
     histogram[0] = num_prompts - len(times)
     return histogram
@@ -157,15 +160,18 @@ def histogram_figures(histogram: Histogram) -> dict[str, float]:
     num_groups = times @ num_prompts
     return {
         "trained_share": float(num_trained / histogram.sum()),
-        # An expected histogram holds fractions of prompts, so this takes the highest count that at
-        # least half a prompt reaches.
+        # The largest number of times that a prompt was trained on. An expected histogram holds
+        # fractions of prompts, so the threshold is half a prompt.
         "max_times_trained": int(times[at_least >= 0.5].max(initial=0)),
         "top_tenth_share": float(times @ in_top_tenth / num_groups) if num_groups else 0.0,
     }
 
 
 def uniform_histograms(shape: DataShape, num_responses: int) -> dict[str, Histogram] | None:
-    """Returns each source's expected histogram after uniform sampling of `num_responses`."""
+    """Returns, per data set, how often uniform sampling would train on its prompts.
+
+    Each result is the expected histogram after `num_responses` responses.
+    """
     if shape.shares is None:
         return None
     num_groups = num_responses / shape.responses_per_prompt
@@ -177,7 +183,7 @@ def uniform_histograms(shape: DataShape, num_responses: int) -> dict[str, Histog
 
 
 def uniform_histogram(num_prompts: int, num_groups: float, at_once: float) -> Histogram:
-    """Returns the expected histogram after `num_groups` prompts were taken in shuffled passes.
+    """Returns the expected histogram of uses per prompt, after `num_groups` shuffled draws.
 
     A pass over the data takes `at_once` prompts at a time, and skips the remainder. So the number
     of whole passes that include a given prompt is binomial, and the unfinished last pass may add

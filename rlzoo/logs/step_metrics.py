@@ -119,8 +119,8 @@ class StepMetrics:
         **unused: Any,
     ) -> None:
         """Records one logging call. The arguments are those of `LightningModule.log`."""
-        # In validation, `on_epoch` means over this validation, and that value belongs in the
-        # current step's row.
+        # During validation, `on_epoch` means "over this validation". Treat it as `on_step`, so that
+        # the value goes into the current step's row.
         if self.is_validating:
             on_step = True
             on_epoch = False
@@ -177,8 +177,8 @@ class StepMetrics:
             for name, call in rank_calls.items():
                 by_name[name].append(call)
             for name, (call, state) in rank_states.items():
-                # Without `sync_dist`, all ranks have the same data, so only the first rank's state
-                # is used.
+                # Without `sync_dist`, all ranks are assumed to have the same data, so only the
+                # first rank's metric state is used.
                 if call.sync_dist or name not in states:
                     states[name].append(state)
                     if call.on_epoch:
@@ -214,14 +214,15 @@ class StepMetrics:
         columns = {name: float(call.value) for name, call in values.items() if call.logger}
         if self.ends_epoch:
             self.ends_epoch = False
-            # Names that are logged in Lightning's hooks are left out, since those hooks may still
-            # add values in this epoch.
+            # Leave out metrics that are logged in Lightning's hooks, since those hooks may log more
+            # values before the epoch ends.
             unfinished = self.hook_values.epoch_names
             of_epoch = {
                 name: x for name, x in self.epoch_values().items() if name not in unfinished
             }
             values |= of_epoch
-            # Without rows, Lightning logs the epoch's values after `report_epoch`.
+            # If the run writes no row per rollout step, Lightning logs the epoch's values itself,
+            # after `report_epoch`.
             if self.has_rows:
                 columns |= {name: float(x.value) for name, x in of_epoch.items() if x.logger}
         # The values are given to the Trainer directly, because `module.log` would refuse `on_step`
@@ -245,8 +246,8 @@ class StepMetrics:
         All ranks must call it.
         """
         if self.has_rows:
-            # Collects what the algorithm's `on_train_batch_end` logged, since it runs after the
-            # last row is written.
+            # Collect the values that the algorithm's `on_train_batch_end` logged, since that hook
+            # runs after the epoch's last row is written.
             self.take()
             self.hook_values.compute_epoch_metrics()
         for name, call in self.epoch_values().items():

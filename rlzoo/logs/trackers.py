@@ -185,7 +185,7 @@ class Tracker(RunLogger):
         try:
             send()
         except Exception as error:
-            # The tracking libraries raise exceptions of many types.
+            # Any exception is caught, since the tracking libraries raise many different types.
             self.warn_once(
                 f"logger={self.library} could not send a row ({type(error).__name__}: {error})."
                 " The run continues; metrics.csv has all rows.",

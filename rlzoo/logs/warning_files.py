@@ -1,4 +1,6 @@
-"""Records the warnings of a run or an evaluation in `warnings.jsonl`, for a study to show them.
+"""Records the warnings of a run or an evaluation in `warnings.jsonl`.
+
+A study, which compares several runs, shows them.
 
 The file holds the warnings that rlzoo and the user's code log, but not those of other libraries.
 Each rank writes its own file, as with `log.txt`.
@@ -101,8 +103,8 @@ def recording_warnings() -> Iterator[None]:
         recorder.warnings.update(outer.warnings)
     handlers: list[logging.Handler] = [recorder]
     if not logging.getLogger("rlzoo").hasHandlers():
-        # Python prints warnings by default only while there is no handler. The recorder is one, so
-        # a handler that prints is added too.
+        # Also add a handler that prints. Python prints warnings by default only if there is no
+        # handler at all, and the recorder counts as one.
         handlers.append(logging.StreamHandler())
     root = logging.getLogger()
     for handler in handlers:

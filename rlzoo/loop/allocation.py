@@ -37,8 +37,8 @@ def allocate(loop: RolloutLoopBase) -> None:
         prompt_ids = [prompt.id for prompt in prompts]
         budgets = sampler.allocate(prompt_ids, data.responses_per_allocation)
         data.set_budgets(dict(zip(prompt_ids, budgets, strict=True)))
-    # A `per_step` sampler adds to the budgets in later generation rounds, so its budgets are logged
-    # after the step.
+    # A `per_step` sampler gives prompts more responses in later generation rounds. So its responses
+    # per prompt are logged after the step, not here.
     if not sampler.per_step:
         table = budget_table(sampler, prompts, budgets, data.upcoming_step)
         loop.rollout_log.write_budgets(data.allocation_index, table)
@@ -48,7 +48,7 @@ def allocate(loop: RolloutLoopBase) -> None:
 
 
 def keep_pilots(loop: RolloutLoopBase, pilots: Rollouts) -> None:
-    """Buffers the pilot responses that will also be trained on, and logs all pilots."""
+    """Logs the pilots (responses that estimate difficulty), and keeps those to train on."""
     data = loop.data
     if reuse := pilot_reuse(loop.sampler, data):
         budgets = data.upcoming_budgets() if reuse == "first_step" else data.budgets

@@ -33,7 +33,7 @@ class Boundary:
             self._call_hooks("on_validation_start", "on_validation_epoch_start")
 
     def call_custom_callbacks(self) -> None:
-        """Calls `on_boundary(run, algo)` of every callback that defines it.
+        """Calls `on_boundary`, the hook between rollout steps, on each callback that has it.
 
         A callback may end the run, or add columns to the step's metrics row, `run.row`. The values
         that were logged with `self.log` during the step are added to that row too.
@@ -64,7 +64,7 @@ class Boundary:
             loop.run.last_row |= loop.step_metrics.report(loop.algo)
 
     def close(self) -> None:
-        """Raises the first postponed error, or else calls `on_validation_end` if needed.
+        """Raises the first error that was held back, or calls `on_validation_end` if due.
 
         In that hook, EarlyStopping may end the run and ModelCheckpoint may save. The step's metrics
         row must be logged before this call.

@@ -23,17 +23,18 @@ class ChildWatch:
 
     def __init__(self) -> None:
         self.earlier_zombies = zombie_children()
-        # The children's resource usage grows whenever a child is reaped, so it reveals that one has
-        # ended.
+        # The resource usage of the child processes grows whenever one of them is reaped. So a later
+        # change of this value shows that a child has ended.
         self.usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        # The sentinel is `cat` reading from a pipe, so it exits when this process does.
+        # An idle `cat` process serves as a sentinel: a signal that kills the other children kills
+        # it too. It reads from a pipe, so it exits when this process does.
         program = shutil.which("cat", path=os.defpath) or "cat"
         self.sentinel = subprocess.Popen([program], stdin=subprocess.PIPE)
 
     def has_lost_children(self) -> bool:
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        # `Popen.poll` is avoided here, since it would reap the sentinel and change the resource
-        # usage.
+        # `Popen.poll` is not used, since it would reap the sentinel process and so change the
+        # children's resource usage.
         if not has_ended(self.sentinel.pid):
             self.usage = usage
             return False

@@ -15,7 +15,9 @@ def describe_costs(
     is_extended: bool = False,
     max_epochs: int | None = None,
 ) -> str:
-    """Returns table rows with the sizes of a step, the pilots, a validation and the run.
+    """Returns a table of the responses generated per step, per validation and in total.
+
+    It also has a row for pilots, the responses that estimate each prompt's difficulty.
 
     Args:
         is_extended: whether the algorithm has `extend_rollouts`.
@@ -55,7 +57,7 @@ def describe_costs(
 
 
 def sampler_notes(sampler: Sampler, responses_per_step: int, limits: Limits) -> list[str]:
-    """Returns notes below the table if the sampler may add or replace prompts in a step.
+    """Returns notes for the table of costs, if the sampler may add or replace prompts.
 
     The table cannot include these prompts, since their number is not known in advance.
     """

@@ -26,9 +26,10 @@ class NoLogprobCheck(Callback):
 
 
 class EngineChecks:
-    """Checks that the engine's log-probs match the trainer's, and that it samples from them."""
+    """Checks the inference engine's log-probs and sampled tokens against the trainer."""
 
-    # The engine that has passed the test of sampled tokens, in this `fit` or an earlier one.
+    # The engine whose sampled tokens were found to follow the policy's distribution, in this `fit`
+    # or an earlier one.
     tested_engine: Engine | None = None
 
     def setup(self, loop: LoopCallback[RolloutDataModule, PolicyAlgorithm], stage: str) -> None:
@@ -100,7 +101,7 @@ class EngineChecks:
             refuse_drafts(self.run.engine, obstacle)
 
     def begin_token_sample(self) -> None:
-        """Starts collecting the next responses for `check_sampling`, if that test is due.
+        """Starts collecting sampled tokens, if the test in `check_sampling` is due.
 
         It is due in a new run, and at every start of an engine with speculative decoding.
         """
@@ -114,7 +115,7 @@ class EngineChecks:
             self.run.generator.on_sampled = self.logprob_check.sample.add
 
     def check_sampling(self) -> None:
-        """Tests the sampled tokens if due, then prints the checks that passed in this step.
+        """Tests the engine's sampled tokens if due, and prints which engine checks passed.
 
         All ranks must call it.
         """

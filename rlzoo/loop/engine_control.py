@@ -71,12 +71,13 @@ class EngineControl:
             self.is_synced = True
             checks.compare_logprobs()
         loop.run.offload.bring_back()
-        # Whether servers use speculative decoding is known only once they have started.
+        # This check comes after the start, since only running servers reveal whether they use
+        # speculative decoding.
         checks.refuse_untested_drafts()
         checks.begin_token_sample()
 
     def sync_weights(self) -> None:
-        """Pauses queued generation, and syncs the weights if the engine is stale or asleep.
+        """Pauses background generation, and sends the engine new weights if it needs them.
 
         All ranks must call it.
         """
@@ -94,7 +95,7 @@ class EngineControl:
             self.is_synced = False
 
     def clear_gpu(self) -> int:
-        """Puts the engine to sleep, unless it generates during updates. Returns the freed bytes."""
+        """Frees the engine's GPU memory unless it generates during updates; returns the bytes."""
         loop = self.loop
         if loop.run.generates_during_updates:
             return 0
@@ -118,8 +119,8 @@ class EngineControl:
         except RuntimeError as error:
             if isinstance(error, ServerError) or not is_gpu_full(error, loop.run.engine):
                 raise
-            # The memory guard has found settings that may fit at the next start, and will report
-            # them itself.
+            # Re-raise the error unchanged: `loop.memory` has found settings that may fit at the
+            # next start, and reports them itself.
             if loop.memory.failure and loop.memory.failure.reductions:
                 raise
             raise cannot_wake(loop.run, loop.algo.trainer) from error

@@ -29,7 +29,10 @@ def cannot_wake(run: Run, trainer: Trainer) -> UserError:
 
 
 def will_not_wake(run: Run, trainer: Trainer, missing_bytes: int) -> UserError:
-    """Returns the error for a memory test at the start that left no room for the engine."""
+    """Returns the error for a GPU on which training leaves no room for the engine to wake.
+
+    The memory test at the start of a run raises it.
+    """
     return UserError(
         "The engine could not wake after the first update: beside the weights and the optimizer's"
         f" states, the GPU lacks at least {missing_bytes / 1e9:.3g} GB for it."

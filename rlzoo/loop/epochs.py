@@ -80,7 +80,7 @@ def restore_epochs(
 
 
 def correct_progress(trainer: Trainer) -> None:
-    """Keeps Lightning from treating a resume between two epochs as one within an epoch.
+    """Corrects Lightning if it mistakes a resume between epochs for a mid-epoch resume.
 
     Otherwise later checkpoints would have wrong progress counters, and a resume from them would
     accumulate the microbatches of two updates.

@@ -67,7 +67,10 @@ class Loop(Protocol):
 
 
 class ValidationStage(Enum):
-    """The stage of a running validation, whose hooks may swap weights (as in WeightAveraging)."""
+    """How far a validation has got, which shows if its hooks may have swapped the weights.
+
+    Lightning's WeightAveraging is a callback that swaps them.
+    """
 
     NONE = auto()
     # The start or end hooks are running, so only some callbacks have been called.
@@ -104,7 +107,7 @@ class ErrorExit:
 
     @property
     def may_be_preempted(self) -> bool:
-        """Whether the run has nothing left to save, so that it may exit as preempted."""
+        """Whether no training is unsaved, so the run may exit as preempted, not as failed."""
         return self.is_saved or self.loop.checkpoint is None
 
     def mark_updating(self) -> None:
@@ -147,7 +150,9 @@ class ErrorExit:
             raise
 
     def save_after_error(self, trainer: Trainer, error: BaseException) -> None:
-        """Saves the last finished step, if the rule in the module's docstring allows it.
+        """Saves the last finished rollout step after an error, if it can be saved safely.
+
+        The module's docstring gives the conditions.
 
         Raises Preempted if the run has received a signal.
         """
@@ -163,7 +168,7 @@ class ErrorExit:
                 raise
 
     def finish_trained_step(self, trainer: Trainer, error: BaseException) -> None:
-        """Ends a rollout step if the error came just after its last update, so it can be saved.
+        """Finishes a step whose last update came just before the error, so it can be saved.
 
         This happens when another callback's `on_train_batch_end` fails before the loop's hook runs.
         """
@@ -230,8 +235,8 @@ class ErrorExit:
         data = self.loop.data
         data.rollout_step = step.rollout_step
         if self._is_ranked or run.last_row.get("rollout_step") != step.rollout_step:
-            # Drop the metrics row, so that its score is not considered for the best checkpoint
-            # twice, or credited to another step's weights.
+            # Drop the metrics row. Otherwise its score would compete for the best checkpoint a
+            # second time, or be credited to the weights of another step.
             run.last_row = {}
         self.loop.drop_spoiled_rewards()
         checkpoint.save_if_due(run, data, trainer, preempted=True)
@@ -244,7 +249,9 @@ class ErrorExit:
             )
 
     def rewind_progress(self, checkpoint: dict[str, Any]) -> None:
-        """Resets Lightning's counters in a checkpoint saved after an error to the step's end.
+        """Sets Lightning's counters in a checkpoint back to the end of the last finished step.
+
+        This applies only to a checkpoint that is saved after an error.
 
         Lightning cannot resume exactly from every later point, such as the start of an epoch.
         """
@@ -279,7 +286,9 @@ class PostponedErrors:
 
 
 def share_errors_between_ranks(trainer: Trainer) -> None:
-    """Lets the ranks learn of each other's errors, until `attendance.leave` is called.
+    """Makes an error on one rank visible to the other ranks, so they can stop together.
+
+    This lasts until `attendance.leave` is called.
 
     All ranks must call it.
     """

@@ -36,7 +36,7 @@ RESERVED = {*RolloutBatch.ALWAYS, "rewards", "correct", "old_logprobs", "given_m
 def extend(
     own: Rollouts, algo: PolicyAlgorithm, generator: ResponseGenerator, run: Run
 ) -> Rollouts:
-    """Calls `extend_rollouts` on the step's responses, and returns the responses to train on.
+    """Calls the hook `extend_rollouts`, which may add responses, and returns all to train on.
 
     All ranks must call it.
     """
@@ -59,7 +59,7 @@ def extend(
         attached=frozenset(returned.scores),
         before_extension=own,
     )
-    # Always set the mask, so that every step's rollout file has this column.
+    # Set the mask even if no response was added, so that every step's rollout file has this column.
     rollouts.added_mask = rollouts.is_added
     complete_attached(rollouts)
     assert rollouts.serial_numbers is not None, "see check_result"
@@ -78,7 +78,10 @@ def extend(
 
 @contextmanager
 def seeded_random(seed: int) -> Iterator[None]:
-    """Seeds the global generators in a block, equally on every rank and after a resume."""
+    """Seeds the global random generators within a block, identically on all ranks.
+
+    The seed is the same after a resume.
+    """
     with isolate_rng(include_cuda=False):
         random.seed(seed)
         np.random.seed(seed % 2**32)
@@ -112,7 +115,9 @@ def check_result(returned: object, rollout_step: int, hook: str) -> None:
 
 
 def complete_attached(rollouts: Rollouts) -> None:
-    """Converts the scores that `extend_rollouts` attached to float32, as [N] or N x [L].
+    """Converts extra scores from `extend_rollouts` to float32, per response or per token.
+
+    The shapes are [N] and N x [L].
 
     Responses that lack a score get 0.
     """
@@ -157,7 +162,11 @@ def score_joined_groups(
 
 
 def added_metrics(calls: Sequence[Rollouts]) -> dict[str, float]:
-    """Returns the metrics `added/...` and `given/...` of the responses the hook requested."""
+    """Returns metrics of the responses that the hook `extend_rollouts` added.
+
+    `added/...` covers those that the policy generated, and `given/...` those that the hook
+    supplied.
+    """
     metrics: dict[str, float] = {}
     for stream, is_given in (("added", False), ("given", True)):
         parts = [part for part in calls if bool(part.is_given.any()) == is_given]

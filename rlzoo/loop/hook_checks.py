@@ -40,7 +40,7 @@ LOGGING_VALIDATION_HOOKS = (
 
 
 def call_if_overridden(instance: object, hook: str, *args: Any) -> None:
-    """Calls rlzoo's implementation of a hook if a subclass overrides that hook.
+    """Calls rlzoo's version of a Lightning hook, if a subclass's override has replaced it.
 
     In Lightning the hook is empty, so users are not used to calling `super()`. The override may
     still have called it, so the hook must be safe to call twice.
@@ -84,7 +84,7 @@ def explain_several_optimizers(error: BaseException) -> None:
 
 
 def check_no_validation_batches(trainer: Trainer, algo: LightningModule) -> None:
-    """Refuses hooks for validation batches, which a loop that validates itself never calls."""
+    """Refuses per-batch validation hooks, since rlzoo's own validation never calls them."""
     advice = "Use `on_validation_epoch_start` and `on_validation_epoch_end`."
     where = " in a run that validates between its steps"
     refuse_overrides(algo, dict.fromkeys(VALIDATION_BATCH_HOOKS, advice), where)

@@ -33,7 +33,10 @@ def describe_layout(inputs: MemoryInputs) -> str:
 
 
 def check_same_layout(forecast: Forecast | None) -> None:
-    """Raises a UserError if the nodes chose different layouts. All ranks must call it."""
+    """Raises a UserError if the machines chose different memory settings.
+
+    All ranks must call it.
+    """
     if forecast is None:
         return
     setting = forecast.inputs.setting
@@ -58,8 +61,8 @@ def keep_layout(guard: MemoryGuard, data: Any, checkpoint: dict[str, Any]) -> No
     recorded = Record.from_dict(run_state(checkpoint)["record"] or {}).settings
     inputs = chosen.inputs
     if inputs.auto_recompute and guard.algo.policy.supports_gradient_checkpointing:
-        # Gradient checkpointing is reset to on, so that the forecast decides again whether to turn
-        # it off, as it does when it starts from a run's settings.
+        # Turn gradient checkpointing back on, so that the memory estimate decides afresh whether to
+        # turn it off. An estimate made from a run's settings starts the same way.
         inputs = inputs._replace(setting=inputs.setting._replace(recompute=True), free_share=0)
     if not checkpoint.get("fuses_bfloat16_norms"):
         inputs = with_unfused_norms(inputs)
@@ -76,7 +79,7 @@ def auto_values(forecast: Forecast) -> tuple[object, ...]:
 
 
 def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
-    """Applies another forecast's settings to the run's components and to its saved record.
+    """Applies the settings from a new memory estimate to the run and to its saved config.
 
     All ranks must call it.
     """
@@ -91,7 +94,7 @@ def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
         algo.policy_source.set_option("gradient_checkpointing", True)
         recorded["model"]["gradient_checkpointing"] = True
         guard.enable_checkpointing()
-    # engine=auto may have fallen back to transformers.
+    # These settings are skipped if engine=auto has fallen back to transformers, which lacks them.
     if inputs.step is not None and capabilities(run.engine).gpu_memory_share is not None:
         values: dict[str, float] = {"tensor_parallel": inputs.engine.parallel}
         if forecast.share is not None:

@@ -102,7 +102,7 @@ class MemoryGuard:
     # --- reductions -------------------------------------------------------------------------
 
     def resume(self) -> None:
-        """Applies the memory savings that this run needed before it was resumed.
+        """Reapplies the memory-saving settings that the run had adopted before the resume.
 
         They come from the checkpoint, and from any later attempt that ran out of memory. All ranks
         must call it.
@@ -114,7 +114,7 @@ class MemoryGuard:
             self.reduce(reductions, "This run has run out of GPU memory before")
 
     def reduce(self, reductions: Reductions, reason: str) -> None:
-        """Applies memory savings to the run, and logs a warning that gives the `reason`."""
+        """Applies memory-saving settings to the run, and logs a warning with the `reason`."""
         algo = self.algo
         if tokens := reductions.tokens_per_microbatch:
             algo.tokens_per_microbatch = min(tokens, algo.tokens_per_microbatch)
@@ -133,7 +133,7 @@ class MemoryGuard:
             set_checkpointing(model, True, "The policy")
 
     def next_reduction(self, failed_tokens: float = math.inf) -> Reductions | None:
-        """Returns the next memory saving for the trainer's passes, or None if none is left.
+        """Returns the next setting to try for less training memory, or None if none is left.
 
         That is smaller microbatches, then gradient checkpointing. `Leeway.checkpoints_first`
         reverses this order.
@@ -151,7 +151,7 @@ class MemoryGuard:
         return None
 
     def offloading(self) -> Reductions | None:
-        """Returns the memory saving for a weight sync: offloading the trainer, if possible."""
+        """Returns the setting that offloads the trainer during a weight sync, or None."""
         return Reductions(offload_trainer=True) if self.can_offload else None
 
     @property
@@ -165,7 +165,7 @@ class MemoryGuard:
 
     @property
     def shrinks_microbatches(self) -> bool:
-        """Whether the next memory saving is smaller microbatches, provided they can shrink."""
+        """Whether smaller microbatches are the next way to save memory, if they can shrink."""
         checkpoints_first = self.leeway.checkpoints_first and self.can_checkpoint
         return self.leeway.auto_tokens and not checkpoints_first
 
@@ -182,7 +182,7 @@ class MemoryGuard:
 
     @property
     def engine_rows(self) -> int | None:
-        """The `max_rows` of engine=transformers, or None for other engines.
+        """How many responses engine=transformers generates at once; None for other engines.
 
         That engine lowers the value itself when it runs out of memory.
         """
@@ -196,7 +196,7 @@ class MemoryGuard:
         work: Callable[[], T],
         reduction: Callable[[], Reductions | None] | None = None,
     ) -> T:
-        """Runs `work`, and retries it with a further memory saving whenever memory runs out.
+        """Runs `work`; on an out-of-memory error, applies a memory-saving setting and retries.
 
         Args:
             name: describes the work in messages, such as "an update".
@@ -215,7 +215,7 @@ class MemoryGuard:
                 if reductions is None or not is_alone:
                     self.failure = Failure(name, reductions)
                     raise
-            # The cleanup is outside the `except` block, where the traceback still keeps the failed
+            # Clean up only after the `except` block. Inside it, the traceback keeps the failed
             # attempt's tensors alive.
             drop_partial_work()
             free_cached_memory()
@@ -223,7 +223,7 @@ class MemoryGuard:
             self.reduce(reductions, f"The run is out of GPU memory in {name}")
 
     def mark_progress(self) -> Callable[[], None]:
-        """Returns a function that discards the gradients, and the metrics added from now on.
+        """Returns an undo function that clears the gradients and drops metrics added later.
 
         The tokens and seconds of the discarded passes stay counted as costs.
         """
@@ -302,7 +302,7 @@ class MemoryGuard:
         return asdict(self.reductions)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Loads the memory savings of a checkpoint. They take effect in `resume`."""
+        """Loads a checkpoint's memory-saving settings. `resume` applies them later."""
         self.reductions = Reductions(**state)
 
 

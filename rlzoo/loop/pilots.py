@@ -1,4 +1,6 @@
-"""Generates pilot responses and computes gradient norms, for samplers such as GVM.
+"""Generates pilots, the responses from which samplers like GVM estimate difficulty.
+
+It also computes their gradient norms.
 
 A pilot is a response that a sampler uses to estimate how many responses its prompt should get.
 """
@@ -39,7 +41,7 @@ def generate_pilots(
     algo: PolicyAlgorithm,
     repeat: Repeat = run_once,
 ) -> Rollouts:
-    """Generates pilot responses to the upcoming prompts, and passes them to the sampler.
+    """Generates responses to estimate the next prompts' difficulty, for the sampler to read.
 
     Pilots count towards the run's costs. The engine is put to sleep afterwards, before any gradient
     norms are computed.
@@ -117,7 +119,7 @@ def gradient_norms(
     tokens = [rollouts.num_tokens(i) for i in range(len(rollouts))]
 
     def passes_of(group: list[Entry]) -> list[list[Entry]]:
-        """Splits a group of entries into forward passes that all run on one rank.
+        """Splits a group of sequences into forward passes that all run on one rank.
 
         An episode's norm needs all of its sequences, so they cannot be spread over ranks.
         """

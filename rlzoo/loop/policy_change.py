@@ -38,11 +38,13 @@ MAX_RESPONSES = 16
 # The number of token positions compared, over all measured responses. Their distributions take 0.3
 # GB with a vocabulary of 152,000.
 MAX_POSITIONS = 512
-# The measurement processes about one token for every this many that the run reads or generates.
+# Measuring the policy's KL should cost about one token for every 32 prompt and response tokens of
+# the run.
 TOKENS_PER_MEASURED = 32
-# Two measurements are at most this many rollout steps apart.
+# The policy's change is measured at least once in this many rollout steps.
 MAX_INTERVAL = 16
-# With `lr="auto"`, at least this many measurements are made while the step count doubles.
+# With `lr="auto"`, the policy's change is measured at least this many times between step n and step
+# 2n.
 MEASUREMENTS_PER_DOUBLING = 4
 # The output head's weight is converted to float32 in chunks of this many rows.
 HEAD_ROWS = 8192
@@ -82,7 +84,7 @@ def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
 
 
 def trained_entropy(rollouts: Rollouts) -> float:
-    """Estimates the entropy of a whole response from the log-probs of the trained responses."""
+    """Estimates the entropy per response: the mean -log p of the responses trained on."""
     trained = rollouts if rollouts.with_stored is None else rollouts.with_stored
     logprobs = trained.engine_logprobs
     if trained.has_unknown_logprobs:
@@ -144,8 +146,8 @@ class ChangeMeter:
         self.num_tokens = sum(map(rollouts.num_tokens, indices))
         if shares_prompts(algo.policy):
             self.num_tokens = count_tokens(rollouts, by_rank)
-        # The mean learning rate of the step's updates as a fraction of the peak rate, for
-        # `lr_correction`. A skipped update counts as 0.
+        # The learning rate as a fraction of its peak, averaged over the step's updates. A skipped
+        # update counts as 0. `lr_correction` reads it.
         self.schedule = 0.0
         # The learning rate of the latest update, as a fraction of the peak rate.
         self.factor = 0.0
@@ -196,7 +198,10 @@ class ChangeMeter:
             )
 
     def measure_start(self) -> tuple[Tensor, float]:
-        """Returns the distributions before the updates, on the CPU, and their mean entropy."""
+        """Returns the next-token log-probs before the updates (on the CPU) and their entropy.
+
+        The entropy is the mean over the measured positions.
+        """
         logprobs = self.distributions()
         return logprobs.cpu(), mean_over_ranks(torch.special.entr(logprobs.exp()).sum(-1))
 

@@ -24,7 +24,7 @@ REPEAT_NUMBER = re.compile(r"#\d+$")
 
 
 def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> bool:
-    """Returns whether a sampler may skip prompts when it divides these responses among them.
+    """Returns whether the sampler may give some prompts no response at all.
 
     The attribute `Sampler.chooses_prompts` decides if it is set. Otherwise the answer is inferred
     from the hooks that the sampler overrides.
@@ -59,7 +59,7 @@ def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
 
 
 def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutDataModule) -> None:
-    """Adds to `counts` the prompts for which this step passes a response to the algorithm.
+    """Adds to `counts` each prompt of this step that has a response kept for training.
 
     Only prompts of the training data count, not replayed ones or those that `extend_rollouts`
     derives.
@@ -84,8 +84,8 @@ def id_in_data(prompt_id: str, train_prompts: LazyPrompts) -> str:
     original_id = REPEAT_NUMBER.sub("", prompt_id)
     if original_id == prompt_id:
         return prompt_id
-    # An original id may end in such a suffix too, so look it up in the data. A mixture hashes ids
-    # without the prefix that names their source.
+    # An id in the data may itself end in `#2`, so look the full id up first. It is also tried
+    # without its `source/` prefix, since a mixture of data sets hashes ids without that prefix.
     hashes = [np.uint64(hash_id(text)) for text in (prompt_id, prompt_id.partition("/")[2])]
     is_in_data = any(value in train_prompts.hashes.ids for value in hashes)
     return prompt_id if is_in_data else original_id

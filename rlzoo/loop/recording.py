@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class Recording:
-    """Holds the `Record` of a run: the settings of its components, and digests of its inputs.
+    """Holds a run's settings and the hashes of its inputs, which checkpoints store.
 
     Args:
         record: the fields of a `Record`, if `rlzoo run` or `rlzoo.train` has made one and already
@@ -39,12 +39,18 @@ class Recording:
         self.record = dict(record or {})
 
     def start(self, trainer: Trainer, stage: str) -> None:
-        """Records the Trainer's objects before the run changes them or their code is edited."""
+        """Records the settings of the Trainer's objects, before the run can change them.
+
+        This also comes before any later edit of their code.
+        """
         if not self.is_given and (stage == "fit" or not self.record):
             self.record.update(trainer_record(trainer).to_dict())
 
     def complete(self, algo: Any, data: Any) -> None:
-        """Adds the defaults to the record that the model or a checkpoint has set since `start`."""
+        """Adds to the recorded settings the defaults that the model or a checkpoint filled in.
+
+        These are the defaults set since `start`.
+        """
         if self.is_given:
             return
         settings = self.record["settings"]

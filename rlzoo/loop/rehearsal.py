@@ -39,7 +39,7 @@ NUM_TOKEN_IDS = 256
 
 
 def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
-    """Applies memory savings until the largest update fits on all ranks.
+    """Tries memory-saving settings until the largest update fits on all ranks.
 
     The engine must also fit next to the optimizer's states. All ranks must call it.
 
@@ -75,7 +75,9 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
 
 
 def check_engine_fits(guard: MemoryGuard, needed_bytes: int) -> None:
-    """Raises a UserError on all ranks if any rank certainly lacks `needed_bytes`.
+    """Raises a UserError if any rank's GPU has less than `needed_bytes` for the engine.
+
+    All ranks raise it.
 
     The test is lenient: it has no safety margin, and counts the gaps between tensors as usable. All
     ranks must call it.
@@ -142,8 +144,8 @@ def fits(guard: MemoryGuard, tokens: int) -> bool:
     except RuntimeError as error:
         if not is_out_of_memory(error):
             raise
-    # Memory is freed outside the `except` block, where the traceback still keeps the pass's tensors
-    # alive.
+    # Free the memory only after the `except` block. Inside it, the traceback keeps the pass's
+    # tensors alive.
     free_cached_memory()
     return False
 
@@ -211,7 +213,9 @@ def random_microbatch(algo: PolicyAlgorithm, tokens: int, longest: int) -> Rollo
 
 
 def run_pass(algo: PolicyAlgorithm, batch: RolloutBatch) -> None:
-    """Runs a forward and a backward pass, as for any microbatch but an update's last.
+    """Runs the forward and backward pass of a microbatch, without an optimizer step.
+
+    It runs like any microbatch that is not the last of its update.
 
     The algorithm's loss is not called, since it might keep statistics of the batches it sees.
     """

@@ -1,4 +1,4 @@
-"""Saves and restores what a loss needs besides responses, so `replay=` repeats a run's updates.
+"""Saves and restores the extra inputs of the loss, so `replay=` can repeat a run's updates.
 
 A rollout file stores this training record as JSON. It is used only by the algorithm class that
 wrote it, since a sampler's weights depend on which responses the algorithm selects.
@@ -21,7 +21,9 @@ PROMPT_FIELDS = ("id", "question", "observation", "solution", "turns", "template
 def training_record(
     rollouts: Rollouts, batch: Rollouts, algo: object, sampler: Sampler
 ) -> dict[str, Any]:
-    """Returns the training record of a rollout step, for its rollout file.
+    """Returns what a replay of this step needs besides responses, such as sampler weights.
+
+    This is the step's training record, which is stored in its rollout file.
 
     `batch` holds the responses that the advantages are computed from.
     """
@@ -44,7 +46,7 @@ def as_list(values: Tensor | None) -> list[Any] | None:
 
 
 def restore_step(rollouts: Rollouts, algo: object) -> Sampler | None:
-    """Restores the prompts and episodes of replayed rollouts from their record, in place.
+    """Restores, in place, the prompts and episodes that were saved with replayed rollouts.
 
     Returns:
         A sampler that repeats the recorded sampler's decisions. None if there is no record, if
@@ -62,7 +64,7 @@ def restore_step(rollouts: Rollouts, algo: object) -> Sampler | None:
 
 
 def detach_scores(rollouts: Rollouts, names: Iterable[str]) -> None:
-    """Removes replayed scores that this algorithm computes itself.
+    """Removes saved scores from replayed rollouts if this algorithm recomputes them.
 
     Another algorithm's `extend_rollouts` has attached them to the recorded rollouts.
     """
@@ -72,7 +74,7 @@ def detach_scores(rollouts: Rollouts, names: Iterable[str]) -> None:
 
 
 def restore_prompts(rollouts: Rollouts, recorded: list[dict[str, Any]]) -> None:
-    """Restores the recorded fields and order of the prompts.
+    """Restores the prompts' fields and order as they were in the run that is replayed.
 
     The order decides which groups go into which update.
     """
@@ -88,7 +90,7 @@ def restore_prompts(rollouts: Rollouts, recorded: list[dict[str, Any]]) -> None:
 
 
 class RecordedSampler(Sampler):
-    """A sampler that keeps and weights the responses of one step as in the recorded run."""
+    """A sampler that selects and weights a step's responses as the replayed run did."""
 
     def __init__(self, step: Rollouts, record: dict[str, Any]) -> None:
         self.step = step
@@ -100,7 +102,7 @@ class RecordedSampler(Sampler):
         return None if kept.all() else kept
 
     def weigh(self, rollouts: Rollouts) -> Tensor | None:
-        """Returns the recorded weights, or None if this run selects other responses."""
+        """Returns the replayed run's weights, or None if this run selects other responses."""
         weights = self.record["weights"]
         if weights is None or as_list(rollouts.selected) != self.record["selected"]:
             return None

@@ -1,4 +1,4 @@
-"""Warns if a run lacks something that its algorithm or sampler needs, such as verdicts.
+"""Warns if a run lacks something its algorithm or sampler needs, such as correctness labels.
 
 Hooks declare these needs with `rlzoo.learning.requirements.learns_from`. No check depends on how
 well the policy answers, so a step with hard prompts causes no warning.
@@ -66,8 +66,8 @@ class RequirementChecks:
         setting = "reward.correct_above"
         if unjudged and has_other_sources:
             if isinstance(owner, Sampler):
-                # If only some data sources lack verdicts, a sampler needs no warning. It uses
-                # `successes`, which counts the above-average rewards of these sources as correct.
+                # A sampler needs no warning if only some data sets lack correctness labels. For
+                # those data sets, its `successes` counts an above-average reward as correct.
                 return None
             reward = f"the reward of {', '.join(unjudged)}"
             if isinstance(self.data.reward, RewardBySource):

@@ -35,7 +35,7 @@ def stop_if_rewards_fail(loop: Loop, rollouts: Rollouts) -> None:
 
 
 def killing_signal(loop: Loop) -> str | None:
-    """Returns the name of a signal that has also killed subprocesses of any rank, or None.
+    """Returns the name of a stop signal that also killed a rank's subprocesses, or None.
 
     All ranks must call it.
     """
@@ -45,7 +45,7 @@ def killing_signal(loop: Loop) -> str | None:
 
 
 def refuse_spoiled_rewards(loop: Loop) -> None:
-    """Raises a UserError if a signal killed subprocesses that the latest rewards may need.
+    """Raises a UserError if the latest rewards may be wrong because a signal killed workers.
 
     All ranks must call it, and all raise.
     """
@@ -58,7 +58,7 @@ def refuse_spoiled_rewards(loop: Loop) -> None:
 
 
 def drop_spoiled_rewards(loop: Loop) -> None:
-    """Drops the responses of queued steps if a signal may have corrupted their rewards.
+    """Drops responses generated ahead of time if a signal may have corrupted their rewards.
 
     All ranks must call it.
     """

@@ -105,12 +105,13 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         is_same_data = getattr(self, "data", None) is vars(trainer)["datamodule"]
         super().setup(trainer, pl_module, stage)
         data = self.data
-        # Components that were built from settings have a memory forecast, and were checked when
-        # they were built.
+        # Check only components that the user built by hand. Those built from a config, which have a
+        # memory estimate (`forecast`), were checked then.
         if stage == "fit" and data.forecast is None:
             check_parts(self.algo, data, self.limits)
         if earlier and earlier.ledger is self.run.ledger and is_same_data:
-            # A second `fit` continues the first one's unfinished groups, pilots and queued steps.
+            # A second `fit` takes over the first one's unfinished groups, unused pilot responses
+            # and steps generated ahead of time.
             self.run.partial = earlier.partial
             self.run.pilots = earlier.pilots
             self.run.prompt_counts = earlier.prompt_counts
@@ -185,7 +186,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         )
 
     def begin(self) -> None:
-        """Prints the run's expected costs and starts the engine. Only the first call acts."""
+        """Prints the run's expected costs and starts the engine. Later calls do nothing."""
         run = self.run
         data = self.data
         algo = self.algo
@@ -199,7 +200,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             sizes = (self.step_costs, run.limits, self.validation)
             costs = describe_costs(data, *sizes, algo.extends_rollouts, algo.trainer.max_epochs)
             run.bars.print_line(f"{costs}{choice}\n" if choice else costs)
-        # A plain Trainer shows no table of costs, but it must say that the data is changed.
+        # A plain Lightning Trainer prints no table of costs, but the user must still learn that the
+        # sampler favours some prompts.
         if choice and not run.bars.enabled:
             rank_zero_info(choice)
         self.engine_control.start(self.engine_checks)
@@ -207,8 +209,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         engine_dtype = capabilities(run.engine).dtype
         if is_fitting and (line := resolve_auto_cap(algo, engine_dtype, data.prefetch)):
             self.engine_checks.log_result(line, summary=None)
-            # A plain Trainer hides rlzoo's progress output, but this line is always shown, since it
-            # affects the loss.
+            # This message is printed even under a plain Trainer, which hides rlzoo's progress
+            # output, because it reports a setting that affects the loss.
             if not run.bars.enabled:
                 rank_zero_info(line)
 
@@ -217,7 +219,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         super().on_fit_start(trainer, pl_module)
 
     def skip_lost_steps(self) -> None:
-        """Skips the steps that an earlier run began ahead of time, if the queue lacks them."""
+        """Skips steps that an earlier run began generating ahead of time but did not keep."""
         while self.data.steps_ahead > len(self.run.queue.steps):
             self.data.step_drawn()
 
@@ -225,8 +227,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.start_progress(trainer)
         self.rollout_log.begin(self.run, self.data, trainer)
         publish(trainer, self.run.last_row)
-        # A validation hook may log the monitored metric later, so its absence would prove nothing
-        # yet.
+        # Skip the check of monitored metrics if there is a validation hook, since that hook may log
+        # the metric later.
         if not has_validation_hooks(trainer):
             check_monitors(trainer)
 
@@ -246,8 +248,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.engine_control.sync_weights()
 
     def clear_gpu(self) -> int:
-        # Start the engine before putting it to sleep, since even a sleeping engine keeps some GPU
-        # memory.
+        # Start the engine and then put it to sleep, so that the GPU holds the memory that even a
+        # sleeping engine keeps.
         self.begin()
         return self.engine_control.clear_gpu()
 
@@ -279,7 +281,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         if self.step_start is not None:
             raise_errors_of_others()
             self.step_start = None
-            # The step cannot be undone any more, so every later checkpoint must count it.
+            # Count the step's prompts now. From here on the step cannot be undone, so every later
+            # checkpoint must include them.
             assert self.run.rollouts is not None
             count_prompts(self.run.prompt_counts, self.run.rollouts, self.data)
         super().on_train_batch_start(*args)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def restore_rewards(
     rollouts: Rollouts, batch: Rollouts, indices: list[int], rewards: Tensor
 ) -> None:
-    """Resets `rollouts.rewards` to the [N] `rewards` from before the hooks, for the logs.
+    """Restores the [N] rewards as they were before the algorithm's hooks, for the logs.
 
     If a hook has changed the rewards of `batch` in place, those are logged as shaped rewards. See
     `record_results` for `batch` and `indices`.
@@ -72,7 +72,7 @@ def record_costs(
     updates: list[Update],
     algo: PolicyAlgorithm,
 ) -> None:
-    """Counts the tokens that are trained on, including those whose pass is skipped.
+    """Counts the trained tokens, including those whose forward pass was skipped as needless.
 
     See `record_results` for `batch` and `indices`.
     """
@@ -103,7 +103,10 @@ def record_token_usage(rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[
 def record_passes(
     rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int], shared_tokens: int
 ) -> None:
-    """Records the tokens of the training passes, and the tokens saved by skipping or sharing."""
+    """Counts the tokens that training passes compute, and the tokens that they avoid.
+
+    Tokens are avoided by skipping a response's pass, or by sharing a prompt.
+    """
     assert rollouts.needs_forward is not None, "set by prepare_updates"
     tokens = algo.passes * sum(rollouts.num_tokens(i) for i in trained if rollouts.needs_forward[i])
     tokens -= shared_tokens
@@ -113,7 +116,7 @@ def record_passes(
 
 
 def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> int:
-    """Counts the tokens that passes over these microbatches compute; a shared prompt once."""
+    """Counts the tokens computed for these microbatches. A shared prompt counts once."""
     tokens = 0
     for batch in microbatches:
         _, lengths, prompt_lengths, _ = batch.read_sequences()
@@ -127,7 +130,7 @@ def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> 
 def record_means(
     rollouts: Rollouts, algo: PolicyAlgorithm, skipped: list[int], on_policy: bool
 ) -> None:
-    """Adds the responses whose pass is skipped to the step's mean loss and entropy.
+    """Includes responses whose forward pass was skipped in the step's mean loss and entropy.
 
     Only rank 0 adds them. Their loss is 0. Their entropy is estimated as the mean of -log p over
     the sampled tokens, which is valid only on-policy.

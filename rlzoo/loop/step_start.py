@@ -37,7 +37,7 @@ class StepStart:
         self.is_restored = False
 
     def restore(self, run: Run) -> None:
-        """Undoes the step. Its tokens are counted as discarded, and not towards the limits."""
+        """Undoes the step. Its tokens count as discarded, and do not use up the run's limits."""
         if self.is_restored:
             return
         self.is_restored = True
@@ -79,5 +79,5 @@ def are_immutable(values: Collection[Any]) -> bool:
 
 
 def generated_tokens(counts: Counter[str]) -> int:
-    """Returns the number of generated tokens in a ledger's counts, excluding validation."""
+    """Returns the number of generated tokens in a run's cost counters, excluding validation."""
     return sum(counts[f"tokens/{stream}"] for stream in (*PAID, AHEAD, "discarded"))

@@ -84,8 +84,8 @@ def as_rollouts(responses: Sequence[StoredResponse], step: Rollouts) -> Rollouts
     """Converts stored responses to `Rollouts` that refer to the prompts of a rollout step."""
     stored = step.from_stored(responses)
     stored.parts = {name: values for name, values in stored.parts.items() if name in step.parts}
-    # The age is at least 1, since a response may come from another run, whose version numbers
-    # cannot be compared with this run's.
+    # A stored response counts as at least 1 update old. It may come from another run, whose policy
+    # versions cannot be compared with this run's.
     ages = [max(1, step.policy_version - response["policy_version"]) for response in responses]
     pairs = zip(stored.sizes, ages, strict=True)
     stored.token_ages = [torch.full((size,), age, dtype=torch.int32) for size, age in pairs]

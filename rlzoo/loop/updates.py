@@ -84,8 +84,8 @@ def prepare_updates(
     batch.needs_forward[sorted(passes.with_gradient(groups, credit))] = True
     rank = algo.trainer.global_rank
     world_size = algo.trainer.world_size
-    # `make` may be called again later, so it gets a shallow copy that keeps the rewards as a hook
-    # changed them in place. `restore_rewards` resets the original for the logs.
+    # `make` may run again later, so it gets a shallow copy of the batch. The copy keeps the rewards
+    # that a hook edited, even after `restore_rewards` resets the original for the logs.
     trained = dataclasses.replace(batch)
     make = partial(make_updates, algo, trained, groups, credit, rank=rank, world_size=world_size)
     updates = make()
@@ -163,8 +163,8 @@ def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
     """Prepares the algorithm for a rollout step, before anything is computed from responses."""
     algo.logprob_passes.begin_step(rollouts)
     if (rate := algo.traits.average_rate) is not None:
-        # The first call uses a rate of 1, so the moving average starts as a copy of the policy,
-        # however its weights were loaded.
+        # The first call uses a rate of 1, which overwrites the moving average with the policy. So
+        # the two start equal, however the weights were loaded.
         has_begun = AVERAGE in algo.frozen.averages
         with algo.ledger.phase("teacher"):
             algo.reset_reference(rate if has_begun else 1.0, AVERAGE)

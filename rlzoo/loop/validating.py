@@ -48,14 +48,14 @@ class RolloutBoundary(Boundary):
         self.loop.run.offload.bring_back()
 
     def call_custom_callbacks(self) -> None:
-        """Calls each `on_boundary`, and warns if the run lacks what one of them learns from."""
+        """Calls each callback's `on_boundary`, and warns if the run lacks an input it needs."""
         with record_requirements() as requirements:
             super().call_custom_callbacks()
         if (rollouts := self.loop.run.rollouts) is not None:
             self.loop.requirement_checks.warn_of_missing(requirements, rollouts)
 
     def validate_if_ended(self) -> None:
-        """Validates on the remaining suites if a callback has just ended the run."""
+        """Runs the remaining benchmarks if a callback has just ended the run."""
         if self.loop.run.ended_by is None or self.errors.first is not None:
             return
         with self.errors.catch():
@@ -82,14 +82,14 @@ class RolloutBoundary(Boundary):
 
 
 def validate_at_start(loop: RolloutLoopBase, trainer: Trainer) -> None:
-    """Validates before the first step, and after a resume that changes what the scores mean."""
+    """Validates before the first step, or after a resume that makes old scores incomparable."""
     restarts = loop.checkpoint.restart_marks(loop.run, trainer) if loop.checkpoint else {}
     if loop.validation and (loop.data.rollout_step == 0 or restarts):
         loop.run.row |= validate_policy(loop) | restarts
 
 
 def validate_policy(loop: RolloutLoopBase, suites: Collection[str] = ()) -> dict[str, float]:
-    """Validates on the given suites, or on all if none are given, and returns the metrics.
+    """Validates on the named benchmarks (default: all), and returns the metrics.
 
     Callbacks such as Lightning's WeightAveraging may swap the weights for a validation. So the
     engine's weights are marked as stale both before and after it.
@@ -143,7 +143,7 @@ def evaluate_test_split(loop: RolloutLoopBase) -> dict[str, float]:
 
 
 def end_queued_episodes(loop: RolloutLoopBase) -> None:
-    """Lets the running episodes of queued steps finish before a validation.
+    """Waits for the episodes that are running in the background, before a validation.
 
     If they were paused, they might hold sandboxes or locks that the validation's episodes need. All
     ranks must call it.

@@ -79,8 +79,8 @@ class FSDP(ModelParallelStrategy):
         for model in [*module.children(), *getattr(module, "frozen", {}).values()]:
             shard(model, mesh, policy, self.root_device)
         super().setup(trainer)
-        # Parameters directly on the LightningModule are not sharded, so FSDP does not average their
-        # gradients. A hook does.
+        # FSDP does not shard parameters that sit directly on the LightningModule, and so does not
+        # average their gradients. Register a hook that averages them.
         for parameter in module.parameters(recurse=False):
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)

@@ -105,9 +105,9 @@ class DeepSpeed(DeepSpeedStrategy):
             return
         import deepspeed
 
-        # Communicate only through gloo. DeepSpeed's shared-memory extension compiles for most of a
-        # minute at its first use, and a run that is killed meanwhile leaves a lock that blocks all
-        # later runs.
+        # Communicate only through gloo, without DeepSpeed's shared-memory extension. The extension
+        # compiles for most of a minute at first use. A run that is killed during that time leaves a
+        # lock that blocks all later runs.
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
         reset_seed()
         self.set_world_ranks()
@@ -121,7 +121,8 @@ class DeepSpeed(DeepSpeedStrategy):
         parameters = [p for p in model.parameters() if p.requires_grad]
         match_sharded_dtype(parameters)
         engine, zero_optimizer, _, _ = deepspeed.initialize(
-            # Lightning passes the device's index here. A CPU has none, so the local rank is used.
+            # The local rank replaces the device index that Lightning would pass, since a CPU has no
+            # index.
             args=Namespace(device_rank=self.local_rank),
             config=self.config,
             model=model,
@@ -265,7 +266,7 @@ def partition_norms(optimizer: Any) -> list[Tensor]:
 
 
 def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
-    """Makes a ZeRO optimizer clip each parameter group by its own norm and skip bad updates.
+    """Patches a ZeRO optimizer to clip each parameter group separately and skip bad updates.
 
     ZeRO computes the norms of its partitioned gradients, then steps group by group (in stage 3 by
     subgroups). The LightningModule gets the norms and decides whether to skip the update. ZeRO is
@@ -288,7 +289,8 @@ def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
         require_private(optimizer, name, "DeepSpeed")
         updates.originals[name] = getattr(optimizer, name)
         setattr(optimizer, name, method)
-    # From 0.20 on, stage 3 has a shortcut past `_optimizer_step` for DeepSpeedCPUAdam.
+    # Disable the shortcut for DeepSpeedCPUAdam that stage 3 has from DeepSpeed 0.20 on, since it
+    # bypasses the patched `_optimizer_step`.
     optimizer._grad_scale_for_cpu_adam = lambda *_: None
     optimizer.clips_and_skips = True
     optimizer.group_updates = updates
@@ -306,8 +308,8 @@ class GroupUpdates:
         self.originals: dict[str, Callable[..., Any]] = {}
         # The factor by which clipping scales each parameter group's gradient in the current update.
         self.scales: dict[str, float] = {}
-        # The calls that DeepSpeed has made in the current update: "skip", or "step" followed by the
-        # index of each subgroup.
+        # Tracks which patched methods DeepSpeed called in this update: either "skip", or "step"
+        # followed by the index of each parameter subgroup.
         self.calls: list[str | int] = []
         self.around_step: Callable[[], AbstractContextManager[None]] = nullcontext
 
@@ -319,7 +321,7 @@ class GroupUpdates:
 
     @property
     def model_shards(self) -> list[Tensor]:
-        """The flat weights that forward passes use. Each step overwrites them from `shards`."""
+        """The flattened weights for forward passes; each step refreshes them from `shards`."""
         name = "fp16_partitioned_groups_flat" if self.stage_3 else "bit16_groups_flat"
         # A partition is None if it is offloaded to disk.
         return [x for x in getattr(self.optimizer, name) if x is not None]
@@ -367,7 +369,7 @@ class GroupUpdates:
         return list(reported) if self.stage_3 else reported.norm()
 
     def report_overflow(self, has_overflow: bool = False) -> None:
-        """Passes an overflow on to DeepSpeed, unless the update was skipped for being empty.
+        """Tells DeepSpeed of a gradient overflow, unless the update was merely empty.
 
         DeepSpeed would otherwise print that the gradients of an empty update are not finite.
         """

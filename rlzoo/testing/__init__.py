@@ -1,4 +1,4 @@
-"""`check_algorithm` tests whether a subclass of an algorithm obeys the laws of training.
+"""`check_algorithm` tests that a user's algorithm has the properties that training relies on.
 
 A law is a property that training relies on, such as "the update does not depend on padding".
 

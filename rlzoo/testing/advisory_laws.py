@@ -1,4 +1,6 @@
-"""Checks the laws `reference`, `temperature` and `masked_tokens`, which only cause warnings.
+"""Checks an algorithm's use of the reference model, the temperature and tool replies.
+
+These are the laws `reference`, `temperature` and `masked_tokens`, which only cause warnings.
 
 Each check raises if its law is broken, and simply returns if it cannot decide.
 """
@@ -54,9 +56,10 @@ def recompute_advantages(step: Step, rollouts: Rollouts) -> list[Tensor]:
 
 
 # --- reference ------------------------------------------------------------------------------------
-# A KL divergence depends only on the difference between the log-probs of policy and reference. So
-# these checks report an effect only if it appears whichever of the two is moved. That excludes
-# other uses of the reference, such as the log-ratio of a reward model.
+# These checks look for a KL term, which depends only on the difference between the policy's and the
+# reference's log-probs. So they move each of the two in turn, and report an effect only if it
+# appears both times. That excludes other uses of the reference, such as the log-ratio of a reward
+# model.
 
 
 def check_reference(probe: Probe) -> None:
@@ -69,7 +72,7 @@ def check_reference(probe: Probe) -> None:
 
 
 def check_kl_in_loss(step: Step) -> None:
-    # A third of the step is enough, and saves time.
+    # Test only a third of the step's responses, which is enough and saves time.
     rows = [i for unit in step.units[::3] for i in unit]
 
     @cache
@@ -233,8 +236,8 @@ def check_masked_tokens(probe: Probe) -> None:
     algo = probe.algo
     step = probe.step
     if algo.extends_rollouts or any(step.rollouts.turns):
-        # Turns, and values that `extend_rollouts` attached, may hold token positions, which an
-        # insertion would shift.
+        # Skip the check: an episode's turns and the values from `extend_rollouts` may store token
+        # positions, which an inserted tool reply would shift.
         return
     plain = advantages_with_reply(step, [])
     if plain is None:
@@ -244,12 +247,13 @@ def check_masked_tokens(probe: Probe) -> None:
         first, second = (advantages_with_reply(step, [x] * REPLY_TOKENS) for x in tokens)
     except Exception as error:  # The class under test may raise any exception.
         if overrides(algo, "add_scores"):
-            # The error may be harmless: `add_scores` may have stored values for the responses as
-            # they were before the insertion.
+            # Do not report the error, since it may be harmless: `add_scores` may have stored values
+            # for the responses before the tool reply was inserted.
             return
         problem = str(error) if isinstance(error, UserError) else describe_error(error)
     else:
-        # If the advantages depend on the reply's content, the class reads replies on purpose.
+        # If two different tool replies give different advantages, the class reads replies on
+        # purpose, so nothing is reported.
         if first is None or second is None or is_changed(first, second):
             return
         if not is_changed(plain, first):
@@ -263,7 +267,10 @@ def check_masked_tokens(probe: Probe) -> None:
 
 
 def advantages_with_reply(step: Step, reply: list[int]) -> Tensor | None:
-    """Returns the sampled tokens' advantages with `reply` inserted, or None if they are random."""
+    """Returns the advantages after inserting a tool's `reply`, or None if they are random.
+
+    Only the advantages of the sampled tokens are returned.
+    """
     algo = step.algo
     rollouts = insert_reply(step.rollouts, reply)
     step.snapshot.restore()

@@ -1,4 +1,6 @@
-"""Checks the law `arguments`: each constructor argument that a subclass adds has an effect.
+"""Checks that each constructor argument that a user's algorithm adds has an effect.
+
+This is the law `arguments`.
 
 Breaking this law only causes a warning.
 
@@ -86,7 +88,7 @@ def with_argument(subject: Subject, name: str, value: object) -> Subject:
 
 
 def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
-    """Returns the attributes that the constructor sets differently with `other`'s arguments."""
+    """Returns the attributes whose values change when the class gets `other`'s arguments."""
     before, after = (state.attributes(x.build()) for x in (subject, other))
     return {
         name: value
@@ -148,7 +150,10 @@ class ArgumentCheck:
             return True
 
     def check_in_runs(self, run: CheckedLoop, folder: Path) -> None:
-        """Raises if an argument in `suspects` has no effect on a whole run either."""
+        """Raises if an argument that had no effect on one step has none on a whole run either.
+
+        These arguments are in `suspects`.
+        """
         if not self.suspects or change_of(run, "self.policy") == 0:
             return
         unused = [

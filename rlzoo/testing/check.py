@@ -1,4 +1,7 @@
-"""Runs the stages of `check_algorithm`: a run, probes of its last step, a resume, and two ranks."""
+"""Runs the stages of `check_algorithm`, which tests a user's algorithm on tiny runs.
+
+The stages are a run, repeats of its last step with other inputs, a resume, and two ranks.
+"""
 
 import re
 import sys
@@ -78,7 +81,9 @@ def check_algorithm(
     datamodule: Mapping[str, Any] | None = None,
     **arguments: Any,
 ) -> dict[str, str]:
-    """Trains an algorithm for a few tiny steps on a CPU, and tests the laws of docs/extending.md.
+    """Trains an algorithm for a few tiny steps on a CPU, and checks it for common mistakes.
+
+    The properties that it tests are called laws; docs/extending.md lists them.
 
     The laws `reference`, `temperature`, `masked_tokens` and `arguments` never fail the check. If
     the class breaks one of them, a `LawWarning` names it.
@@ -157,12 +162,12 @@ def check_laws(
 def train_and_probe(
     subject: Subject, folder: Path, findings: Findings, arguments: argument_law.ArgumentCheck
 ) -> CheckedLoop | None:
-    """Trains the class and probes its last step. Returns the run, or None if it fails.
+    """Trains the class, and tests its last step. Returns the run, or None if the run fails.
 
     Later runs are compared with this one.
     """
     algo = subject.build()
-    # Non-finite updates must not stop the run, since the law `finite` reports them.
+    # Non-finite updates must not stop the run, since the check named `finite` reports them.
     algo.update_watch.max_skipped = sys.maxsize
     tensors = {name: value for name, value in vars(algo).items() if isinstance(value, Tensor)}
     checkpoint = None if "resume" in findings.skip else folder / "step.ckpt"
@@ -182,7 +187,7 @@ def train_and_probe(
 
 
 def explain_failure(error: Exception) -> tuple[str, str]:
-    """Returns the law to blame for an error that ended the run, and advice on fixing it."""
+    """Returns which check to blame for an error that ended the run, and advice on a fix."""
     if "does not require grad" in str(error):
         return "gradient", (
             "The loss must depend on the argument `logprobs` of `policy_loss`, without detach() or"
@@ -216,8 +221,8 @@ def run_probes(
     for law, check in checks:
         if law in findings.skip:
             continue
-        # A warning that the algorithm has logged fails the check. So warnings that arise while an
-        # advisory law is tested are discarded.
+        # Any warning that the algorithm logs would fail `check_algorithm`. So during a check that
+        # should only warn, the algorithm's warnings are discarded.
         undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
         with findings.judging(law), undo_warnings:
             check()

@@ -1,4 +1,6 @@
-"""Checks the law `correction`: the loss must handle the importance weights of `tis_cap`.
+"""Checks that the loss applies the importance weights that `tis_cap` puts on the advantages.
+
+This is the law `correction`.
 
 A run gets these weights if its inference engine uses half precision.
 """
@@ -19,8 +21,8 @@ from rlzoo.testing.probes import Gradient, Losses, Probe, Step, differ
 from rlzoo.testing.state import Snapshot
 from rlzoo.types import RolloutBatch
 
-# If importance weights differ from 1 by `NUDGE`, the gradient may change by at most the fraction
-# `JUMP` of its norm.
+# When the importance weights move from 1 by the tiny amount `NUDGE`, the gradient must change by at
+# most `JUMP` times its norm.
 NUDGE = 1e-4
 JUMP = 0.05
 SPREAD = 0.5  # the largest log-weight, in nats, when weights vary between tokens
@@ -36,7 +38,7 @@ def check_correction(probe: Probe) -> None:
         return
     with mock.patch.object(algo.logprob_passes, "engine_is_exact", False):
         unweighted = total_gradient(step.losses())
-        # A gradient that is 0 or not finite is skipped here, since other laws report it.
+        # A gradient that is 0 or not finite is skipped here, since other checks report it.
         if is_finite(unweighted) and any(x.any() for x in unweighted.values()):
             check_single_correction(step, unweighted)
             with with_cap(step) as weighted_step:
@@ -81,7 +83,7 @@ def check_weighted(step: Step, unweighted: Gradient) -> None:
 
 
 def check_single_correction(step: Step, unweighted: Gradient) -> None:
-    """Raises if the loss has its own correction for the engine, which `tis_cap` would repeat."""
+    """Raises if the loss itself corrects for engine-trainer mismatch, as `tis_cap` does too."""
     has_weights = step.algo.logprob_passes.tis_cap is not None
     if not has_weights and differ(unweighted, total_gradient(step.losses(edits=[vary_weights]))):
         raise Undecided(

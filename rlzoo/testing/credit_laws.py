@@ -1,4 +1,4 @@
-"""Checks the laws about response selection and advantages. Each check raises if its law fails."""
+"""Checks an algorithm's response selection and advantages. Each check raises if it fails."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -145,7 +145,7 @@ def without_advantages(batch: RolloutBatch) -> RolloutBatch:
 
 
 def push_of_advantages(step: Step, moved: float) -> list[Tensor]:
-    """Returns how strongly the advantages push each token's log-prob in their own direction.
+    """Returns the gradient on each token's log-prob, in the direction of its advantage.
 
     The result has an [L] tensor for each response that trains. The gradient with advantages of 0 is
     subtracted, so the other terms of the loss cancel.
@@ -216,7 +216,8 @@ def check_follows_rewards(probe: Probe) -> None:
     is_even[[i for group in groups for i in group[0::2]]] = True
     steps = [probe.step_with(graded(probe.rollouts, correct)) for correct in (is_even, ~is_even)]
     first, second = (total_pushes(step, len(is_even)) for step in steps)
-    # [N] how much more each response is pushed up if the even responses are the correct ones.
+    # [N] how much more the update raises each response's log-prob when the even-numbered responses
+    # are correct than when the odd-numbered ones are.
     gain = first - second
     contrasts = torch.stack([gain[x[0::2]].mean() - gain[x[1::2]].mean() for x in groups])
     noticeable = 1e-3 * first.abs().max()

@@ -1,4 +1,4 @@
-"""Lists the laws that `check_algorithm` tests, and collects the result for each."""
+"""Lists the properties ("laws") that `check_algorithm` tests, and collects their results."""
 
 import traceback
 from collections.abc import Collection, Iterator, Mapping
@@ -30,34 +30,34 @@ LAWS = {
     "masked_tokens": "the reply of a tool changes no advantage",
     "arguments": "each argument of the class changes something",
 }
-# These laws only warn, since the check cannot tell a mistake from a deliberate design.
+# These checks only warn, since they cannot tell a mistake from a deliberate design.
 ADVISORY = ("reference", "temperature", "masked_tokens", "arguments")
 
 
 class UncheckedWarning(UserWarning):
-    """`check_algorithm` could not decide a law for a class."""
+    """Warns that `check_algorithm` could not tell whether a class passes one of its checks."""
 
 
 class LawWarning(UserWarning):
-    """A class breaks a law for which `check_algorithm` only warns."""
+    """Warns that a class fails one of the advisory checks of `check_algorithm`."""
 
 
 class BrokenLaw(Exception):
-    """Raised if a law is broken. The message gives the symptom, the likely hook and the fix."""
+    """Raised if a class fails a check. The message gives symptom, likely hook and fix."""
 
 
 class Undecided(Exception):
-    """Raised if a law cannot be decided for the class. The message says why."""
+    """Raised if a check cannot tell whether the class passes. The message says why."""
 
 
 class Findings:
-    """Collects the messages about broken and undecided laws, keyed by the law's name."""
+    """Collects the messages of failed and inconclusive checks, keyed by the check's name."""
 
     def __init__(self, skip: Collection[str]) -> None:
         self.skip = skip
         self.broken: dict[str, list[str]] = {}
         self.unchecked: dict[str, str] = {}
-        # the messages of broken laws that are in `ADVISORY`
+        # The messages of failed checks that only warn; see `ADVISORY`.
         self.warnings: dict[str, list[str]] = {}
         # the first exception that the class under test raised
         self.first_error: Exception | None = None
@@ -69,12 +69,12 @@ class Findings:
 
     @contextmanager
     def judging(self, law: str) -> Iterator[None]:
-        """Catches any exception from the check of `law`, and records it as the law's result."""
+        """Catches any exception in the block, and records it as the result of the check `law`."""
         try:
             yield
         except Undecided as reason:
-            # Advisory laws are never listed as undecided, since users' tests compare that list with
-            # a fixed set.
+            # Checks that only warn are never listed as inconclusive, since users' tests compare
+            # that list with a fixed set.
             if law not in ADVISORY:
                 self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
         except BrokenLaw as message:
@@ -88,7 +88,7 @@ class Findings:
 
 
 def describe_laws(messages: Mapping[str, list[str]]) -> list[str]:
-    """Returns a line for each message, with its law."""
+    """Returns a line for each message, labelled with the check that it comes from."""
     return [
         f"- {law} ({rule}): {message}"
         for law, rule in LAWS.items()

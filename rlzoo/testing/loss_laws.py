@@ -1,4 +1,4 @@
-"""Checks the laws about hooks that receive a microbatch. Each check raises if its law fails."""
+"""Checks the hooks that receive a microbatch, such as the loss. Each check raises if it fails."""
 
 from functools import partial
 
@@ -131,7 +131,8 @@ def check_token_level(probe: Probe) -> None:
     if probe.algo.logprob_passes.first_undeclared((*LOSS_METHODS, "policy_scores")):
         return
     if any(len(unit) > 1 for unit in step.units) or probe.algo.tis_mode == "geometric_mask":
-        return  # A run never splits these responses, so the law does not matter.
+        # A run never splits these responses between tokens, so this check does not apply.
+        return
     if step.batch(step.rows).has_cuts:
         raise Undecided("@token_level is only checked on responses of one sequence.")
     require_separable(step)

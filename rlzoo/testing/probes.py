@@ -1,4 +1,4 @@
-"""Probes an algorithm: repeats one rollout step's hooks with other inputs, from the same state.
+"""Tests an algorithm by repeating one rollout step with other inputs, from the same state.
 
 A loss may have thresholds, at which a rounding error could decide whether a law holds. To prevent
 that, a response has exactly the same per-token scores in every microbatch, and the laws compare the
@@ -246,7 +246,7 @@ class Step:
     def _pin(
         self, scores: Scores, rows: Sequence[int], batch: RolloutBatch, losses: Losses
     ) -> Scores:
-        """Returns the [B, T] scores, fixed to the values of each response's first forward pass."""
+        """Returns [B, T] scores with the values from each response's first forward pass."""
         pinned = {}
         for name, values in padded_scores(scores, batch).items():
             pinned[name] = values.detach().clone()

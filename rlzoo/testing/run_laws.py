@@ -1,4 +1,7 @@
-"""Checks the laws about whole runs in one process. Each check raises if its law fails."""
+"""Checks properties of whole runs in one process, such as an exact resume.
+
+Each check raises if its law fails.
+"""
 
 from pathlib import Path
 
@@ -54,7 +57,8 @@ def check_resume(run: CheckedLoop, subject: Subject, folder: Path) -> None:
             f"A resume does not restore {unsaved}. That changes no weight in {NUM_STEPS} steps,"
             " but may do so later."
         )
-    # LoRA's dropout uses the global generator too, but rlzoo seeds it.
+    # Runs with LoRA are exempt: its dropout also uses the global random generator, but rlzoo seeds
+    # that dropout.
     if run.has_random_updates and not lora_of(run.algo.policy):
         raise Undecided(
             "The loss uses a global random generator, which no checkpoint holds. Apart from its"

@@ -28,10 +28,11 @@ NUM_STEPS = 5  # Weights are compared after this many rollout steps.
 # The resume is tested from a checkpoint after this step. It is odd, since many methods alternate
 # between two kinds of steps.
 SAVED_STEP = 3
-# The sizes add up to 24, so code that wrongly reshapes into equal groups usually runs without an
-# error, and the laws can diagnose it.
+# The sizes add up to 24, which has many divisors. So code that wrongly assumes equal groups usually
+# reshapes without an error, and the checks can then explain the mistake.
 GROUP_SIZES = (7, 3, 5, 4, 2, 3)
-# With Adam's usual epsilon of 1e-8, it would magnify rounding errors and hide a gradient's scale.
+# Adam's usual epsilon of 1e-8 would magnify rounding errors and hide the scale of the gradient, so
+# a larger one is used.
 ADAM_EPS = 1e-3
 QUESTIONS = {"data": "arithmetic", "num_train": len(GROUP_SIZES), "num_val": 1, "levels": [1, 2]}
 
@@ -101,11 +102,11 @@ def checksum(weights: state.Weights) -> int:
 
 
 class Probed(Exception):
-    """Raised to end a run after the probes, which leave the algorithm in a modified state."""
+    """Raised to end a run after the checks of its last step, which modify the algorithm."""
 
 
 class CheckedLoop(RolloutLoop):
-    """A training loop that records the weights and state that the laws compare.
+    """A training loop that records weights and state, for the checks to compare between runs.
 
     Args:
         save_to: the file to which a checkpoint is saved after `SAVED_STEP`.

@@ -1,4 +1,4 @@
-"""Lets a failed rank find out whether the other ranks are waiting in an `all_gather` of objects.
+"""Lets a failed rank find out whether the other ranks are waiting for it in an `all_gather`.
 
 Only in such an exchange can it send them its error. They may instead be waiting in a tensor
 collective, such as the gathering of sharded weights, which the failed rank can no longer join.
@@ -9,15 +9,15 @@ from contextlib import suppress
 
 from torch.distributed import Store  # type: ignore[attr-defined]  # public, but not in its stubs
 
-# How long a rank with an error waits for the other ranks to reach the next exchange.
+# How long a rank with an error waits for the other ranks to reach their next `all_gather`.
 PATIENCE_SECONDS = 30.0
 POLL_SECONDS = 0.02
-# A rank publishes this instead of an exchange number once it no longer takes part.
+# A rank that has left writes this value to the store, in place of its count of `all_gather` calls.
 LEFT = -1
 
 
 class Attendance:
-    """Publishes how many object exchanges each rank has entered, in the process group's store."""
+    """Shares how many `all_gather` calls each rank has entered, via the process group's store."""
 
     def __init__(self) -> None:
         # The store is None except while a run with several ranks is training.
@@ -43,7 +43,7 @@ class Attendance:
         self.store = None
 
     def wait_for_all(self) -> bool:
-        """Returns whether all ranks reach this rank's next exchange in time.
+        """Returns whether all ranks reach this rank's next `all_gather` in time.
 
         Raises:
             RuntimeError: the process that hosts the store has exited.
@@ -61,7 +61,7 @@ class Attendance:
 
     def _publish(self, number: int) -> None:
         if self.store is not None:
-            # A lost connection is ignored here, because the next exchange reports it.
+            # A lost connection is ignored here, because the next `all_gather` reports it.
             with suppress(RuntimeError):
                 self.store.set(self.keys[self.rank], str(number))
 

@@ -163,7 +163,7 @@ def unused_name() -> str:
         except FileExistsError:
             name = f"{time}-{i}"
         except OSError:
-            # `run_dir.claim` reports the error later.
+            # Ignore the error here, since `run_dir.claim` reports it later.
             break
         else:
             atexit.register(remove_unused, (OUTPUTS / name).absolute())

@@ -49,7 +49,8 @@ class InputLimits(NamedTuple):
 
 # The limits for a data row leave room for embedded images and for a program's test cases.
 ROW = InputLimits("a row", MAX_DEPTH, 5_000_000, 256_000_000)
-# These limits apply to each cell that is tokenized or searched. They allow about 5 million tokens.
+# These limits apply to each value in a data row that is tokenized or searched. They allow about 5
+# million tokens.
 TEXT = InputLimits("a text", MAX_DEPTH, 200_000, 20_000_000, "characters")
 # A reader gives up on a line or JSON document that exceeds these limits, without looking for its
 # end.
@@ -102,7 +103,7 @@ def find_excess(
 
 
 def load_json(text: str, **options: Any) -> Any:
-    """Parses the JSON in a cell as `json.loads` does, within the limits of a row.
+    """Parses a JSON text from a data row like `json.loads`, within a row's size limits.
 
     Raises:
         OverLimit: the value exceeds a limit. This is a ValueError, like the error for invalid JSON.

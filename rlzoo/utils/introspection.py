@@ -83,7 +83,10 @@ def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
 def reachable_kind(
     parameter: Parameter, by_position: bool, by_name: bool
 ) -> inspect._ParameterKind | None:
-    """Returns how a parent's parameter can be passed through a subclass, or None if it cannot."""
+    """Returns whether a parent's argument is positional or keyword-only in the subclass.
+
+    The result is the parameter's kind, or None if the subclass cannot pass it on.
+    """
     if parameter.kind in (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL):
         return parameter.kind if by_position else None
     if parameter.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
@@ -231,12 +234,12 @@ def check_argument(label: str, annotation: Any, value: object) -> Any:
 
 @weak_cache
 def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
-    """Returns each named argument's type with its bounds, but without rlzoo's declarations."""
+    """Returns each named argument's type and bounds, without `Declaration` metadata."""
     return {name: without_declarations(x) for name, x in whole_annotations(constructor).items()}
 
 
 def declared_by(function: Callable[..., Any], kind: type[Declared]) -> dict[str, Declared]:
-    """Returns the declarations of type `kind` in a function's annotations, by argument name."""
+    """Returns the `Annotated` metadata of type `kind` in a function's signature, by argument."""
     return {
         name: declaration
         for name, annotation in whole_annotations(function).items()

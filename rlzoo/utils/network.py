@@ -51,8 +51,8 @@ def choose_interface(
         return None
     if route_address is not None and route_address in usable:
         return usable[route_address]
-    # The main machine reaches its own name through the loopback, so its route does not help. Take
-    # the first usable interface.
+    # The route to the main machine is of no use on that machine itself, where it goes through the
+    # loopback. So take the first usable interface.
     return next(iter(usable.values()), None)
 
 

@@ -26,8 +26,8 @@ from rlzoo.errors import UserError, atomic_write
 log = logging.getLogger(__name__)
 
 RECORD = ".rlzoo-files"
-# In a line of the record, these two values take the place of a digest: any content counts as
-# rlzoo's, or the file was removed.
+# `.rlzoo-files` stores a content hash for each file that rlzoo wrote. In place of a hash, "any"
+# means that any content counts as rlzoo's, and "removed" that the file was deleted.
 ANY_CONTENT = "any"
 REMOVED = "removed"
 
@@ -37,7 +37,7 @@ def has_record(folder: Path) -> bool:
 
 
 def read_record(folder: Path) -> dict[str, list[str]]:
-    """Returns the digests of each name that rlzoo has written in a folder, the latest one first.
+    """Maps each file that rlzoo wrote in a folder to its content hashes, the latest first.
 
     The previous digest is still accepted, because a process may be killed after it has recorded a
     new version of a file but before it has replaced the file.
@@ -60,7 +60,7 @@ def record(folder: Path, name: str, digest: str = ANY_CONTENT) -> None:
 
 
 def append_entry(folder: Path, digests: dict[str, list[str]], name: str, digest: str) -> None:
-    """Appends a line to the record, unless it would change nothing.
+    """Appends a line to the folder's list of rlzoo's files, unless it would change nothing.
 
     Args:
         digests: the result of `read_record`. If the record is new, these are the files of an
@@ -98,8 +98,9 @@ def is_unedited(folder: Path, name: str) -> bool:
 
 
 def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
-    """Returns those `names` that exist in `folder` and that rlzoo did not write in this form."""
-    # The record is read last, because another rank may record a file and write it meanwhile.
+    """Returns the `names` in `folder` that rlzoo did not write, or that were edited since."""
+    # Look for the files before reading the list of rlzoo's files, because another rank may list and
+    # write a new file in between.
     existing = [name for name in names if has_content(folder / name)]
     digests = read_record(folder) if existing else {}
     doubtful = [name for name in existing if ANY_CONTENT not in digests.get(name, [])]
@@ -128,7 +129,7 @@ def require_own(folder: Path, names: Iterable[str], setting: str | None = None) 
 
 
 def reserve(folder: Path, name: str) -> Path:
-    """Records a file or folder that the caller is about to write, and returns its path.
+    """Marks a file or folder as rlzoo's before the caller writes it, and returns its path.
 
     Raises:
         UserError: the name already exists, and rlzoo did not write it.
@@ -140,7 +141,7 @@ def reserve(folder: Path, name: str) -> Path:
 
 @contextmanager
 def own_write(folder: Path, name: str) -> Iterator[Path]:
-    """Works like `atomic_write`, and also records the file with its digest.
+    """Works like `atomic_write`, and also lists the file and its content hash as rlzoo's.
 
     Raises:
         UserError: the file exists, and rlzoo did not write it or it has been edited since.
@@ -158,7 +159,7 @@ def write_text(folder: Path, name: str, text: str) -> None:
 
 
 def remove_own(folder: Path, name: str) -> None:
-    """Removes a file if rlzoo wrote it, and marks it as removed in the record."""
+    """Removes a file if rlzoo wrote it, and notes that in the folder's list of rlzoo's files."""
     if not foreign_files(folder, [name]):
         digests = read_record(folder)
         (folder / name).unlink(missing_ok=True)

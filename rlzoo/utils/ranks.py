@@ -99,7 +99,10 @@ def sharing_errors() -> Iterator[None]:
 
 
 def begin_attendance() -> None:
-    """Enables `agree_on_error` until `attendance.leave` is called. All ranks must call it."""
+    """Lets ranks share errors through `agree_on_error`. All ranks must call it.
+
+    This lasts until `attendance.leave` is called.
+    """
     rank, size = world()
     if size > 1:
         assert dist.group.WORLD is not None
@@ -130,7 +133,9 @@ def agree_on_error(error: BaseException) -> bool:
 
 
 def raise_errors_of_others() -> None:
-    """Raises the error of any rank that waits in `agree_on_error`. All ranks must call it.
+    """Raises here any error that another rank is waiting to share. All ranks must call it.
+
+    Such a rank waits in `agree_on_error`.
 
     Call it after running user code, before long work or a tensor collective.
     """

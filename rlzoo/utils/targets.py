@@ -20,7 +20,7 @@ def is_node(value: Any) -> bool:
 
 
 def target_of(node: Node) -> Callable[..., Any]:
-    """Imports the class or function that a node's `_target_` names.
+    """Imports the class or function that a config node's `_target_` names.
 
     Raises:
         UserError: the target does not exist or cannot be imported.

@@ -115,10 +115,11 @@ FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
     "scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
 }
 
-# A list that is a setting has at most this many items. A longer list holds either numbers or the
-# rows of a data set.
+# Lists of up to this many items are treated as settings. A longer list is assumed to hold numbers
+# or the rows of a data set.
 MAX_ITEMS = 16
-# Matches the text that `described` puts in place of an object.
+# Matches a placeholder such as `<function my_reward>`, which `described` writes in place of an
+# object.
 DESCRIPTION = re.compile(r"<\w+ \S+>")
 
 
@@ -492,7 +493,10 @@ def has_items(value: object) -> bool:
 
 
 def is_described(value: Any) -> bool:
-    """Returns whether a value contains a text that `described` put in place of an object."""
+    """Returns whether a value contains a placeholder such as `<function my_reward>`.
+
+    `described` writes these in place of objects.
+    """
     if isinstance(value, dict):
         return any(map(is_described, value.values()))
     items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]

@@ -23,7 +23,8 @@ class WarnOnce:
             kind: a key that groups messages which differ only in details. It defaults to the
                 message.
         """
-        # A study uses the kind to recognize the same warning in its other runs.
+        # A study, which compares several runs, uses `kind` to recognize the same warning across its
+        # runs.
         extra = {"kind": kind}
         kind = message if kind is None else kind
         if kind not in self.kinds:

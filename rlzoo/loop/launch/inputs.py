@@ -88,7 +88,8 @@ def check_files(cfg: DictConfig, data: DictConfig) -> None:
         source.require(solution=supervised and not cfg.datamodule.get("corpus"))
         for split in ("train", "val"):
             _, reader = source.open_split(split if source.is_separate(split) else "train")
-            # The rows are not loaded yet in two cases: `SFTDataModule` validates them by other
-            # rules, and whether a column of images is used depends on the model.
+            # Load the rows now to check them, except in two cases. For supervised data,
+            # `SFTDataModule` checks them by other rules. For data with images, the model decides
+            # whether that column is used.
             if not supervised and not reader.layout.unused_images:
                 source.load(split)

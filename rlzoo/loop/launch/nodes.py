@@ -21,12 +21,16 @@ from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.utils.cluster import cluster_plugins, launchers_rank
 from rlzoo.utils.ranks import all_gather, world
 
-# Numbers the exchanges to keep their keys unique, since torchrun's store outlives a run.
+# This counter gives each exchange between machines its own keys, since torchrun's key-value store
+# outlives a run.
 _exchanges = itertools.count()
 
 
 class StoreExchange:
-    """Exchanges strings through a TCPStore at the address of the future process group."""
+    """Exchanges strings between machines before the process group exists, via a TCPStore.
+
+    The store has the address that the process group will use.
+    """
 
     def __init__(self, index: int, size: int, seconds: float) -> None:
         self.index = index
@@ -50,7 +54,8 @@ class StoreExchange:
         keys = [f"{prefix}/{index}" for index in range(self.size)]
         self.store.set(keys[self.index], text)
         texts = [value.decode() for value in self.store.multi_get(keys)]
-        # The store shuts down when the first node exits, so that node waits until all have read.
+        # Wait until all machines have read the texts, since the store shuts down when the first
+        # machine, which hosts it, exits.
         with suppress(dist.DistNetworkError):
             self.store.set(f"{keys[self.index]}/read", "")
             self.store.wait([f"{key}/read" for key in keys])

@@ -64,7 +64,7 @@ def check_supervised_replay(cfg: DictConfig) -> None:
 
 
 def warn_of_replaced_passes(cfg: DictConfig) -> None:
-    """Warns if `sizes.max_responses` asks for passes over the data, but another limit applies."""
+    """Warns if another limit overrides the passes over the data in `sizes.max_responses`."""
     passes = written_passes(cfg.sizes)
     if passes and is_first():
         log.warning(
@@ -141,7 +141,10 @@ def describe_settings(node: DictConfig) -> str:
 
 
 def check_optimizer(cfg: DictConfig) -> Any:
-    """Returns a trial schedule. Raises a UserError if optimizer or schedule cannot be built."""
+    """Checks that optimizer and scheduler can be built, and returns the test scheduler.
+
+    Raises a UserError if either cannot be built.
+    """
     schedule, problems = build_trial(cfg)
     raise_problems(problems)
     return schedule

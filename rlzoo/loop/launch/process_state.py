@@ -91,8 +91,8 @@ def set_up_process(cfg: DictConfig) -> None:
     if cfg.num_threads is not None:
         torch.set_num_threads(cfg.num_threads)
     if cfg.trainer.num_nodes > 1:
-        # If the program has created the process group itself, its ranks communicate over gloo
-        # before `Trainer.fit`.
+        # Choose gloo's network interface now. If the program has created the process group itself,
+        # its ranks communicate over gloo even before `Trainer.fit`.
         set_gloo_interface(cluster_plugins()[0].main_address)
     if not torch.cuda.is_available():
         # Without this variable, DeepSpeed prints a warning in every process that imports it.
@@ -107,7 +107,7 @@ def set_up_process(cfg: DictConfig) -> None:
 
 
 def redirect_library_logs(run_dir: Path) -> None:
-    """Sends the logs of libraries and of the `details` logger to `log.txt`, not the terminal.
+    """Sends library logs and rlzoo's detailed log lines to `log.txt`, not to the terminal.
 
     Ranks other than 0 print only errors.
     """

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 def check_resume(
     resolved: Resolved, record: Record, checkpoint: Path, state: dict[str, Any]
 ) -> None:
-    """Raises a UserError if the run that `record` describes cannot resume from a checkpoint."""
+    """Raises a UserError if a run with these settings cannot resume from the checkpoint."""
     cfg = resolved.with_references
     exact = cfg.resume == "exact"
     saved = training_setup(state)

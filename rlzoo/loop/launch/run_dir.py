@@ -57,11 +57,11 @@ FOLDERS = ("checkpoints", "rollouts", "validation", "budgets", "policy", "adapte
 RESULTS = ("policy", "adapter", "summary.json")
 LOG = "log.txt"
 TRACKER_FILES = ("wandb.json", "mlflow.json")
-# A resume destroys none of these: it leaves `config.yaml` alone, and keeps a CSV file that the user
-# has edited under another name.
+# A resume cannot destroy the user's edits to these files: it leaves `config.yaml` alone, and
+# renames an edited CSV file before it writes a new one.
 KEPT_BY_RESUME = ("config.yaml", "metrics.csv", "ledger.csv", "ranks.csv")
-# If one of these reports belongs to the user, the run only warns and does not overwrite it. So they
-# do not prevent a resume.
+# These report files never block a resume. If the user has written or edited one, the run warns and
+# does not overwrite it.
 REPORTS = ("learning.png", "objective.png", "report.html")
 RESUME_FILE = re.compile(r"config\.resume-\d+\.yaml|environment\.resume-\d+\.json")
 # These are the files that a run writes into its folders before its first checkpoint.
@@ -138,8 +138,8 @@ def check_unused(run_dir: Path, inputs: Iterable[str | None] = ()) -> None:
     is_read = any(run_dir.resolve() in Path(path).resolve().parents for path in inputs if path)
     # A symbolic link may lead to the files of another run, which must not be removed.
     has_link = any((run_dir / name).is_symlink() for name in existing)
-    # If rlzoo wrote no `config.yaml`, the files come from a plain Trainer, whose run may have
-    # finished.
+    # Files without a `config.yaml` from rlzoo come from a plain Lightning Trainer. That run may
+    # have finished, so its files must not be overwritten.
     if existing and (is_read or has_link or "config.yaml" not in read_record(run_dir)):
         raise holds_run(run_dir, existing[0])
 
@@ -156,7 +156,8 @@ def check_resumable(run_dir: Path) -> None:
     refuse_evaluation(run_dir)
     names = [*FILES, *FOLDERS, LOG, *TRACKER_FILES]
     if has_checkpoints(run_dir):
-        # `find_checkpoint` checks by their content whether the checkpoints belong to this run.
+        # This folder is not checked here, since `find_checkpoint` reads the checkpoints to see
+        # whether they belong to this run.
         names.remove("checkpoints")
         names = [name for name in names if name not in (*KEPT_BY_RESUME, *REPORTS)]
     else:
@@ -280,7 +281,8 @@ def find_checkpoint(
             " checkpoint in its checkpoints/. (init_from= starts a new run from a model directory.)"
         )
     state = resumable_state(path)
-    # last.ckpt is a symbolic link that later saves will move, so keep its target.
+    # Resolve the path now, since last.ckpt is a symbolic link that later saves point to other
+    # files.
     path = path.resolve()
     if not is_within(run_dir, path) and saved_checkpoints(run_dir / "checkpoints"):
         raise UserError(

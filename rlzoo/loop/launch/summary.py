@@ -93,7 +93,8 @@ def summarize(
     accuracies = [name for name in history if name != VAL_REWARD]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
     lines = [*paragraph(figures, run_dir, column, cfg.report), *monitor_line(cfg, run_dir, column)]
-    # Most episodes ended without a result. Further advice would distract from that problem.
+    # `facts` reports that most episodes ended without a result. Give no further advice, which would
+    # distract from that problem.
     if facts:
         return [*facts, *lines]
     advice = None
@@ -119,7 +120,7 @@ def report_may_fail(part: str) -> Iterator[None]:
 
 
 def monitor_line(cfg: DictConfig, run_dir: Path, column: str) -> list[str]:
-    """Returns a note if `best.ckpt` is chosen by another score than the printed one."""
+    """Returns a note if `best.ckpt` is chosen by a metric that the summary does not print."""
     monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor") or column
     is_printed = monitor in (column, "auto") or (column == VAL_REWARD and monitor.startswith(AVG))
     if is_printed or not (run_dir / "checkpoints" / "best.ckpt").exists():
@@ -179,7 +180,10 @@ def has_ended(run_dir: Path, rollout_steps: int) -> bool:
 
 
 def sampler_time(figures: dict[str, Any]) -> str:
-    """Returns a clause about the time spent on pilots and budgets, or "" if it is negligible."""
+    """Describes the share of time spent on deciding how many responses each prompt gets.
+
+    That covers generating pilot responses and setting budgets. Returns "" if it is negligible.
+    """
     pilots = figures["pilot_seconds_share"]
     planning = figures["planning_share"]
     if pilots:
@@ -223,7 +227,7 @@ def restart_line(figures: dict[str, Any]) -> list[str]:
 
 
 def reward_line(figures: dict[str, Any], *accuracies: float) -> list[str]:
-    """Returns a line with the first and last validation reward, unless they are the accuracy."""
+    """Reports the first and last validation reward, unless they just repeat the accuracy."""
     if "val_reward_last" not in figures:
         # A run of an older version has not logged the validation reward.
         return []

@@ -210,8 +210,8 @@ def train_in(
     if is_first():
         log_memory(forecast_line(resolved.forecast), resolved.forecast)
     trainer = build_trainer(cfg, [*callbacks, *others, loop], purge_step(cfg, state))
-    # The state is memory-mapped from the checkpoint. That file would occupy disk space, even after
-    # its removal, until it is unmapped.
+    # Release the state, which is memory-mapped from the checkpoint. While it is mapped, deleting
+    # the checkpoint would free no disk space.
     del state
     algo.ledger.start()
     resumed = checkpoint if exact else None
@@ -274,7 +274,7 @@ def build(cfg: DictConfig, algo: Algorithm | None = None) -> tuple[Any, Any, lis
 
 
 class RunDirectory(Callback):
-    """Writes the configuration and the memory forecast to the run directory.
+    """Writes the configuration and the estimated memory use to the run directory.
 
     It does so when training starts, and later compares the forecast with the memory that was used.
 
@@ -302,7 +302,8 @@ class RunDirectory(Callback):
 
     def on_train_start(self, trainer: lightning.Trainer, pl_module: Any) -> None:
         """Writes the run's description only now, when all startup checks have passed."""
-        # Without a checkpoint, the run starts anew, and what an earlier attempt wrote is void.
+        # A run without a checkpoint starts from scratch, so the warnings of an earlier attempt are
+        # discarded.
         is_resumed = has_checkpoints(self.run_dir)
         save_warnings(self.run_dir, read_warnings(self.run_dir) if is_resumed else ())
         if trainer.is_global_zero:
@@ -392,8 +393,9 @@ def build_trainer(
         "callbacks": callbacks,
         "logger": loggers,
         "plugins": cluster_plugins(),
-        # Each flag is set only if `callbacks` has such a callback. If true, Lightning would add a
-        # default one; if false, it would refuse the configured one.
+        # Each flag must match whether `callbacks` has a callback of that kind. With True and no
+        # callback, Lightning would add a default one. With False and a callback, it would raise an
+        # error.
         "enable_checkpointing": any(isinstance(x, LightningCheckpoint) for x in callbacks),
         "enable_progress_bar": any(isinstance(x, ProgressBar) for x in callbacks),
         "enable_model_summary": any(isinstance(x, ModelSummary) for x in callbacks),

@@ -1,4 +1,6 @@
-"""Warns of mistakes in an algorithm's subclass that show without extra calls of its hooks.
+"""Warns of mistakes in a user's algorithm class that can be seen during normal training.
+
+These checks make no extra calls of the class's hooks.
 
 `rlzoo.testing.check_algorithm` fails on these warnings, and finds further mistakes.
 """
@@ -9,7 +11,10 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 class Mistake(NamedTuple):
-    """Identifies a warning about a mistake, as its `kind` in the algorithm's `warn_once`."""
+    """Identifies a mistake in a user's algorithm, so that `warn_once` reports it only once.
+
+    It is passed as the `kind` of the warning.
+    """
 
     # The name of the rule of `check_algorithm` that the mistake breaks, such as "hooks".
     law: str

@@ -52,7 +52,8 @@ def warn_of_own_temperature(algo: PolicyAlgorithm, temperature: float) -> None:
     It is called before the data module's sampling temperature replaces the default of 1.
     """
     is_replaced = "temperature" in algo.from_data and algo.temperature not in (1.0, temperature)
-    # An algorithm that is already built holds the sampling temperature of an earlier fit.
+    # Do not warn for an algorithm that is already built: its temperature was set by an earlier fit,
+    # not by the user.
     if is_replaced and not algo.is_built:
         warn_of_mistake(
             algo,

@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 # If a corpus is lazy (not a list), only about this many of its examples are checked and hashed.
 NUM_SAMPLED = 1024
-# Describes each key of the data's fingerprint, for the error when a resume finds changed data.
+# Names each hashed part of the data, for the error that a resume raises if that part has changed.
 DIGESTS = {
     "corpus": "examples",
     "messages": "thoughts, calls or template arguments of the examples",
@@ -211,8 +211,8 @@ class SFTDataModule(lightning.LightningDataModule):
         self._set_seed(self.seed)
         apply_on_too_long(self.source, self.on_too_long)
         train = self.source.load("train") if self.uses_train_split else None
-        # The validation split is loaded second, since the column settings apply to the first file
-        # that is opened.
+        # Load the validation split after the training split, since the column settings apply to the
+        # file that is opened first.
         val = self.source.load("val")
         self.has_images = has_images(val) or has_images(train or ())
         if train is not None:
@@ -244,8 +244,10 @@ class SFTDataModule(lightning.LightningDataModule):
             )
 
     def training_keys(self) -> Array | None:
-        """Returns the keys by which test questions are found in the training data, or None if the
-        corpus does not reveal its questions."""
+        """Returns hashes of the training questions, to detect test questions among them.
+
+        Returns None if the corpus does not reveal its questions.
+        """
         if self._rollouts is not None:
             return keys_of_rollouts(rollout_files(self._rollouts, "datamodule.rollouts"))
         if self._given_corpus is not None:
@@ -267,7 +269,7 @@ class SFTDataModule(lightning.LightningDataModule):
             log.info(describe_sources(sources, source_shares(sources, weights), val))
 
     def check_lengths(self, corpus: Sequence[Pair], name: str) -> tuple[Sequence[Pair], set[int]]:
-        """Returns the examples within the length limits, and hashes of their prompts' tokens.
+        """Returns the examples that are not too long, and a hash of each one's prompt tokens.
 
         If the corpus is not a list, only a sample is checked, and examples that are too long are
         dropped later.
@@ -514,15 +516,18 @@ class SFTDataModule(lightning.LightningDataModule):
 
 
 class Example(tuple[Any, Any]):
-    """A (question or chat, solution) pair that keeps its `Prompt`, for messages and source."""
+    """A (question or chat, solution) pair that also keeps the `Prompt` it was made from.
+
+    The prompt provides the messages and the data source.
+    """
 
     prompt: Prompt
 
     @classmethod
     def from_prompt(cls, prompt: Prompt) -> Self:
         example = cls((prompt.turns or prompt.question, prompt.solution))
-        # No observation of an environment is appended, since a supervised example already has it in
-        # its text.
+        # Clear the environment's observation, since the text of a supervised example already
+        # contains it.
         example.prompt = replace(prompt, observation="")
         return example
 
@@ -611,8 +616,11 @@ def end_tokens(row: BatchRow) -> list[int]:
 
 
 def keys_of_corpus(corpus: Sequence[Pair]) -> Array | None:
-    """Returns the keys of its questions; None for token ids, and for a corpus that is no list,
-    since making its examples may be slow or random."""
+    """Returns hashes of a corpus's questions, or None if they are not available.
+
+    That is the case for token ids, and for a corpus that is not a list, since making its examples
+    may be slow or random.
+    """
     if not isinstance(corpus, list | tuple) or any(map(has_token_ids, corpus)):
         return None
     return keys_of_prompts(index_prompts([to_prompt(pair) for pair in corpus]))

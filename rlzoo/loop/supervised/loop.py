@@ -41,8 +41,8 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         self.log = self.find(SFTLog) or SFTLog()
         self.loader = UpdateLoader(self.updates, self.updates_per_step)
         leeway = self.memory.leeway
-        # The memory forecast does not know how many tokens an update has, so that bound is set
-        # here.
+        # Set the maximum number of tokens in an update here, since the memory estimate does not
+        # know it.
         if leeway.longest is not None:
             examples = math.ceil(self.data.batch_size / trainer.world_size)
             self.memory.leeway = leeway._replace(update_tokens=examples * leeway.longest)
@@ -79,8 +79,8 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         boundary.start_validation()
         boundary.call_custom_callbacks()
         write = partial(self.log.write, self.run, self.data, self.algo)
-        # `write` computes the validation loss, which calls the hook `policy_scores`. Metrics that
-        # the hook logs there are discarded.
+        # `write` computes the validation loss, and so calls the hook `policy_scores`. Discard any
+        # metrics that the hook logs during validation.
         with self.step_metrics.recording(discard=True):
             self.memory.repeat("a validation", write)
         publish(trainer, self.run.last_row)

@@ -34,8 +34,8 @@ REPLY_LENGTH = 3  # the number of tokens in a tool's reply
 PART_WEIGHTS = (1.0, 0.5)
 MODEL_SCORES = ("old_logprobs", "ref_logprobs", "entropy", "values")
 TEACHER_SCORES = ("teacher_logprobs", "hinted_logprobs")
-# An example prescribes all results of these implementations of `policy_scores`, so they need not
-# run. Each maps to the names of its results.
+# These implementations of `policy_scores` need not run, since a synthetic example specifies all of
+# their results. Each maps to the names of its results.
 REPLACED_RESULTS: dict[object, tuple[str, ...]] = {
     PolicyAlgorithm.policy_scores: ("logprobs", "entropy"),
     PPO.policy_scores: ("logprobs", "entropy", "values"),
@@ -152,7 +152,7 @@ class Push(NamedTuple):
 
 
 class ExampleStep(Step):
-    """A `Step` whose models have the outputs that its responses prescribe.
+    """A rollout step whose model outputs are replaced by those of synthetic responses.
 
     The models take most of the time, so they run only if the class computes scores of its own.
     """
@@ -167,7 +167,8 @@ class ExampleStep(Step):
         has_own_scores = not self.replaced_results or overrides(algo, "score_batch")
         needs_models = has_own_scores or {*passes.read_scores} - {*MODEL_SCORES}
         score: Callable[..., None] = passes.score if needs_models else self._declare_scores
-        # The scores are replaced before `add_scores`, which may read them, and again after it.
+        # The scores are overwritten with the example's values twice: before `add_scores`, which may
+        # read them, and again after it.
         with (
             mock.patch.object(algo.mismatch, "check"),
             mock.patch.object(passes, "score", partial(self._score, score)),
@@ -183,18 +184,21 @@ class ExampleStep(Step):
         self.credit = self.credit._replace(advantages=advantages)
 
     def _response(self, index: int) -> Response:
-        """Returns a response of the example, or defaults for one that the class stored earlier."""
+        """Returns the example's response `index`, or defaults if the example has no such one.
+
+        That is the case for a response that the class stored in an earlier step.
+        """
         if index < len(self.responses):
             return self.responses[index]
         return Response(float(self.rollouts.rewards[index]), self.rollouts.sizes[index])
 
     def _declare_scores(self, rollouts: Rollouts, *args: Any, **kwargs: Any) -> None:
-        """Replaces the scoring pass: it creates zeros, which `_score` then overwrites."""
+        """Fills the scores with zeros instead of running the models; `_score` overwrites them."""
         for name in {"old_logprobs", *self.algo.logprob_passes.read_scores}:
             rollouts.scores[name] = [torch.zeros(size) for size in rollouts.sizes]
 
     def _score(self, compute: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Runs `compute`, then overwrites the scores that the example prescribes."""
+        """Runs `compute`, then overwrites its scores with the synthetic example's values."""
         compute(*args, **kwargs)
         if self.policy_copies is None:
             self.policy_copies = self._find_policy_copies()
@@ -246,7 +250,7 @@ class ExampleStep(Step):
         return self.losses(shift=self._replace_scores) if self.rows else Losses()
 
     def pushes(self, num_tokens: int) -> list[Push]:
-        """Returns the `Push` on each response, given the step's total number of tokens."""
+        """Returns each response's negative loss gradient, scaled by the step's `num_tokens`."""
         gradient = self.whole.gradients["total_loss"]
         weights = self.token_weights()
         shares = dict(zip(self.rows, weights.per_token / weights.divisor, strict=True))
@@ -292,7 +296,7 @@ class ExampleRunner:
         self._results: dict[Example, list[Push] | None] = {}
 
     def run(self, example: Example) -> list[Push] | None:
-        """Returns the `Push` on each response of an example, or None if a hook raises."""
+        """Returns each response's negative loss gradient (`Push`), or None if a hook raises."""
         if example not in self._results:
             try:
                 self._results[example] = self._run(example)
@@ -356,7 +360,7 @@ class ExampleRunner:
         )
 
     def _make_parts(self, first: Tensor, responses: Sequence[Response]) -> Mapping[str, Tensor]:
-        """Builds the scores of the reward's parts, and sets their weights on the algorithm.
+        """Builds the scores of each reward function, and sets their weights on the algorithm.
 
         The parts are named like those of the data module. All but the first and the last are 0.
         """

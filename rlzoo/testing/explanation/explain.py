@@ -52,7 +52,7 @@ class Explanation:
         return [(one.title, label) for one, other in pairs for label in differing_rows(one, other)]
 
     def figure(self) -> "Figure":
-        """Plots the push on a token against pass rate, length, ratio and the reference model.
+        """Plots a token's gradient against pass rate, length, ratio and the reference model.
 
         Returns a matplotlib figure.
 
@@ -109,7 +109,7 @@ def explain_algorithm(
     datamodule: Mapping[str, Any] | None = None,
     **arguments: Any,
 ) -> Explanation:
-    """Measures how strongly an algorithm's update pushes a token, to compare with its paper.
+    """Measures an algorithm's gradient on a token (its "push"), to compare with its paper.
 
     It calls the hooks on synthetic rollout steps, on a CPU and without training. The push is the
     negative gradient of the loss with respect to a token's log-prob, times the number of tokens in
@@ -174,7 +174,10 @@ def check_constructors(subject: Subject, beside: Subject | None) -> None:
 
 
 def beside_error(beside: Subject, error: Exception) -> UserError:
-    """Returns an error that says that `beside` has failed, and how to give it arguments."""
+    """Returns the error for a failure of `beside`, the algorithm shown for comparison.
+
+    The message says how to give it arguments.
+    """
     return UserError(
         f"explain_algorithm cannot use beside={describe_call(beside)}: {error}\n"
         "Keyword arguments go only to the first class. Set those of the second with"

@@ -37,7 +37,7 @@ X_TICKS: dict[str, dict[float, str]] = {
 
 @rc_context(STYLE)
 def plot_explanation(behavior: Behavior, beside: Behavior | None, note: str = "") -> Figure:
-    """Plots the push on a token against pass rate, length, ratio and the reference model.
+    """Plots a token's gradient against pass rate, length, ratio and the reference model.
 
     Args:
         note: a text to show below the title.

@@ -29,7 +29,8 @@ from rlzoo.testing.explanation.examples import (
 
 CORRECT = Response(1)
 WRONG = Response(0)
-# Whether rounding leaves a variance above 0 depends on the number, so several are tried.
+# A group of equal rewards can get a variance above 0 through rounding. That depends on the reward's
+# value, so several values are tried.
 INEXACT_REWARDS = (0.1, 0.35, 0.7, 0.9, 0.95)
 PLOTTED_GROUP_SIZE = 8
 RATIOS = (0.5, 0.9, 1, 1.1, 2, 8)
@@ -53,7 +54,7 @@ FAILED: Values = ()
 
 
 class Block(NamedTuple):
-    """A block of the table, which shows how the push on a token depends on one input.
+    """A section of the table, which shows how a token's gradient depends on one input.
 
     Attributes:
         title: the name of the block.
@@ -75,7 +76,7 @@ class Block(NamedTuple):
 
 
 class Curves(NamedTuple):
-    """The lines of each panel of the figure: for a correct response, and then for a wrong one."""
+    """The curves of each panel of the figure: first a correct response's, then a wrong one's."""
 
     pass_rate: Sequence[Curve]
     length: Sequence[Curve]
@@ -152,16 +153,16 @@ class Measurements:
     # --- reading an example -----------------------------------------------------------------
 
     def by_response(self, example: Example) -> Values:
-        """Returns each response's `Push` on the log-probs, averaged over its tokens."""
+        """Returns each response's negative loss gradient on its log-probs, as a token mean."""
         return tuple(float(push.logprobs.mean()) for push in self.runner.run(example) or ())
 
     def by_token(self, responses: Group, index: int = 0, score: str = "logprobs") -> Values:
-        """Returns the `Push` on `score` at each token of the group's response `index`."""
+        """Returns the negative loss gradient on `score` at each token of response `index`."""
         pushes = self.runner.run(Example((responses,)))
         return FAILED if pushes is None else tuple(getattr(pushes[index], score).tolist())
 
     def change(self, responses: Group, **changes: Any) -> Values:
-        """Returns how the first response's `Push` changes per token if `changes` are applied."""
+        """Returns how `changes` to the first response alter the gradient at its tokens."""
         changed = (replace(responses[0], **changes), *responses[1:])
         pairs = zip(self.by_token(changed), self.by_token(responses), strict=False)
         return tuple((after or 0.0) - (before or 0.0) for after, before in pairs)
@@ -172,7 +173,7 @@ class Measurements:
         read: Callable[[Tensor], Tensor] = torch.mean,
         half_precision: bool = False,
     ) -> Values:
-        """Returns the `Push` on responses whose advantage is prescribed.
+        """Returns the negative loss gradient of responses that are given a fixed advantage.
 
         Each is put into its own group with both correct and wrong responses, so that an algorithm
         that filters groups or chooses pairs keeps it.
@@ -188,7 +189,9 @@ class Measurements:
     def by_factor(
         self, field: str, factors: Sequence[float], sign: int, one_token: bool = False
     ) -> Values:
-        """Returns the `Push` at an advantage of `sign` for each value of the ratio `field`.
+        """Returns the negative loss gradient at advantage `sign`, for each ratio in `factors`.
+
+        `field` names the ratio that varies.
 
         All tokens of the response have that ratio. With `one_token`, only the middle token has it,
         and only that token is measured.
@@ -302,7 +305,7 @@ class Measurements:
         return Block("Ratio", description, "policy / old policy", RATIOS, rows, plotted=[*plotted])
 
     def ratio_curve(self, sign: int) -> tuple[Curve, Values]:
-        """Returns the curve of `Push` against the ratio, and the clipping thresholds.
+        """Returns the gradient as a function of the importance ratio, and the clip thresholds.
 
         A threshold is a ratio at which the push becomes 0 or stops being 0. The curve has extra
         points near each.
@@ -347,7 +350,7 @@ class Measurements:
     # --- other models -----------------------------------------------------------------------
 
     def changes_by(self, model: str, distances: Sequence[float], others: Group) -> Values:
-        """Returns how the first response's `Push` changes with log(model / policy).
+        """Returns how the first response's gradient changes with log(model / policy).
 
         `model` is "reference" or "teacher", and `distances` are the log-ratios in nats.
         """
