@@ -1,4 +1,6 @@
-"""Trains an agent that calls the policy twice: to write a note, and to answer from it alone.
+"""Trains an agent that calls the policy twice: to write a note, then to answer from the note.
+
+The second call sees only the note.
 
     python examples/agent.py    # SmolLM2-135M-Instruct, a few minutes on a CPU
 
@@ -16,7 +18,8 @@ PETS = ["cats", "dogs", "birds", "fish", "hens", "cows"]
 SETTINGS = {
     "model": "HuggingFaceTB/SmolLM2-135M-Instruct",
     "template": "plain",
-    "apply_chat_template": False,  # The model simply continues each text.
+    # Without a chat template, the model simply continues each text.
+    "apply_chat_template": False,
     "lr": 2e-5,
     "responses_per_step": 32,
     "max_responses": 768,

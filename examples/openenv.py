@@ -28,7 +28,7 @@ RULES = " I think of a number from 1 to 7. Find it with at most 3 guesses."
 
 
 class NumberGame:
-    """The client: a class as TRL's trainers take it."""
+    """The client of the game's server, written as an environment class for TRL's trainers."""
 
     address = ""
 
@@ -66,7 +66,7 @@ class NumberGame:
 
 
 async def play(request: web.Request) -> web.WebSocketResponse:
-    """Handles one episode on the server, over one WebSocket connection."""
+    """Runs one episode of the game on the server, over one WebSocket connection."""
     connection = web.WebSocketResponse()
     await connection.prepare(request)
     number = guesses = 0

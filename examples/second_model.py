@@ -24,7 +24,7 @@ BETA = 0.05  # scales a log-prob ratio to a reward, per nat
 class ImplicitRewards(PolicyAlgorithm):
     scores = ("old_logprobs", "ref_logprobs")
     credit_scores = ("ref_logprobs", "reward_model")
-    # Tells the memory estimate that a second model trains.
+    # Tells rlzoo's memory estimate that a second model of the policy's size is trained.
     traits = Traits(has_separate_critic=True)
 
     def build_models(self) -> None:

@@ -17,7 +17,7 @@ NUM_ATTEMPTS = 4
 
 
 def no_reward(completions: list[str], **columns: object) -> list[float]:
-    """Returns placeholder zeros, since a variant's reward depends on the later attempts."""
+    """Returns placeholder zeros: a question variant is rewarded only after attempts to solve it."""
     return [0.0] * len(completions)
 
 

@@ -13,7 +13,7 @@ class Declaration:
 
 
 class Effect(Declaration, Enum):
-    """How changing a setting affects a run. `rlzoo.config.comparison` acts on this.
+    """How changing a setting affects a run; `rlzoo.config.comparison` uses it to compare runs.
 
     An argument that declares no effect inherits that of the enclosing configuration node; see
     `rlzoo.config.effects`.
@@ -23,21 +23,26 @@ class Effect(Declaration, Enum):
     NOTHING = "nothing"
     # The setting changes only how long a run lasts, what it reports or how it uses the machine.
     EXECUTION = "execution"
-    # The setting chooses prompts or weights. A resume compares those, and not the setting.
+    # The setting chooses the prompts or the model weights. A resume checks that these are
+    # unchanged, and ignores the setting's own value.
     CONTENT = "content"
     # The results stay the same up to rounding.
     ROUNDING = "rounding"
-    # Training is different from the change on.
+    # Changing the setting changes training from that point on.
     TRAINING = "training"
-    # Training is different, and the optimizer's saved state still holds the old value.
+    # Changing the setting changes training, and the optimizer's saved state still holds the old
+    # value.
     OPTIMIZER = "optimizer"
-    # Training is different, and earlier rewards are no longer comparable.
+    # Changing the setting changes training, and makes earlier rewards incomparable with later ones.
     REWARDS = "rewards"
-    # Training is different, and earlier accuracies and rewards are no longer comparable.
+    # Changing the setting changes training, and makes earlier accuracies and rewards incomparable
+    # with later ones.
     SCORES = "scores"
-    # The result is a different run, which cannot continue from this run's checkpoints.
+    # Changing the setting makes it a different run, which cannot resume from this run's
+    # checkpoints.
     RUN = "run"
-    # Not declared by any setting: the user's code, or a file that a setting names, has changed.
+    # The user's code, or a file that a setting names, has changed. No setting is annotated with
+    # this effect.
     CODE = "code"
 
 

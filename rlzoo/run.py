@@ -80,7 +80,8 @@ def main() -> None:
     show_warnings()
     try:
         if {"-h", "--help"} & {*sys.argv[1:]}:
-            # The overview ignores the settings, which may name classes that import PyTorch.
+            # `--help` prints the overview without reading the other arguments, since they may name
+            # classes that import PyTorch.
             return print(get_method(PARTS["help"])(["--help"]))
         arguments = expand_arguments(sys.argv[1:])
         export_module_folders()
@@ -99,7 +100,9 @@ def main() -> None:
             sys.argv.append(f"{EXCLUDE_KEYS}={constant_keys(arguments)}")
         if not flags:
             with ExitStack() as stack:
-                with large_imports():  # A user's algorithm imports PyTorch here.
+                # If the settings name a user's own algorithm class, composing them imports PyTorch
+                # here.
+                with large_imports():
                     cfg = stack.enter_context(hydra_config(arguments))
                 if cfg.hydra.mode != RunMode.MULTIRUN:
                     return start(cfg)
@@ -129,7 +132,10 @@ def expand_arguments(arguments: list[str]) -> list[str]:
 
 
 def start(cfg: DictConfig) -> None:
-    """Runs the job as `hydra.main` would, without composing the settings twice more."""
+    """Runs the job as `hydra.main` would, but reuses the already composed `cfg`.
+
+    `hydra.main` would compose the settings twice more.
+    """
     context = HydraContext(GlobalHydra.instance().config_loader(), Callbacks(cfg))
     run_job(run, cfg, "hydra.run.dir", None, context).return_value  # noqa: B018 (may raise)
 
@@ -139,7 +145,7 @@ def run(cfg: DictConfig) -> float | None:
 
     If such a job fails, the sweeper decides whether the others still run.
     """
-    # Hydra has just replaced the logging handlers, so they need the filter.
+    # Add the terminal filter again, since Hydra has just replaced the logging handlers.
     for handler in logging.getLogger().handlers:
         handler.addFilter(is_for_terminal)
     hydra_config = HydraConfig.get()
@@ -159,7 +165,10 @@ def run(cfg: DictConfig) -> float | None:
 
 
 def job_score(cfg: DictConfig) -> float | None:
-    """Returns a job's score for the sweeper, and fails if an optimizing sweeper would get none."""
+    """Returns a job's best validation score, for Hydra's sweeper.
+
+    Fails if there is no score and the sweeper needs one to optimize.
+    """
     from rlzoo.loop.launch.summary import best_score
 
     score = best_score(cfg)
@@ -201,8 +210,8 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
     try:
         train(cfg)
         if is_first() and (SIGINT in received or (sweep and received)):
-            # The signal came during the last step. Exit anyway, so that no further job or command
-            # starts.
+            # The signal arrived during the last step, so training has finished. Exit as preempted
+            # anyway, so that no further job or command starts.
             raise Preempted(Signals(min(received)).name)
     except Preempted as signal_:
         if is_first():

@@ -33,7 +33,7 @@ class GDPO(GRPO):
     _has_checked_settings = False
 
     def shape_rewards(self, rollouts: Rollouts) -> Tensor:
-        """Shapes the rewards as GRPO does, but leaves a reward of several parts unchanged.
+        """Shapes a single reward as GRPO does; a sum of several rewards is left unchanged.
 
         In that case, a warning names the settings that have no effect.
         """
@@ -46,14 +46,14 @@ class GDPO(GRPO):
 
     @learns_from("reward_parts")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
-        """Returns [N] advantages, for which each part of the reward is standardized separately."""
+        """Returns [N] advantages, standardizing each reward function's scores separately."""
         parts = counted_parts(rollouts, self.part_weights)
         if not parts:
             return super().compute_advantages(rollouts)
         return decoupled_advantages(parts, rollouts.group_ids, self.part_weights)
 
     def _warn_of_ignored_settings(self) -> None:
-        """Warns of settings that only have an effect if the reward has a single part."""
+        """Warns of settings that have no effect when there are several reward functions."""
         names = (*SHAPING_SETTINGS, "scale_by_std", "group_size", "singleton")
         values = {name: getattr(self, name) for name in names}
         problem = f"{type(self).__name__} and a reward of several parts. Remove it, or use GRPO."
@@ -61,7 +61,7 @@ class GDPO(GRPO):
 
 
 def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict[str, Tensor]:
-    """Returns the unweighted [N] scores of each reward part whose weight is not 0.
+    """Returns the unweighted [N] scores of each reward function whose weight is not 0.
 
     The result is empty if the reward has only one such part.
 
@@ -74,7 +74,8 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
             columns then count equally.
     """
     columns = dict(rollouts.parts)
-    # A single, unnamed reward function has no column, so its scores are recovered here.
+    # A single, unnamed reward function has no entry in `rollouts.parts`. Its scores are the total
+    # reward without the rewards that the agent gave.
     if UNNAMED in part_weights and AGENT in columns:
         columns[UNNAMED] = reward_without_agent(rollouts)
     scores = {}

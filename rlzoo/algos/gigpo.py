@@ -13,7 +13,8 @@ from rlzoo.types.kwargs import GiGPOKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative, Share
 
-# The rounding error that is tolerated in returns, relative to the rewards of their episodes.
+# Returns that differ by at most this fraction of their episodes' largest reward count as equal,
+# since the difference is a rounding error.
 ROUNDING = 2 * torch.finfo(torch.float32).eps
 
 
@@ -76,7 +77,9 @@ def turn_advantages(
     gamma: float,
     scale_by_std: bool = True,
 ) -> Sequence[Tensor]:
-    """Returns each turn's advantage among its group's turns with the same state, N x [turns].
+    """Returns each turn's advantage over its group's turns from the same environment state.
+
+    The shape is N x [turns].
 
     Args:
         rewards: [N] the total reward of each episode.
@@ -84,7 +87,8 @@ def turn_advantages(
     """
     returns: list[float] = []
     state_ids: list[int] = []
-    # Maps (group, state) to the index of the first turn with that state, which serves as its id.
+    # Maps (group, environment state) to the index of the first turn that began in that state. This
+    # index serves as the state's id.
     first_turns: dict[tuple[int, str], int] = {}
     for turns, reward, group in zip(episodes, rewards.tolist(), group_ids.tolist(), strict=True):
         returns += discounted_returns(turns, reward, gamma)

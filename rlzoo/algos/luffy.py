@@ -47,7 +47,8 @@ class LUFFY(GRPO):
     `PolicyAlgorithm.__init__` explains the arguments that all algorithms share.
     """
 
-    # One response is enough, since the written solution is the second member of its group.
+    # A group needs only one generated response, since the data set's worked solution is added as
+    # its second member.
     smallest_group = 1
 
     def __init__(
@@ -83,7 +84,7 @@ class LUFFY(GRPO):
 
     @learns_from("solutions")
     def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
-        """Adds the written solution of each prompt to its group."""
+        """Adds each prompt's worked solution from the data set to the prompt's group."""
         solved = [prompt for prompt in rollouts.prompts if prompt.solution]
         worked = [x for x in solved if self.train_bare_answers or not is_bare_answer(x)]
         solutions = scored_solutions(worked, generator)
@@ -124,7 +125,7 @@ class LUFFY(GRPO):
     @token_level
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
-        """Returns the surrogate loss of generated tokens plus the shaped loss of the solutions."""
+        """Returns the surrogate loss on generated tokens plus `shaped_loss` on the solutions."""
         generated = batch.replaced(weights=batch.weights * ~batch.given_mask)
         loss_sum, metrics = super().policy_loss(logprobs, generated)
         weights = batch.weights * batch.given_mask
@@ -155,7 +156,9 @@ def is_wrong(solutions: Rollouts) -> Tensor:
 
 
 def shaped_loss(logprobs: Tensor, advantages: Tensor, weights: Tensor, gamma: float) -> Tensor:
-    """Returns -A p / (p + gamma), summed over tokens (arXiv:2504.14945 Eq. 6).
+    """Returns -advantage * p / (p + gamma), summed over tokens of probability p.
+
+    See arXiv:2504.14945 Eq. 6.
 
     A is the advantage and p the policy's probability of the token. As in the paper, the author of a
     solution is assumed to have probability 1, so the importance ratio is p itself.

@@ -15,8 +15,8 @@ from rlzoo.types.kwargs import TreeRLKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate
 
-# The name of a per-token score. It holds the number (from 1) of the original response that a token
-# comes from, or 0 for a token that was sampled in a branch.
+# The key in `rollouts.scores` that tells where each token comes from: the number (from 1) of the
+# original response, or 0 if the token was sampled in a branch.
 CHAIN = "tree_chain"
 
 
@@ -63,7 +63,7 @@ class TreeRL(PolicyAlgorithm):
         self.num_branches = num_branches
 
     def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
-        """Adds the branches of each response to its group."""
+        """Samples new continuations from forks in each response, and adds them to its group."""
         forks = [
             (i, position)
             for i, logprobs in enumerate(rollouts.engine_logprobs)
@@ -84,8 +84,9 @@ class TreeRL(PolicyAlgorithm):
         return AddedResponses(self.num_forks * self.num_branches, length=0.5)
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token gets the advantage of its tree node."""
-        # A replay of another algorithm's run has no `CHAIN` scores, so responses share no token.
+        """Returns N x [L] advantages; tokens between two forks of the tree share one advantage."""
+        # Rollouts replayed from another algorithm's run do not record where each token came from.
+        # They are then treated as separate responses that share no token.
         chains = rollouts.scores.get(CHAIN) or [torch.zeros(size) for size in rollouts.sizes]
         advantages: dict[int, Tensor] = {}
         for group in rollouts.group_ids.unique():
@@ -101,7 +102,7 @@ def fork_positions(logprobs: Tensor, count: int) -> list[int]:
 
 
 def tree_advantages(chains: Sequence[Tensor], rewards: Tensor) -> list[Tensor]:
-    """Returns the per-token advantages of one tree's leaves, N x [L].
+    """Returns the per-token advantages, N x [L], of one prompt's responses and their branches.
 
     A token gets sqrt(n) ((V - V_root) + (V - V_parent)), where V is the value of its node and n the
     number of leaves below that node.
@@ -117,8 +118,8 @@ def tree_advantages(chains: Sequence[Tensor], rewards: Tensor) -> list[Tensor]:
     for leaf, chain in enumerate(chains):
         shares_token = (padded[:, : len(chain)] == chain) & (chain != 0)  # [N, L]
         shares_token[leaf] = True
-        # The number of leaves that share a token drops at each fork, so a node is a run of tokens
-        # with the same number.
+        # Find the tree's nodes, the stretches of tokens between two forks. The number of responses
+        # that share a token drops at each fork, so it is constant within a node.
         num_leaves, lengths = torch.unique_consecutive(shares_token.sum(0), return_counts=True)
         shares_node = shares_token[:, lengths.cumsum(0) - 1]  # [N, nodes]
         global_advantages = (centered[:, None] * shares_node).sum(0) / num_leaves

@@ -21,10 +21,10 @@ from rlzoo.types.kwargs import VinePPOKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate, Text
 
-# The name of a per-token score that is 1 if the state before the token has a value estimate, and 0
-# otherwise.
+# The key in `rollouts.scores` of a per-token flag: 1 if the prefix before the token has a Monte
+# Carlo value estimate, and 0 otherwise.
 HAS_VALUE = "has_mc_value"
-# The name of the per-token score that holds the Monte Carlo value estimate.
+# The key in `rollouts.scores` of the per-token Monte Carlo value estimates.
 VALUES = "mc_values"
 # A state is a group's index and a prefix of one of its responses.
 State = tuple[int, tuple[int, ...]]
@@ -117,7 +117,7 @@ class VinePPO(PolicyAlgorithm):
     def _find_states(
         self, rollouts: Rollouts, generator: ResponseGenerator
     ) -> dict[State, list[int]]:
-        """Maps each state in which a reasoning step begins to the responses that reach it."""
+        """Maps each prefix that precedes a reasoning step to the responses that start with it."""
         decode = cache(lambda token: generator.tokenizer.decode([token], skip_special_tokens=True))
         states: dict[State, list[int]] = {}
         most_steps = 0
@@ -137,7 +137,7 @@ class VinePPO(PolicyAlgorithm):
         return states
 
     def _mean_rewards(self, continuations: Rollouts, num_states: int) -> Tensor:
-        """Returns the mean shaped reward of each state's continuations, [num_states].
+        """Returns the mean shaped reward of the continuations from each prefix, [num_states].
 
         A state whose continuations are all excluded gets NaN.
         """
@@ -151,7 +151,8 @@ class VinePPO(PolicyAlgorithm):
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token gets the advantage of its reasoning step."""
-        # A replay of another algorithm's run has no value estimates, so they default to 0.
+        # Rollouts replayed from another algorithm's run have no value estimates, so the estimates
+        # default to 0.
         zeros = [torch.zeros(size) for size in rollouts.sizes]
         values = rollouts.scores.get(VALUES, zeros)
         has_value = rollouts.scores.get(HAS_VALUE, zeros)

@@ -14,7 +14,7 @@ from rlzoo.utils.values import AtLeast1
 
 
 class PromptMean(Metric):
-    """The mean over prompts of a score of their responses."""
+    """A metric that scores each prompt from its responses, and averages over the prompts."""
 
     full_state_update = False
     higher_is_better = True

@@ -214,7 +214,9 @@ def split_groups(group_ids: Tensor, size: int) -> Tensor:
 
 
 def as_credit(result: Any, count: int, source: str) -> Credit:
-    """Converts the result of `compute_advantages` to a `Credit` for `count` rollouts.
+    """Wraps the result of `compute_advantages` in a `Credit` (advantages and extra values).
+
+    `count` is the number of rollouts.
 
     Raises:
         UserError: the number of advantages, or of a target's values, is not `count`.
@@ -251,7 +253,7 @@ def of_each_response(
 
 
 def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
-    """Returns each response's mean token advantage times its rollout's weight, [N] float32.
+    """Returns each response's mean token advantage times its loss weight, [N] float32.
 
     It is 0 for a rollout that does not train, and NaN under a loss without advantages.
 
@@ -269,7 +271,8 @@ def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
         pairs = zip(credit.advantages, rollouts.masks, strict=True)
         means = [a[mask].float().mean() if a.ndim else a.float() for a, mask in pairs]
         advantages = torch.stack(means) if means else torch.zeros(0)
-        # A response has no generated token if its prefix was already complete.
+        # Responses without a generated token have a mean of NaN, which becomes 0. This happens if a
+        # prefix that the algorithm supplied was already a complete response.
         advantages[advantages.isnan() & (rollouts.lengths == 0)] = 0
     if rollouts.weights is not None:
         advantages = advantages * rollouts.weights

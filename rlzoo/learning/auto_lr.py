@@ -21,36 +21,44 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-# The report imports this module and must not load torch.
+# torch is imported only for type checking, since the code that writes reports imports this module
+# and must not load torch.
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from rlzoo.types import OptimizerFactory
 
 START_LR = 1e-6
-# The numerator of the formula in `target_share`.
+# A step's target KL, as a fraction of the entropy, is this number / (response length * sqrt(step));
+# see `target_share`.
 TARGET_SCALE = 1.5
 TARGET_BOUNDS = (0.01, 0.25)
 # The target KL is at most this fraction of the policy's KL from the teacher.
 TEACHER_SHARE = 0.1
-# The initial search ends when the rate is within this factor of the one that meets the target.
+# The initial search for the learning rate ends when the rate is within this factor of the rate that
+# would meet the target KL.
 NEAR = 2.0
-# Bounds on the factor by which one step changes the rate during the initial search.
+# Bounds on the factor by which one rollout step changes the learning rate during the initial search
+# for it.
 SEARCH_FACTORS = (0.2, 10.0)
-# Bounds on the factor by which one step changes the rate after the search.
+# Bounds on the factor by which one rollout step changes the learning rate once the initial search
+# has ended.
 FOLLOW_FACTORS = (0.5, 1.3)
-# The search multiplies the rate by this while the measured KL is below the rounding noise.
+# While the measured KL is below the rounding noise, the initial search multiplies the learning rate
+# by this factor in each step.
 BLIND_FACTOR = 3.0
-# After the search, each step applies only this fraction of the correction, on a log scale.
+# After the initial search, each step moves the learning rate only this fraction of the way to the
+# rate that would meet the target KL, on a log scale.
 FOLLOW_GAIN = 0.5
 # A policy is nearly deterministic if a whole response has less entropy than this, in nats.
 DETERMINISTIC_BELOW = 0.1
-# The target of a nearly deterministic policy assumes at least this entropy, in nats per token.
+# For a nearly deterministic policy, the target KL is computed from an entropy of at least this many
+# nats per token.
 MIN_ENTROPY = 0.01
 
 
 class PolicyChange(NamedTuple):
-    """What a rollout step did to the policy, in nats per token."""
+    """How much a rollout step changed the policy, measured in nats per token."""
 
     # KL from the policy before the step to the policy after it, with the rounding noise subtracted.
     kl: float
@@ -100,12 +108,12 @@ def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> 
 
 @dataclass
 class AutoLR:
-    """Holds and adapts the peak learning rate. A schedule multiplies it like a fixed rate."""
+    """Adapts the peak learning rate. A schedule scales this rate as it would a fixed one."""
 
     lr: float = START_LR
     is_searching: bool = True
-    # Counts the steps in which the policy was nearly deterministic, so that the rate could not
-    # rise.
+    # Counts the steps in which the learning rate was not allowed to rise, because the policy was
+    # nearly deterministic.
     deterministic_steps: int = 0
 
     def update(self, change: PolicyChange, share: float, schedule: float) -> None:
@@ -119,7 +127,9 @@ class AutoLR:
             return
         correction = lr_correction(change, share, schedule)
         if change.kl < change.rounding:
-            # Such a change says little about the peak rate if a schedule has made it small.
+            # The KL is too small to measure, so raise the learning rate. After the initial search,
+            # raise it less if the schedule has scaled it down, since the KL then says little about
+            # the peak rate.
             self.lr *= BLIND_FACTOR if self.is_searching else FOLLOW_FACTORS[1] ** schedule
         elif self.is_searching:
             self.lr *= clamp(correction, *SEARCH_FACTORS)

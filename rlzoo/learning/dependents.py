@@ -1,4 +1,4 @@
-"""Finds the tensors that are computed from a tensor without gradient."""
+"""Finds the tensors that are computed from a given tensor, which need not require a gradient."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -22,7 +22,7 @@ TO_PYTHON = {Tensor.numpy, Tensor.__array__, Tensor.tolist}
 
 
 class Dependents(TorchFunctionMode):
-    """A context that records the tensors which are computed from a source, differentiably.
+    """A context that records the tensors computed from `source` by differentiable operations.
 
     It changes no tensor. `source.requires_grad_()` would let autograd find them, but would break
     code that takes the source for a constant, such as `source.numpy()` or a running mean. Code

@@ -1,4 +1,4 @@
-"""A learning-rate schedule for each parameter group, which waits while its group is frozen."""
+"""Gives each parameter group its own learning-rate schedule, paused while the group is frozen."""
 
 import copy
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -11,7 +11,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from rlzoo.learning.optimization import advance_schedule, build_schedule
 from rlzoo.types import SchedulerFactory
 
-# The key of the counts in a checkpoint and in the state of `GroupSchedules`.
+# The key under which checkpoints and `GroupSchedules.state_dict` store the number of updates for
+# which each parameter group was frozen.
 FROZEN_UPDATES = "frozen_updates"
 
 
@@ -46,7 +47,10 @@ class GroupSchedules(LRScheduler):
 
     @contextmanager
     def changing_only(self, index: int) -> Iterator[None]:
-        """Undoes changes to the rate and the momentum of all groups but one."""
+        """Lets the `with` block change the learning rate and momentum of only group `index`.
+
+        Changes to all other parameter groups are undone.
+        """
         others = [group for i, group in enumerate(self.optimizer.param_groups) if i != index]
         settings = [{key: x for key, x in group.items() if key != "params"} for group in others]
         # A deep copy, because a learning rate may be a tensor that changes in place.
@@ -91,6 +95,9 @@ class GroupSchedules(LRScheduler):
 
 
 def count_frozen_updates(schedules: Iterable[Any]) -> dict[str, int] | None:
-    """Returns how long each group was frozen, for a resume that rebuilds its schedules."""
+    """Returns the number of updates for which each parameter group was frozen.
+
+    A resumed run needs these counts to rebuild its schedules.
+    """
     counts = (x.frozen_updates for x in schedules if isinstance(x, GroupSchedules))
     return copy.copy(next(counts, {}))

@@ -262,7 +262,7 @@ def importance_weights(
 def engine_old_logprobs(
     logprobs: Tensor, engine_logprobs: Tensor, mask: Tensor, cap: float | None
 ) -> Tensor:
-    """Returns [B, T] old log-probs for a loss whose ratio compares the policy to the engine.
+    """Returns [B, T] old log-probs for a loss whose ratio is policy / inference engine.
 
     They are the engine's log-probs, or logprobs - log(cap) where pi_theta / pi_sampler exceeds
     `cap`, and have no gradient. The ratio of the loss is then `cap` and still has the gradient of
@@ -302,7 +302,8 @@ def correct_off_policy(
     """
     engine = batch.engine_logprobs
     mask = batch.response_mask
-    # A ratio to the engine's log-probs already is the importance weight.
+    # If the loss has a ratio and its old log-probs are the inference engine's, that ratio already
+    # acts as the importance weight.
     has_weight = by_engine and has_ratio
     if has_weight and (mode == "token_truncate" or cap is None):
         return batch.replaced(old_logprobs=engine_old_logprobs(logprobs, engine, mask, cap))

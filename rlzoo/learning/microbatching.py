@@ -15,10 +15,12 @@ from rlzoo.utils.rng import derive_seed
 
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
-# Responses to one prompt are joined only up to 1/32 of a rank's tokens in an update, so that the
-# ranks can still be balanced.
+# Responses to the same prompt are bundled into one microbatch, to share the prompt's computation. A
+# bundle holds at most 1/32 of a rank's tokens in an update, so that the ranks can still be
+# balanced.
 PARTS_OF_RANK = 32
-# The token budget of a microbatch, unless the memory forecast chooses another.
+# The default number of tokens per microbatch. The estimate of the run's memory use may choose
+# another.
 AUTO_TOKENS = 16384
 
 
@@ -63,7 +65,7 @@ def token_weights(
 def split_updates(
     num_groups: int, updates: int, seed: int, prompts: Sequence[int] | None = None
 ) -> list[list[int]]:
-    """Shuffles groups (single rollouts or pairs) and splits them evenly over optimizer steps.
+    """Shuffles the rollouts, or preference pairs, and splits them evenly over optimizer steps.
 
     Args:
         prompts: the prompt of each group. Groups with the same prompt stay adjacent, so that a
@@ -84,7 +86,7 @@ def update_groups(
     rollout_step: int,
     pass_: int = 0,
 ) -> list[list[int]]:
-    """Returns, for each optimizer step of a pass, the indices of the `groups` that it trains on.
+    """Splits `groups` over the optimizer steps of one pass, and returns each step's indices.
 
     The arguments are those of `assign_microbatches`.
     """
@@ -99,9 +101,9 @@ def join_prompts(
     tokens: Mapping[Entry, int],
     limit: int,
 ) -> list[list[Entry]]:
-    """Joins groups of the same prompt, as long as they have at most `limit` tokens."""
+    """Bundles the rollouts of the same prompt into lists of at most `limit` tokens."""
     joined: list[list[Entry]] = []
-    # For each prompt, the list that is being filled and its number of tokens.
+    # For each prompt, its latest bundle of rollouts and the number of tokens in that bundle.
     last: dict[int, tuple[list[Entry], int]] = {}
     for group in groups:
         size = sum(tokens[entry] for entry in group)
@@ -147,7 +149,9 @@ def group_size(tokens: Sequence[int]) -> Size:
 def pack(
     sizes: Sequence[Size], ranks: int, budget: int, padded: bool = False
 ) -> list[list[list[int]]]:
-    """Splits an optimizer step over ranks, by tokens, then each rank's part into microbatches.
+    """Splits an optimizer step's rollouts evenly over ranks, and then into microbatches.
+
+    The ranks are balanced by tokens.
 
     Ranks come first, since they wait for each other at the end of the step. All ranks get the same
     number of microbatches, because sharded weights are gathered by all ranks in every pass.
@@ -164,7 +168,8 @@ def pack(
     pack_share = pack_by_length if padded else pack_balanced
     split = [pack_share([sizes[i] for i in share], budget) for share in shares]
     count = max(map(len, split))
-    # A rank with too few microbatches splits its share again, so that it runs no empty ones.
+    # A rank that has fewer microbatches than the others splits its rollouts more finely, so that it
+    # does not have to run empty microbatches.
     if not padded:
         split = [
             parts if len(parts) == count else balance([sizes[i].tokens for i in share], count)
@@ -236,7 +241,8 @@ def microbatches(
 class Assignment(NamedTuple):
     """The rollouts of one microbatch of this rank."""
 
-    # Indices of whole rollouts, or single sequences of long episodes.
+    # Each item is the index of a whole rollout, or a `Piece`: one training sequence of an episode
+    # that is too long for a microbatch.
     rollouts: list[Entry]
     per_token: Tensor  # [len(rollouts)] float32, the weight of each token of a rollout
     # The loss of the whole optimizer step is its weighted sum divided by this.
@@ -344,7 +350,10 @@ def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
 
 
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
-    """Returns the length of each sequence that trains, and each such rollout's generated tokens."""
+    """Returns the lengths of the sequences that train, and of their rollouts' responses.
+
+    A response's length counts only generated tokens.
+    """
     indices = rollouts.forward_indices
     lengths = [length for i in indices for length in rollouts.sequence_lengths(i)]
     return torch.tensor(lengths, dtype=torch.long), rollouts.lengths[indices]

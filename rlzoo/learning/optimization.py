@@ -259,7 +259,7 @@ class UpdateWatch:
         return float(optimizer.param_groups[0]["lr"]) if lr is None else lr
 
     def warn_if_empty(self) -> None:
-        """Logs a warning after 10, 20, 40, 80, ... empty updates in a row."""
+        """Logs a warning after 10, 20, 40, 80, ... consecutive updates with a zero gradient."""
         warnings_due, rest = divmod(self.empty_in_a_row, EMPTY_WARNING)
         if rest == 0 and warnings_due.bit_count() == 1:
             log.warning(
@@ -270,9 +270,10 @@ class UpdateWatch:
 
 
 def warn_of_lost_updates(optimizer: Optimizer) -> None:
-    """Warns if weights in half precision are too coarse for the learning rate."""
+    """Warns if the learning rate is so small that half-precision weights round updates away."""
     if getattr(optimizer, "clips_and_skips", False):
-        return  # DeepSpeed updates a float32 copy of the weights.
+        # No warning is needed, since DeepSpeed updates a float32 copy of the weights.
+        return
     for group in optimizer.param_groups:
         lr = group.get("initial_lr", group["lr"])
         half = [p for p in group["params"] if p.dtype in HALF]

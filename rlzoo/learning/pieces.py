@@ -1,4 +1,4 @@
-"""Splits an episode that is too long for one microbatch into its single sequences."""
+"""Splits an episode that is too long for one microbatch into its separate training sequences."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from rlzoo.types import BatchRow, Rollouts, Span
 
 
 class Piece(NamedTuple):
-    """One sequence of an episode."""
+    """One training sequence of an episode that has several, as an agent's episode may."""
 
     rollout: int  # index of the episode's rollout
     span: Span
@@ -32,7 +32,11 @@ class Cuts(NamedTuple):
         return bool(tokens) and (len(tokens) * max(tokens) if padded else sum(tokens)) > budget
 
     def split(self, units: Iterable[Sequence[int]], budget: int, padded: bool) -> list[list[Entry]]:
-        """Replaces each unit that is a single oversized episode by one unit per sequence."""
+        """Splits each episode that exceeds `budget` tokens into its separate training sequences.
+
+        A unit is a list of rollouts that stay in one microbatch. Only units of a single episode are
+        split, into one unit per sequence.
+        """
         split: list[list[Entry]] = []
         for unit in units:
             if self.may_split and len(unit) == 1 and self.is_oversized(unit[0], budget, padded):
@@ -42,7 +46,10 @@ class Cuts(NamedTuple):
         return split
 
     def lengths(self, entry: Entry, num_tokens: Sequence[int]) -> list[int]:
-        """Returns the length of each sequence of an entry, given the length of each rollout."""
+        """Returns the sequence lengths in `entry`, which is a rollout's index or a `Piece`.
+
+        `num_tokens` has the length of each rollout.
+        """
         if isinstance(entry, Piece):
             return [entry.tokens]
         return [piece.tokens for piece in self.pieces.get(entry, ())] or [num_tokens[entry]]
@@ -68,7 +75,7 @@ def rollout_of(entry: Entry) -> int:
 
 
 def cut_row(row: BatchRow, entry: Entry) -> BatchRow:
-    """Returns the part of a rollout's row that an entry covers: one sequence, or all of it."""
+    """Returns one sequence of `row` if `entry` is a `Piece`, and otherwise the whole row."""
     return row.sequence(entry.span) if isinstance(entry, Piece) else row
 
 

@@ -1,4 +1,6 @@
-"""Declares what an algorithm or a sampler learns from, such as verdicts or worked solutions.
+"""Declares the inputs that an algorithm or sampler needs, such as correctness labels.
+
+Worked solutions are another example.
 
 `rlzoo.loop.requirement_checks` warns if a run lacks such an input.
 """
@@ -18,11 +20,12 @@ NAMES: tuple[RequirementName, ...] = get_args(RequirementName)
 
 
 class Requirement(NamedTuple):
-    """One input that an algorithm or a sampler learns from."""
+    """An input that an algorithm or a sampler needs, such as worked solutions in the data."""
 
     owner: object  # the algorithm or sampler that needs the input
     name: RequirementName
-    switches: tuple[str, ...]  # the owner's settings that turn the requirement on, if any
+    # The settings of `owner` that make it need this input; empty if it always does.
+    switches: tuple[str, ...]
 
 
 class Declaration(NamedTuple):
@@ -82,7 +85,7 @@ def learns_from(
 
 @contextmanager
 def record_requirements() -> Iterator[list[Requirement]]:
-    """Collects the requirements of the hooks that run within the block."""
+    """Collects the `@learns_from` declarations of the hooks that run within the block."""
     recorded: list[Requirement] = []
     token = _recorded.set(recorded)
     try:
@@ -92,7 +95,9 @@ def record_requirements() -> Iterator[list[Requirement]]:
 
 
 def declared_requirements(owner: object) -> set[RequirementName]:
-    """Returns the inputs that an algorithm or a sampler declares, without running its hooks.
+    """Returns the inputs that an algorithm or a sampler declares with `@learns_from`.
+
+    Its hooks are not run.
 
     It misses the declarations that an override only reaches through `super()`.
     """

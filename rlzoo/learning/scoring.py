@@ -54,7 +54,7 @@ def scoring_batches(
     padded: bool = True,
     may_split: bool = True,
 ) -> list[list[list[Entry]]]:
-    """Returns each rank's microbatches for a scoring pass, of at most `max_tokens` tokens.
+    """Returns each rank's microbatches for a no-grad pass, of at most `max_tokens` tokens.
 
     Every rank gets at least one, which may be empty. With `may_split`, a larger episode is split
     into its sequences.
@@ -106,7 +106,7 @@ def score_rollouts(
                     f"The score {name} of a microbatch is {scores!r:.60}, but must be a tensor"
                     " [B, T], with the shape of batch.response_mask."
                 )
-            # Not strict, since an empty microbatch has one dummy row.
+            # The zip is not strict, since an empty microbatch has one dummy row.
             padded = zip(batch, rows, scores.cpu(), strict=False)
             rank_scores.setdefault(name, {}).update(
                 {entry: values[: len(row.response_ids)].clone() for entry, row, values in padded}
@@ -122,7 +122,10 @@ def score_rollouts(
 
 
 class PackedScores(NamedTuple):
-    """A rank's scores in one tensor, since each tensor that ranks exchange has a fixed cost."""
+    """A rank's per-token scores, joined into one tensor to send them to other ranks faster.
+
+    Each tensor that ranks exchange has a fixed cost.
+    """
 
     entries: list[Entry]
     sizes: list[int]

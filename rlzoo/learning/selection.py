@@ -42,7 +42,10 @@ def selected_groups(selection: Selection, excluded: Tensor | None = None) -> lis
 
 
 def add_unselected(groups: Sequence[Sequence[int]], rollouts: Rollouts) -> list[list[int]]:
-    """Adds each unselected rollout that the sampler keeps as a group of one, in index order."""
+    """Returns `groups` plus a one-element group for each rollout that was not selected.
+
+    Rollouts that the sampler excludes are left out. The result is in index order.
+    """
     selected = {i for group in groups for i in group}
     others = ([i] for i in kept_indices(rollouts) if i not in selected)
     return sorted([*map(list, groups), *others])

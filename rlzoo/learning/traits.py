@@ -1,4 +1,4 @@
-"""What the loop, the memory forecast and the count of FLOPs need to know about an algorithm."""
+"""The properties of an algorithm that the loop and the estimates of memory and FLOPs need."""
 
 from typing import Literal, NamedTuple, Protocol
 
@@ -26,7 +26,8 @@ class Traits(NamedTuple):
     loads_critic: bool | None = None
     # Whether the loss compares whole distributions, so that teachers run in each training pass.
     compares_distributions: bool = False
-    # The rate of the moving average of the policy, frozen["average"], per rollout step.
+    # If the algorithm keeps a moving average of the policy, frozen["average"], this is the fraction
+    # of the way that the average moves towards the policy in each rollout step.
     average_rate: float | None = None
     # Whether the teacher is the policy itself, or a copy of it, with hints in its prompt.
     is_own_teacher: bool = False
@@ -45,7 +46,10 @@ class Described(Protocol):
 
 
 def needs_reference_model(algo: Described) -> bool:
-    """Returns whether responses are scored by the initial policy. LoRA needs no copy for it."""
+    """Returns whether the algorithm needs log-probs of the initial policy, the reference model.
+
+    With LoRA, they need no copy of the model.
+    """
     is_declared = "ref_logprobs" in (*algo.scores, *algo.credit_scores)
     return is_declared or algo.traits.needs_reference_model
 

@@ -1,4 +1,4 @@
-"""Tracks token ages: the optimizer steps between a token's sampling and `policy_version`."""
+"""Tracks each token's age: how many optimizer steps ago the policy sampled it."""
 
 from dataclasses import replace
 
@@ -8,7 +8,9 @@ from rlzoo.types import Rollouts
 
 
 def at_version(rollouts: Rollouts, version: int) -> Rollouts:
-    """Returns the rollouts with their `token_ages` counted up to another `policy_version`.
+    """Returns the rollouts with each token's age recomputed as of optimizer step `version`.
+
+    `version` becomes their `policy_version`.
 
     Tokens that the policy did not generate, such as tool outputs, have the age 0.
     """
@@ -20,7 +22,7 @@ def at_version(rollouts: Rollouts, version: int) -> Rollouts:
 
 
 def age_columns(rollouts: Rollouts, prefix: str) -> dict[str, float]:
-    """Returns the metrics.csv columns about the ages of generated tokens, if there are any."""
+    """Returns the metrics.csv columns on how stale the generated tokens are, if that is known."""
     if not rollouts.token_ages or not rollouts.lengths.any():
         return {}
     ages = torch.cat(rollouts.token_ages)[torch.cat(rollouts.masks)]

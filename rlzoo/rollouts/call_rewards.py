@@ -1,4 +1,4 @@
-"""Caches and closes the rewards that `extend_rollouts` passes to `generator.generate`."""
+"""Caches and closes the custom rewards that an algorithm passes to `generator.generate`."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -21,7 +21,10 @@ class OpenReward:
 
     @property
     def kind(self) -> tuple[str, ...]:
-        """The names of the reward's classes and functions, which identify a replacement."""
+        """The names of the reward's classes and functions.
+
+        A new reward with the same names replaces this one in the cache.
+        """
         return tuple(part.name for part in self.reward.parts.values())
 
     def is_for(self, choice: Any) -> bool:
@@ -30,7 +33,10 @@ class OpenReward:
 
 
 class CallRewards:
-    """Caches each reward until a rollout step replaces it with a new one of the same kind.
+    """Caches the custom rewards that an algorithm passes to `generator.generate`.
+
+    A reward stays cached until a rollout step uses a new one of the same classes and functions
+    instead.
 
     So a verifier or a reward model starts only once, even if some steps do not use it. Objects that
     the hook creates anew in every step do not accumulate.
@@ -58,7 +64,10 @@ class CallRewards:
         return self.latest
 
     def end_step(self, algo: object) -> None:
-        """Closes the rewards that this step replaced, unless the algorithm still holds them."""
+        """Closes cached rewards that this step replaced with new objects of the same class.
+
+        A reward that the algorithm still holds in an attribute stays open.
+        """
         new_kinds = {x.kind for x in self.entries if x.is_new}
         if replaced := [x for x in self.entries if not x.is_used and x.kind in new_kinds]:
             held = {*map(id, attribute_values(algo))}
@@ -68,7 +77,8 @@ class CallRewards:
             entry.is_used = False
 
     def close(self) -> None:
-        # After an error, a thread may still be scoring with the latest reward.
+        # Abandon the latest reward's running calls, since after an error a thread may still be
+        # scoring with it.
         if self.latest is not None:
             self.latest.calls.abandon()
         self.remove(self.entries)

@@ -175,7 +175,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     __signature__ = ClassSignature()
     # The import path of the callback that runs the training loop on this data.
     loop_class = "rlzoo.loop.RolloutLoop"
-    # The microbatch size, in tokens, that fits into memory beside the engine.
+    # The largest number of tokens per microbatch that fits into memory beside the inference engine.
     tokens_per_microbatch = AUTO_TOKENS
     # The estimate of the run's memory use.
     forecast: Forecast | None = None
@@ -265,7 +265,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         with local.owned_by(self._local_objects):
             self.builder = DataBuilder(RolloutDataModule, choices, tokenizer, settings)
         self.resolved: Resolved | None = None
-        # A state that was loaded before `setup` waits here, and `setup` applies it.
+        # Holds a checkpoint's state if it was loaded before `setup`, which then applies it.
         self._saved_state: dict[str, Any] | None = None
         built = choices.built()
         self.sampler: Sampler = sampler if isinstance(sampler, Sampler) else Uniform()
@@ -329,7 +329,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
 
     def use_sampler(self, sampler: Sampler) -> None:
-        """Sets the sampler, and derives how many steps, prompts and responses it plans at once."""
+        """Sets the sampler, and how many steps, prompts and responses it budgets at a time."""
         self.check_replay(sampler)
         self.sampler = sampler
         responses_per_prompt = self.responses_per_prompt
@@ -411,8 +411,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         limit = self.params.max_response_tokens
         check_prompts(limits, [*train[:NUM_CHECKED], *val])
         longest = max(int(prompts.hashes.max_tokens.max()) for prompts in (train, val))
-        # Above the limit, `longest` is only an upper bound, from prompts that are not tokenized
-        # yet.
+        # `longest` is the exact length of the longest prompt only if it is within the limit.
+        # Otherwise it is an upper bound for prompts that are not tokenized yet.
         is_exact = longest <= self.max_prompt_tokens
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
@@ -442,7 +442,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return getattr(self.source, "source_weights", None)
 
     def training_keys(self) -> Array:
-        """Returns hashes of the training prompts, to detect test questions among them."""
+        """Returns hashes of the training prompts, to detect overlap with test questions."""
         if self.replay_files:
             return keys_of_rollouts(self.replay_files)
         reads_rows = self.environment is not None and self.environment.target is not None
@@ -455,7 +455,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return prompts
 
     def encode(self, split: str) -> LazyPrompts:
-        """Returns a split's tokenized prompts. Lazily encoded ones may exceed the length limit."""
+        """Returns a split's tokenized prompts.
+
+        Prompts that are tokenized lazily may exceed the length limit.
+        """
         arguments = split, self.tokenizer, self.max_prompt_tokens, self.on_too_long
         if isinstance(self.source, Mixture):
             return self.source.encode(*arguments)
@@ -532,7 +535,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return f"the end of replay={self.replay}" if ended else None
 
     def train_dataloader(self) -> Iterable[Update]:
-        """Returns the updates of an epoch, which the loop generates on demand."""
+        """Returns an epoch's batches, one per optimizer step, which are generated on demand."""
         return self.trainer.lightning_module.loop.loader  # type: ignore
 
     def val_dataloader(self) -> Iterable[str]:
@@ -559,7 +562,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         load_from_checkpoint = loading_safely(lightning.LightningDataModule)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the position in the data, the budgets and the sampler's state, for a checkpoint.
+        """Returns the data position, response counts per prompt and sampler state to checkpoint.
 
         An override must include the result of `super().state_dict()`.
         """

@@ -35,8 +35,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# The serial numbers of a step's responses start at the step's index times this number; see
-# `Rollouts.serial_numbers`.
+# Responses are numbered uniquely within a run: those of rollout step s start at s *
+# SERIALS_PER_STEP; see `Rollouts.serial_numbers`.
 SERIALS_PER_STEP = 2**32
 
 
@@ -62,8 +62,8 @@ class ResponseGenerator:
         self._rewards = CallRewards(generator.reward)
         # Caches the encoder for responses that are given as text, one for each data set.
         self._written_answers: dict[str | None, WrittenAnswers] = {}
-        # The step's original responses, followed by the result of each call. The list is empty
-        # outside of `extend_rollouts`.
+        # The step's original responses, followed by the result of each call of `generate` or
+        # `from_responses`. The list is empty outside of `extend_rollouts`.
         self.history: list[Rollouts] = []
 
     def generate(
@@ -74,7 +74,9 @@ class ResponseGenerator:
         max_tokens: int | None = None,
         reward: Any = None,
     ) -> Rollouts:
-        """Generates and scores responses. They count towards `max_responses`, trained or not.
+        """Generates and scores further responses to `prompts`.
+
+        They count towards the run's limit `max_responses`, even if they are not trained on.
 
         Args:
             prompts: P prompts, possibly none. A prompt that occurs several times gets different
@@ -176,7 +178,7 @@ class ResponseGenerator:
         return copy
 
     def end_step(self, algo: object) -> None:
-        """Closes the rewards of earlier calls that the algorithm has replaced."""
+        """Closes cached `reward=` objects that the algorithm has replaced with new ones."""
         self._rewards.end_step(algo)
 
     def close(self) -> None:
@@ -231,8 +233,8 @@ class ResponseGenerator:
         rollouts.prompts = prompts
         rollouts.group_ids = torch.tensor(indices)[rollouts.group_ids]
         rollouts.added_mask = torch.ones(len(rollouts), dtype=torch.bool)
-        # Without score records, the run's reward will not rescore these responses with their
-        # groups.
+        # Responses that were scored with a custom `reward` drop their `score_records`, so that the
+        # run's main reward does not rescore them together with their groups.
         if reward is not None:
             rollouts.score_records = [None] * len(rollouts)
         return self.register(rollouts)
@@ -250,7 +252,8 @@ class ResponseGenerator:
         reward = self._rewards.get(choice)
         reward.run_length = self._generator.reward.run_length
         reward.warn_once = self._warn_once
-        # Otherwise each call would print how rlzoo interprets the reward's first scores.
+        # Marks the reward as already used. Otherwise every call of `generate` would print again how
+        # rlzoo interprets the reward's first scores.
         reward.has_totals = True
         return reward
 
@@ -338,7 +341,7 @@ def one_for_each(values: Iterable[Any] | None, name: str, prompts: Sequence[Prom
 
 
 def checked_logprobs(logprobs: Any, token_ids: Tensor, name: str) -> Tensor | None:
-    """Checks the log-probs of a given response, and returns them as [L] float32, or None."""
+    """Checks the log-probs passed to `from_responses`; returns them as [L] float32, or None."""
     if not len(token_ids):
         raise UserError(f"{name} has no tokens. Leave it out.")
     if logprobs is None:

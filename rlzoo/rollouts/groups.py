@@ -1,4 +1,4 @@
-"""Scores whole groups with the parts of a reward that compare responses.
+"""Scores whole groups with the reward functions that compare the responses to one prompt.
 
 Scoring has three stages:
 
@@ -29,7 +29,7 @@ from rlzoo.utils.ranks import all_gather, sharing_errors, world
 
 
 class Member(NamedTuple):
-    """One response of a group: its rollouts, its row in them, and its scores so far."""
+    """One response of a group: the `Rollouts` that hold it, its index there, and its scores."""
 
     rollouts: Rollouts
     row: int
@@ -40,7 +40,7 @@ class Member(NamedTuple):
         """Whether the response's environment failed, in which case it has no reward."""
         if self.record.group_size > 0:
             return self.record.has_failed_episode
-        # Before the group is scored, only a failed episode can make the verdict UNVERIFIABLE.
+        # Before the group is scored, a response is marked UNVERIFIABLE only if its episode failed.
         return bool(self.rollouts.verdicts[self.row] == Verdict.UNVERIFIABLE)
 
 
@@ -48,8 +48,11 @@ class RankScores(NamedTuple):
     """The scores that one rank has computed for its groups, which have N responses in all."""
 
     scores: Scores
-    ungraded: list[bool]  # [N] see `Rollouts.ungraded_mask`
-    failed_parts: list[tuple[str, ...]]  # [N] names of the reward parts that failed
+    # [N] whether a judge or a reward service gave the response no grade; see
+    # `Rollouts.ungraded_mask`.
+    ungraded: list[bool]
+    # [N] the names of the reward functions that failed on each response.
+    failed_parts: list[tuple[str, ...]]
     sources_without_verdicts: set[str | None]
     unparsed_references: list[str]
 
@@ -61,7 +64,7 @@ def score_groups(
     ledger: Ledger,
     bars: ProgressBars,
 ) -> list[str]:
-    """Scores, in place, the groups that have changed since they were last scored.
+    """Rescores, in place, each group that has gained or lost responses since its last scoring.
 
     All ranks must call it.
 
@@ -115,7 +118,10 @@ def score_rank_groups(
 
 
 def find_groups(pieces: Sequence[Rollouts]) -> list[list[Member]]:
-    """Returns the groups that have a response in the last piece, with members in piece order."""
+    """Returns all responses in `pieces` to each prompt of `pieces[-1]`, grouped by prompt.
+
+    Within a group, the responses keep the order of `pieces`.
+    """
     last = pieces[-1]
     groups: dict[str, list[Member]] = {last.prompts[i].id: [] for i in last.group_ids.tolist()}
     for piece in pieces:
@@ -137,7 +143,10 @@ def score_members(
     is_training: bool,
     on_progress: Callable[[int], None],
 ) -> RankScores:
-    """Runs the reward parts that compare responses on whole groups, and adds up all parts."""
+    """Runs the reward functions that compare responses, and computes the total rewards.
+
+    `members` must consist of whole groups.
+    """
     # This rank has no group, since there are more ranks than groups.
     if not members:
         empty = torch.zeros(0, dtype=torch.float32)
@@ -211,7 +220,10 @@ def write_ungraded(rollouts: Rollouts, rows: list[int], flags: list[bool]) -> No
 
 
 def count_failures(rollouts: Rollouts, names: Sequence[str]) -> None:
-    """Recounts `rollouts.failed` for the reward parts in `names`, from the latest scoring."""
+    """Recounts `rollouts.failed`, the failures of each reward function in `names`.
+
+    The counts come from the latest scoring.
+    """
     records = [record for record in rollouts.score_records if record is not None]
     if records:
         others = {name: count for name, count in rollouts.failed.items() if name not in names}

@@ -43,8 +43,10 @@ class RankResult(NamedTuple):
     # The responses of the complete groups. `group_ids` are indices into the groups of all ranks.
     rollouts: Rollouts
     unparsed_references: list[str]
-    open_indices: list[int]  # indices of the groups that are still open
-    open_groups: dict[str, Any]  # those groups, packed by `pack_groups`
+    # The indices of the groups that still have an unfinished response.
+    open_indices: list[int]
+    # The groups with unfinished responses, packed by `pack_groups`.
+    open_groups: dict[str, Any]
     segment_lengths: list[int]  # new tokens of each response in this step
 
 
@@ -60,8 +62,8 @@ class PartialRollouts:
     def __init__(self) -> None:
         self.groups: list[Group] = []
         self.replacements: list[Replacement] = []
-        # Packed groups from a checkpoint. `generate` unpacks them once it can look up their
-        # prompts.
+        # Unfinished groups from a checkpoint, still in the format of `pack_groups`. `generate`
+        # unpacks them once it can look up their prompts.
         self._saved: dict[str, Any] | None = None
 
     @property
@@ -112,7 +114,7 @@ class PartialRollouts:
         return rollouts
 
     def start_groups(self, data: RolloutDataModule) -> list[Group]:
-        """Creates the next step's new groups, with the seeds of a run without partial rollouts."""
+        """Creates the next step's new groups, seeded as they would be without partial rollouts."""
 
         def start(prompt: Prompt, size: int, round_: int = 0) -> Group:
             key = (data.seed, "train", data.rollout_step, round_, prompt.id)
@@ -124,7 +126,8 @@ class PartialRollouts:
         if self.replacements:
             used = {group.prompt.id for group in [*self.groups, *groups]}
             rounds, sources = zip(*self.replacements, strict=True)
-            # Not strict, since the data may have fewer unused prompts than were asked for.
+            # The zip is not strict, since the data may have fewer unused prompts than were asked
+            # for.
             pairs = zip(data.others(used, sources), rounds, strict=False)
             groups += [start(prompt, data.responses_per_prompt, round_) for prompt, round_ in pairs]
         return groups
@@ -154,7 +157,10 @@ class PartialRollouts:
 def groups_of_ranks(
     groups: Sequence[Group], params: SamplingParams, segment_tokens: int, num_ranks: int
 ) -> list[list[int]]:
-    """Returns each rank's group indices, balanced by the tokens that its engine has to hold."""
+    """Assigns the groups to ranks so that each rank's engine holds about equally many tokens.
+
+    Returns the group indices of each rank.
+    """
     costs = [
         sum(
             len(group.prompt.token_ids) + group.responses[k].length + segment_tokens
@@ -168,7 +174,7 @@ def groups_of_ranks(
 def advance_groups(
     generator: RolloutGenerator, groups: dict[int, Group], segment_tokens: int, rollout_step: int
 ) -> RankResult:
-    """Generates the next segments of this rank's groups, and scores those that are then complete.
+    """Continues this rank's unfinished responses, and scores the groups that become complete.
 
     Args:
         groups: this rank's groups, keyed by their index among the groups of all ranks.
@@ -215,7 +221,9 @@ def sample_segments(
     segment_tokens: int,
     on_complete: Callable[[int], None] = lambda i: None,
 ) -> list[int]:
-    """Extends each unfinished response by a segment, in place, and returns the segment lengths.
+    """Extends each unfinished response, in place, by up to `segment_tokens` tokens.
+
+    Returns the number of new tokens of each.
 
     Args:
         on_complete: called with the key of a group as soon as all its responses have ended.
@@ -270,7 +278,10 @@ def complete_rollouts(groups: Sequence[Group], results: Sequence[RankResult]) ->
 
 
 def remaining_groups(groups: Sequence[Group], results: Sequence[RankResult]) -> dict[int, Group]:
-    """Returns the groups that stay open, with their new tokens, by their index in `groups`."""
+    """Returns the groups that are still unfinished after this step, by their index in `groups`.
+
+    They include their new tokens.
+    """
     prompts = {group.prompt.id: group.prompt for group in groups}
     remaining = dict[int, Group]()
     for result in results:
@@ -344,7 +355,10 @@ def record_costs(
 
 
 def replacements_of(ended: Sequence[Group], data: RolloutDataModule) -> list[Replacement]:
-    """Returns the round and data set of each replacement group under dynamic sampling."""
+    """Returns (attempt number, data set) for each new prompt that dynamic sampling asks for.
+
+    Each of these prompts replaces a group in `ended`.
+    """
     sampler = data.sampler
     if not sampler.replaces or data.partial_rollout_tokens is None:
         return []

@@ -1,4 +1,6 @@
-"""Keeps pilot responses until their prompt's rollout step, so that they train there.
+"""Keeps pilots (responses that estimate a prompt's difficulty), to train on them later.
+
+They train in their prompt's rollout step.
 
 A sampler generates pilots to estimate each prompt's accuracy before it sets the budgets. They count
 towards their prompt's budget.
@@ -25,15 +27,19 @@ from rlzoo.types import Prompt, Rollouts
 
 
 class PilotBuffer:
-    """Holds the pilot responses that have not trained yet. Every rank has all of them."""
+    """Holds pilots (responses that estimate a prompt's difficulty) until they are trained on.
+
+    Every rank has all of them.
+    """
 
     def __init__(self) -> None:
         self._pilots: Rollouts | None = None
-        # Pilots from a checkpoint. `waiting` restores them once it can look up their prompts.
+        # The buffer's responses as loaded from a checkpoint. `waiting` restores them once it can
+        # look up their prompts.
         self._saved: dict[str, Any] | None = None
 
     def fill(self, pilots: Rollouts, budgets: Mapping[str, int]) -> Tensor:
-        """Keeps each prompt's first pilots, up to its budget, and returns their [N] mask."""
+        """Stores each prompt's first `budgets[id]` responses; returns an [N] mask of those kept."""
         remaining = Counter(budgets)
         is_kept = torch.zeros(len(pilots), dtype=torch.bool)
         for i, prompt_id in enumerate(prompt_ids(pilots)):
@@ -59,12 +65,12 @@ class PilotBuffer:
         return self._pilots
 
     def pieces(self, data: BudgetPosition) -> list[Rollouts]:
-        """Returns the waiting pilots as a list of 0 or 1 `Rollouts`, for `score_groups`."""
+        """Returns the buffered responses as a list of 0 or 1 `Rollouts`, for `score_groups`."""
         pilots = self.waiting(data)
         return [pilots] if pilots else []
 
     def counts(self, data: BudgetPosition) -> Counter[str]:
-        """Returns the number of waiting pilots for each prompt id."""
+        """Returns the number of buffered responses for each prompt id."""
         pilots = self.waiting(data)
         return Counter(prompt_ids(pilots) if pilots else ())
 
@@ -75,7 +81,7 @@ class PilotBuffer:
         data: BudgetPosition,
         generator: RolloutGenerator,
     ) -> Rollouts:
-        """Adds the pilots of a step's prompts to its new responses, and returns the result.
+        """Returns `rollouts` together with the buffered responses to this step's `prompts`.
 
         Their cost moves from the "pilot" counters to the "train" counters.
         """
@@ -90,7 +96,8 @@ class PilotBuffer:
         if rollouts.policy_version != due.policy_version:
             due = at_version(due, rollouts.policy_version)
         rollouts = concatenate([due, rollouts])
-        # Rescores the groups that have changed because they kept only some of their pilots.
+        # Rescore the groups whose size has changed because only some of their pilots (the responses
+        # that estimated the prompt's difficulty) were kept.
         generator.score_groups([rollouts])
         generator.count_worst(rollouts)
         return rollouts
@@ -109,10 +116,10 @@ def prompt_ids(rollouts: Rollouts) -> list[str]:
 
 
 def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
-    """Returns the rollouts in an [N] mask, with their share of the counts and sampling time."""
+    """Returns the rollouts in an [N] mask, with step totals such as time reduced to their share."""
     share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
     part = rollouts.at(mask.nonzero()[:, 0].tolist()).without_totals()
-    # Pilots from old checkpoints have no counts.
+    # Responses restored from old checkpoints have None in `pilot_counts`.
     counts = [x for x in part.pilot_counts if x is not None]
     return replace(
         part,

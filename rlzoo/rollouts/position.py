@@ -1,4 +1,4 @@
-"""Tracks a run's position in its data: which prompts have budgets, and which come next."""
+"""Tracks a run's position in its data: which prompts come next, with how many responses each."""
 
 import math
 from collections.abc import Sequence
@@ -12,12 +12,13 @@ from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Prompt
 
-# The tokens of this many prompts are checked at the start. The others are checked when used.
+# The first this many training prompts have their token ids checked at startup. The others are
+# checked when they are used.
 NUM_CHECKED = 1024
 
 
 class BudgetPosition:
-    """The part of `RolloutDataModule` that hands out each step's prompts and budgets.
+    """The base class of `RolloutDataModule` that picks each step's prompts and group sizes.
 
     A budget is the number of responses to a prompt. An allocation is the set of budgets that the
     sampler chooses at one time, for one or several rollout steps.
@@ -38,12 +39,14 @@ class BudgetPosition:
     steps_ahead: int = 0
     budgets: dict[str, int] | None = None
     next_prompt: int = 0  # index of the next prompt to hand out, in `allocation_prompts`
-    drawn: int = 0  # responses of the current allocation that were handed out
+    # How many responses were handed out for generation since the sampler last set the number of
+    # responses per prompt.
+    drawn: int = 0
 
     # Prompts
 
     def allocation_prompts(self) -> list[Prompt]:
-        """Returns the prompts of the current allocation, in the order of generation."""
+        """Returns the prompts for which the sampler sets budgets together, in generation order."""
         if self.order.chosen.allocation_index != self.allocation_index:
             self.order.advance(self.allocation_index, self.prompts_per_allocation, self.sampler)
             # If the data set is smaller, `setup` has already checked all its prompts.
@@ -52,7 +55,10 @@ class BudgetPosition:
         return self.order.chosen.prompts
 
     def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
-        """Returns one prompt that is not in `used` for each entry of `sources`, if available."""
+        """Returns an unused prompt from each data set named in `sources`, where there is one.
+
+        `used` holds the ids of the prompts to avoid.
+        """
         return self.order.others(used, sources, self.rollout_step)
 
     def spare_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
@@ -73,7 +79,9 @@ class BudgetPosition:
     # Budgets
 
     def set_budgets(self, budgets: dict[str, int]) -> None:
-        """Checks and stores the sampler's budgets, which starts a new allocation.
+        """Checks and stores the number of responses that the sampler assigns to each prompt.
+
+        This starts a new allocation.
 
         Args:
             budgets: the number of responses for each of `allocation_prompts`, by its id. They sum
@@ -109,12 +117,15 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """The index of the upcoming step's allocation, counted from the start of the run."""
+        """How many times the sampler has allocated responses before the upcoming step's turn.
+
+        This is the index of the upcoming step's allocation, counted from the start of the run.
+        """
         return self.upcoming_step // self.steps_per_allocation
 
     @property
     def has_budgets(self) -> bool:
-        """Whether the sampler has set budgets for the upcoming step."""
+        """Whether the sampler has decided how many responses the upcoming step's prompts get."""
         return self.budgets is not None
 
     def upcoming_budgets(self) -> dict[str, int]:
@@ -134,7 +145,7 @@ class BudgetPosition:
         return budgets
 
     def next_prompts(self) -> tuple[list[Prompt], list[int]]:
-        """Hands out the prompts of the upcoming step and their budgets."""
+        """Hands out the upcoming step's prompts, and the number of responses for each."""
         budgets = [*self.upcoming_budgets().values()]
         start = self.next_prompt
         self.next_prompt += len(budgets)

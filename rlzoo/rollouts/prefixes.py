@@ -1,4 +1,4 @@
-"""Handles responses whose first tokens the algorithm supplies: a prefix, or a whole response."""
+"""Builds responses from tokens that the algorithm supplies: a prefix, or a whole response."""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -19,7 +19,7 @@ CallEngine = Callable[[Sequence[Request], SamplingParams, int, OnResponse], obje
 
 
 class ResponseStart(NamedTuple):
-    """The given beginning that all responses to a prompt share."""
+    """The tokens, supplied by the algorithm, with which all responses to a prompt begin."""
 
     response: Response  # the given tokens
     max_new_tokens: int  # 0 if the response is complete
@@ -56,7 +56,7 @@ def continue_responses(
     version: int,
     on_response: OnResponse,
 ) -> list[Response]:
-    """Lets the engine continue the incomplete `starts`, and returns all responses in order.
+    """Lets the engine continue each unfinished prefix, and returns all responses in order.
 
     Args:
         starts: the given beginning for each request. The requests hold only the prompt's tokens.

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# These torch functions only copy elements, or write selected elements. The names are stripped of
-# leading and trailing underscores, so each one also covers its in-place form.
+# Torch functions that only copy or overwrite elements, without computing new values. Names are
+# compared without leading and trailing underscores, so each also covers its in-place form.
 COPYING = frozenset(
     {
         *("clone", "contiguous", "copy", "to", "cpu", "cuda", "float", "double", "type", "type_as"),
@@ -27,18 +27,21 @@ COPYING = frozenset(
         *("empty_like", "zeros_like", "ones_like", "full_like"),
     }
 )
-# Markers count down from this value. No hook assigns such rewards, and float32 represents millions
-# of them exactly.
+# Each reward is tagged with a unique number, its marker, that reveals whether a hook has
+# overwritten the reward. Markers count down from this value. No hook assigns such rewards, and
+# float32 represents millions of markers exactly.
 FIRST_MARKER = -1000.25
 
 
 def markers_of(positions: Tensor) -> Tensor:
-    """Returns the [N] markers of responses, given their positions in the rollout step."""
+    """Returns a unique tag for each response's reward, [N], from its position in the step."""
     return FIRST_MARKER - positions.to(torch.float32)
 
 
 class ProvisionalRewards(Tensor):
-    """A reward tensor that passes its markers on to its views and copies.
+    """A reward tensor that tracks which of its elements a hook has overwritten.
+
+    Each element has a unique tag, its marker, which is passed on to views and copies.
 
     All other operations return plain tensors.
 
@@ -88,7 +91,7 @@ class ProvisionalRewards(Tensor):
         return target.follow_views(result) if isinstance(target, cls) else result
 
     def follow_views(self, result: Any) -> Any:
-        """Attaches markers to an operation's result if it is a view of this tensor."""
+        """Extends the tracking of overwritten rewards to `result`, if it is a view of `self`."""
         if type(result) is tuple:
             return tuple(map(self.follow_views, result))
         if not shares_memory(result, self.plain):
@@ -115,14 +118,14 @@ def shares_memory(first: object, second: object) -> bool:
 
 
 def as_plain(value: Any) -> Any:
-    """Removes the markers from a tensor, or from nested lists of tensors."""
+    """Converts each `ProvisionalRewards` to a plain tensor, also within nested lists."""
     if isinstance(value, ProvisionalRewards):
         return value.plain
     return type(value)(map(as_plain, value)) if type(value) in (list, tuple) else value
 
 
 def as_markers(value: Any) -> Any:
-    """Replaces each `ProvisionalRewards` with its markers.
+    """Replaces each `ProvisionalRewards` with `markers`, its tensor of per-reward tags.
 
     Other values stay as they are, since they never equal a marker.
     """

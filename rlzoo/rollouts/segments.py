@@ -1,4 +1,4 @@
-"""Responses that are generated in segments of limited length, and the groups that they form."""
+"""Responses that are generated a limited number of tokens at a time, and their groups."""
 
 import itertools
 from collections.abc import Mapping, Sequence
@@ -26,7 +26,9 @@ class PartialResponse(NamedTuple):
     seed: int
     token_ids: Tensor = torch.zeros(0, dtype=torch.long)  # [L]
     logprobs: Tensor = torch.zeros(0)  # [L] nats, under the weights that sampled each token
-    versions: Tensor = torch.zeros(0, dtype=torch.int32)  # [L] policy version of each token
+    # [L] for each token, the number of optimizer steps that the policy had taken when it sampled
+    # the token.
+    versions: Tensor = torch.zeros(0, dtype=torch.int32)
     is_stopped: bool = False  # whether an end token or a stop string ended the response
     near_ties: int = 0
     per_token: Mapping[str, Tensor] = {}  # see `Response`
@@ -39,7 +41,7 @@ class PartialResponse(NamedTuple):
         return self.is_stopped or self.length >= params.max_response_tokens
 
     def extended(self, segment: Response, version: int, params: SamplingParams) -> Self:
-        """Returns the response with its next segment appended, cut at the first stop string.
+        """Returns the response with the new tokens appended, cut at the first stop string.
 
         The engine cannot detect a stop string that begins in an earlier segment.
         """
@@ -65,7 +67,8 @@ class Group(NamedTuple):
 
     prompt: Prompt
     responses: list[PartialResponse]
-    # How many groups dynamic sampling has already tried and replaced in this group's slot.
+    # The number of earlier attempts: dynamic sampling replaces an uninformative group with a new
+    # one, whose `round_` is 1 higher.
     round_: int = 0
 
     @property
@@ -80,7 +83,10 @@ class Group(NamedTuple):
 def next_requests(
     group: Group, params: SamplingParams, segment_tokens: int
 ) -> list[tuple[Request, list[int]]]:
-    """Returns engine requests for a group's next segments, each with its response indices."""
+    """Returns engine requests that continue a group's unfinished responses.
+
+    Each request comes with the indices of the responses that it continues.
+    """
     limit = params.max_response_tokens
     prompt = group.prompt
     first = Request(
@@ -102,10 +108,11 @@ def next_requests(
 
 
 def continued_request(request: Request, response: PartialResponse, end: int) -> Request:
-    """Returns a request that continues a response to `request` until it has `end` tokens."""
+    """Returns a copy of `request` that continues `response` until it has `end` tokens."""
     return request._replace(
         token_ids=(*request.token_ids, *response.token_ids.tolist()),
-        # Each segment gets a new seed, or vLLM would repeat the first segment's random numbers.
+        # Each continuation gets a new seed, or vLLM would repeat the random numbers with which it
+        # began the response.
         seeds=(derive_seed(response.seed, "segment", response.length),),
         max_tokens=end - response.length,
         continues=None,

@@ -1,4 +1,4 @@
-"""Shares one engine among several rollout steps, whose requests continue across weight syncs.
+"""Lets several rollout steps generate on one engine, also across updates of its weights.
 
     a thread for each step    submits requests to its `EngineClient`, and gets the responses
     `SharedEngine`            hands the requests of all steps to the engine, older steps first
@@ -67,7 +67,7 @@ class EngineClient:
         self.answered: deque[tuple[int, int, Response]] = deque()
 
     def submit(self, requests: Sequence[Request]) -> None:
-        """Queues requests. Their indices continue after those of all earlier requests."""
+        """Queues requests, and numbers them consecutively after those submitted earlier."""
         calls = []
         for i, request in enumerate(requests, self.num_requests):
             priority = self.rollout_step * STEP_PRIORITIES + request.priority
@@ -92,7 +92,8 @@ class OpenResponse:
     """An unfinished response, which waits for the engine or is being generated."""
 
     priority: int
-    # This key uses the client's numbering of requests, not the engine's.
+    # (request index, response index), with requests numbered by the `EngineClient` that submitted
+    # them, and not by the engine.
     key: Key
     client: EngineClient = field(compare=False)
     request: Request = field(compare=False)
@@ -100,7 +101,9 @@ class OpenResponse:
 
 
 class SharedEngine:
-    """Generates the responses of all its clients with the engine's current weights.
+    """One inference engine that generates for several rollout steps at the same time.
+
+    It generates the responses of all its clients with the engine's current weights.
 
     Attributes:
         has_episodes: whether a request may continue an earlier response; see `FollowUps`.
@@ -130,7 +133,7 @@ class SharedEngine:
             self.changed.notify_all()
 
     def dequeue(self, limit: float) -> list[OpenResponse]:
-        """Removes and returns up to `limit` waiting calls, in order of priority."""
+        """Removes and returns up to `limit` waiting responses, in order of priority."""
         with self.changed:
             count = int(min(limit, len(self.waiting)))
             return [heapq.heappop(self.waiting) for _ in range(count)]
@@ -161,12 +164,12 @@ class SharedEngine:
             self.pause()
 
     def pause(self) -> None:
-        """Interrupts an engine in another process, and raises any error that it has had."""
+        """Interrupts an engine that runs in another process, and re-raises any error of it."""
         if (background := self._interrupt()) is not None:
             background.result()
 
     def close(self) -> None:
-        """Interrupts the engine without waiting long for it, and drops all calls."""
+        """Interrupts the engine without waiting long, and drops all waiting responses."""
         if (background := self._interrupt()) is not None:
             wait([background], timeout=CLOSE_SECONDS)
         self.dequeue(math.inf)
@@ -188,7 +191,7 @@ class SharedEngine:
             try:
                 timed_generate(self.engine, self.clock, [], *arguments)
             finally:
-                # Requeue the calls for which the engine has returned no token.
+                # Requeue the responses for which the engine has returned no token.
                 self.enqueue([*calls.running.values()])
             if not calls.was_asked and not until():
                 raise UserError(
@@ -199,19 +202,24 @@ class SharedEngine:
 
 
 class RunningCalls:
-    """Feeds requests to one `Engine.generate` call as its `FollowUps`, until `until()` is true."""
+    """Feeds waiting requests to a running `Engine.generate` call until `until()` is true.
+
+    The engine gets this object as its `FollowUps`.
+    """
 
     def __init__(self, shared: SharedEngine, until: Callable[[], bool]) -> None:
         self.shared = shared
         self.until = until
         self.version = shared.engine.version
         self.has_episodes = shared.has_episodes
-        # This offset stays fixed during the call, since the engine compares the priorities of new
-        # requests with those of running ones.
+        # This offset is subtracted from each request's priority. It stays fixed during
+        # `Engine.generate`, since the engine compares the priorities of new requests with those of
+        # running ones.
         self.first_priority = shared.oldest_step * STEP_PRIORITIES
         self.running: dict[Key, OpenResponse] = {}  # keyed by the engine's (request, index)
-        # Maps the client's key of each finished response to the engine's key, so that a later turn
-        # can continue it.
+        # Client and engine number their requests differently. This maps the client's (request,
+        # index) of each finished response to the engine's, so that a later turn can continue the
+        # response.
         self.engine_keys: dict[tuple[EngineClient, Key | None], Key] = {}
         self.num_requests = 0
         self.was_asked = False
@@ -239,14 +247,15 @@ class RunningCalls:
                 shared.wait_for_change()
         if self.is_interrupted:
             return []
-        # An engine with `max_rows` serves its own queue in order of arrival, ignoring priorities.
-        # So calls beyond its free rows wait in rlzoo's queue instead.
+        # Give the engine only as many responses as fit into its batch (`max_rows`). It would serve
+        # any others in order of arrival, ignoring priorities, so they wait in rlzoo's queue
+        # instead.
         free_rows = (capabilities(shared.engine).max_rows or math.inf) - len(self.running)
         calls = shared.dequeue(max(0, free_rows))
         return [self._start([*group]) for _, group in itertools.groupby(calls, key=shared_prompt)]
 
     def _start(self, calls: Sequence[OpenResponse]) -> Request:
-        """Builds one engine request for calls with the same input, and marks them as running."""
+        """Builds one engine request for responses with the same input, and marks them running."""
         for index, call in enumerate(calls):
             self.running[self.num_requests, index] = call
         self.num_requests += 1
@@ -264,7 +273,10 @@ class RunningCalls:
         return request.max_tokens or self.shared.params.max_response_tokens
 
     def add(self, request: int, index: int, segment: Response) -> None:
-        """Receives a segment from the engine, and delivers or requeues its response."""
+        """Appends the engine's new tokens to a response, and requeues it if it is unfinished.
+
+        A finished response is delivered to its client.
+        """
         call = self.running.pop((request, index))
         client = call.client
         client.num_tokens += len(segment.token_ids)
@@ -276,15 +288,15 @@ class RunningCalls:
         if self._was_interrupted and not call.partial.has_ended(params):
             self.shared.enqueue([call])
             return
-        # A response that was cut at a stop string cannot be continued in the engine, which holds
-        # the tokens beyond the cut.
+        # Let a later turn continue this response in the engine only if it was not cut at a stop
+        # string. After such a cut, the engine would still hold the removed tokens.
         if call.partial.length == length:
             self.engine_keys[client, call.key] = (request, index)
         client.deliver(call.key, call.partial)
 
 
 def shared_prompt(call: OpenResponse) -> object:
-    """Returns a key that is equal for calls that can share one engine request.
+    """Returns a key that is equal for responses that can share one engine request.
 
     These are the calls of the same request that have no tokens yet.
     """

@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 from rlzoo.learning.microbatching import balance
 
-# Groups are split until each rank can get at least this many slices. More slices even out the
-# response lengths, but each one prefills its prompt again.
+# The responses to a prompt are split into slices until each rank can get at least this many. More
+# slices balance the ranks better, but each slice prefills its prompt again.
 RESPONSE_SLICES = 16
-# From this many generated tokens per prompt token on, another prefill costs comparatively little.
+# If a slice of a group generates at least this many tokens per prompt token, prefilling the prompt
+# again for that slice costs comparatively little.
 LONG_SLICE = 20
 
 

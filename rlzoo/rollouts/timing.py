@@ -21,7 +21,8 @@ def timed_generate(
     The clock runs while the engine has unfinished responses and is not waiting for follow-ups.
     """
     call = TimedCall(clock, on_response, follow_ups)
-    # Follow-ups are only passed if there are any, since an engine may lack that parameter.
+    # Pass `follow_ups`, the source of further requests, only if it is set, since an engine may lack
+    # that parameter.
     further = () if follow_ups is None else (call,)
     call.count(requests)
     try:
@@ -31,7 +32,10 @@ def timed_generate(
 
 
 class TimedCall:
-    """Wraps an engine's callbacks to count unfinished responses, and starts or stops the clock."""
+    """Wraps an engine's callbacks, to run a clock only while the engine has work to do.
+
+    For this, it counts the unfinished responses.
+    """
 
     def __init__(self, clock: EngineClock, on_response: OnResponse, follow_ups: Any) -> None:
         self.clock = clock
@@ -56,5 +60,5 @@ class TimedCall:
         return requests
 
     def __getattr__(self, name: str) -> Any:
-        """Forwards all other attributes, some of them optional, to the wrapped follow-ups."""
+        """Forwards all other attributes, including optional ones, to `self.follow_ups`."""
         return getattr(self.follow_ups, name)

@@ -47,7 +47,7 @@ class Worker(Protocol):
     def report(self) -> Report: ...
 
     def merge(self, parts: Sequence[Rollouts]) -> list[Rollouts]:
-        """Combines the parts that all ranks have reported into whole groups with prompts."""
+        """Combines the rollouts that all ranks have reported into whole groups with prompts."""
 
     def stop(self) -> None:
         """Abandons the groups that have no reward yet. The worker never reports them."""
@@ -107,7 +107,7 @@ class Ended(NamedTuple):
 
 
 class GroupWorker:
-    """Generates a step on an engine shared with other steps, and scores each group as it ends.
+    """Generates a rollout step on a shared engine, and scores each group once it is complete.
 
     One thread passes requests and responses between the episodes and the engine. A second thread
     calls the reward, each time with all groups that have ended since its last call.
@@ -133,7 +133,7 @@ class GroupWorker:
         self.with_pilots = with_pilots
         self.num_ended = 0
         self.client = EngineClient(shared, request.rollout_step, request.version)
-        # For each of this rank's groups, the index of its prompt in `request.prompts`.
+        # For each group that this rank generates, the index of its prompt in `request.prompts`.
         self.indices = [slice_.prompt for slice_ in request.slices[world()[0]]]
         self.groups: list[dict[int, Ended]] = [{} for _ in self.indices]
         # The indices of groups that are ready for scoring. None signals that no more will come.
@@ -146,7 +146,8 @@ class GroupWorker:
         self.episodes: Episodes | None = None
         self.stack = ExitStack()
         generator.check_reward()
-        # The episodes begin in the calling thread, so that those of older steps begin first.
+        # The episodes are started here, and not in the worker's thread, so that the episodes of
+        # older rollout steps start first.
         if generator.environment is not None:
             prompts = [request.prompts[i] for i in self.indices]
             arguments = (prompts, request.requests, request.params, self._add)
@@ -268,6 +269,7 @@ class GroupWorker:
             rollouts.prompts = request.prompts
             unparsed_references += score_rank_groups(generator.reward, rollouts, self.with_pilots)
             rollouts.num_unparsed_references = len(unparsed_references)
-            # Cleared to keep the exchange small, since every rank has the prompts.
+            # The prompts are left out of the data that is sent between ranks, since every rank
+            # already has them.
             rollouts.prompts = []
         return rollouts, unparsed_references

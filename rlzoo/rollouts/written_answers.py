@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 class WrittenAnswers:
-    """Tokenizes written answers as supervised training does, but keeps the prompt's tokens.
+    """Tokenizes a supplied answer text as SFT does, without changing the prompt's tokens.
 
     An answer ends with a token at which the engine stops, even if the chat template uses a
     different one.
@@ -92,8 +92,8 @@ class WrittenAnswers:
         token_ids, _ = encoder.tokenize(text, [len(context), len(text)])
         if token_ids[: len(prompt_ids)] == prompt_ids:
             return token_ids[len(prompt_ids) :]
-        # The answer is tokenized alone if one token would span prompt and answer, as Qwen's double
-        # newline does in an empty thinking block.
+        # If a token would span the end of the prompt and the start of the answer, tokenize the
+        # answer alone. Qwen's double newline in an empty thinking block is such a token.
         return tokenize([target], self.tokenizer)[0]
 
     def encode_verbatim(self, prompt: Prompt, text: str) -> list[int]:

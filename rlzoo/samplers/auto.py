@@ -1,4 +1,4 @@
-"""The default sampler, which prefers prompts with a high reward variance per token."""
+"""The default sampler, which prefers prompts with a high reward variance per generated token."""
 
 import os.path
 from collections.abc import Sequence
@@ -14,10 +14,10 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, Positive, ShareAbove0
 
-# The number of hash buckets for the counts of tokens and token pairs.
+# A prompt's features are counts of its tokens and token pairs, hashed into this many buckets.
 NUM_FEATURES = 256
-# The regressions and `Auto.sums` multiply the weight of past observations by this factor in each
-# rollout step.
+# In each rollout step, past observations lose weight by this factor, both in the regressions that
+# predict a prompt's difficulty and in `Auto.sums`.
 DECAY = 0.95
 # The precision of the Gaussian prior on each regression weight. The intercept has a hundredth of
 # it.
@@ -28,13 +28,16 @@ NEWTON_STEPS = 20
 MIN_VARIANCE = 1e-9
 # A predicted variance is raised to at least this share of the mean prediction.
 MIN_SHARE = 0.1
-# Multiples of this number, modulo 1, cover the unit interval evenly. They replace random numbers.
+# Multiples of this number, modulo 1, cover the unit interval evenly. The sampler uses them in place
+# of uniform random numbers.
 GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
 @checks_arguments
 class Auto(Uniform):
-    """Chooses prompts with a high reward variance per generated token; each gets the same budget.
+    """Chooses prompts with a high reward variance per generated token.
+
+    All chosen prompts get the same number of responses.
 
     A regression on the prompt's tokens predicts its accept rate p (the share of correct responses)
     and the length L of its responses. The predicted p is the mean of a Beta prior, which the
@@ -91,14 +94,17 @@ class Auto(Uniform):
         return [*map(int, np.sort(best))]
 
     def predict(self, prompts: Sequence[Prompt]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Returns a and b of each accept rate's Beta posterior, and the lengths; [P] each."""
+        """Predicts each prompt's accuracy, as Beta(a, b), and its response length.
+
+        Returns a and b of the accept rate's posterior, and the lengths; [P] each.
+        """
         rates, lengths = self.difficulty.predict(prompts)
         return *self.memory.posterior([prompt.id for prompt in prompts], rates), lengths
 
     def observe(self, observation: Observation) -> None:
         self.sums = self.updated_sums(observation)
-        # Only the observed prompts are removed, since with partial rollouts the others finish
-        # later.
+        # Remove the selection probabilities only of the prompts that have results. With partial
+        # rollouts, the other prompts finish in a later step.
         for prompt_id in observation.prompt_ids:
             self.probabilities.pop(prompt_id, None)
         self.memory.observe(observation)
@@ -120,8 +126,8 @@ class Auto(Uniform):
         columns = super().metrics(observation)
         count, variance, length = self.updated_sums(observation).T
         if variance.all():
-            # The cost of training on the chosen prompts and on all candidates; see docs/formulas.md
-            # 9.6.
+            # The estimated cost of training on the chosen prompts, and the cost of training on all
+            # candidate prompts; see docs/formulas.md 9.6.
             chosen, offered = length / np.sqrt(variance * count)
             columns["plan/gain"] = float(offered / chosen)
         return columns
@@ -146,7 +152,7 @@ class Auto(Uniform):
 
 
 class Difficulty:
-    """Predicts a prompt's accept rate, response length and reward variance from its tokens.
+    """Predicts a prompt's accuracy, response length and reward variance from its tokens.
 
     Accept rates come from a logistic regression. Linear regressions predict the lengths, and the
     variances if the reward does not judge correctness.
@@ -173,15 +179,19 @@ class Difficulty:
         self.now = 0
         # The numbers of template tokens before and after the question in a prompt.
         self.template: tuple[int, int] | None = None
-        # Like `template`, but for each data set of a mixture.
+        # For each data set of a mixture, the numbers of template tokens before and after the
+        # question.
         self.source_templates: dict[str | None, tuple[int, int]] = {}
 
     def learn_template(self, prompts: Sequence[Prompt]) -> None:
-        """Detects, once, the prefix and suffix that all prompts share, so features skip them.
+        """Finds the prefix and suffix that all prompts share, to leave them out of the features.
+
+        This is done only once.
 
         A long template would otherwise hide the differences between questions.
         """
-        # A mixture offers the prompts of one data set at a time, so the first prompt names it.
+        # With a mixture of data sets, all prompts of one call come from the same data set, so the
+        # first prompt tells which.
         source = prompts[0].source if prompts else None
         if self.template is not None or source in self.source_templates:
             return
@@ -200,19 +210,19 @@ class Difficulty:
         return features(prompts, [*templates])
 
     def predict(self, prompts: Sequence[Prompt]) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the predicted accept rates [P] and response lengths [P], at least 1 token."""
+        """Predicts each prompt's accuracy [P] and response length [P] (at least 1 token)."""
         x = self.features(prompts)
         lengths = np.maximum(x @ np.linalg.solve(self.gram, self.moment), 1.0)
         return logistic(x @ self.weights), lengths
 
     def variances(self, prompts: Sequence[Prompt]) -> np.ndarray:
-        """Predicts each group's reward variance, [P], for rewards that judge no correctness."""
+        """Predicts each group's reward variance, [P], for rewards that are only a score."""
         x = self.features(prompts)
         variances = x @ np.linalg.solve(self.gram, self.variance_moment)
         return np.asarray(np.maximum(variances, MIN_SHARE * variances.mean()))
 
     def observe(self, observation: Observation) -> None:
-        """Updates both regressions with the results of a generation round."""
+        """Updates the regressions for accuracy and length with newly scored responses."""
         num_correct = observation.num_correct
         num_responses = observation.num_responses
         x = self.features(observation.prompts)

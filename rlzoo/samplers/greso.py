@@ -8,9 +8,11 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import Seed, ShareAbove0
 
-# The lower bound on the probabilities in `chances`, as in the authors' code.
+# The lower bound on `chances`, the probabilities of reusing a prompt whose responses were all
+# correct or all wrong. The value is that of the authors' code.
 MIN_CHANCE = 0.01
-# The change of each probability in `chances` per rollout step, as in the paper.
+# Each rollout step raises or lowers the probabilities of reusing a prompt (`chances`) by this
+# amount, as in the paper.
 CHANCE_STEP = 0.01
 
 
@@ -33,11 +35,14 @@ class GRESO(Uniform):
         self, target: ShareAbove0 = 0.25, chance: ShareAbove0 = 0.5, seed: Seed | None = None
     ) -> None:
         self.targets = {"right": target / 3, "wrong": 2 * target / 3}
-        # The probability c for all-correct groups and for all-wrong groups.
+        # The probability c of using a prompt again after an all-correct group, and after an
+        # all-wrong group.
         self.chances = dict.fromkeys(self.targets, chance)
         self.seed = default_seed() if seed is None else seed
-        self.offered = 0  # the number of `choose` calls so far, which seeds the next one
-        # Maps a prompt id to its current streak: "right" or "wrong", and the streak's length z.
+        # The number of `choose` calls so far. It is part of the seed of the next call.
+        self.offered = 0
+        # Maps a prompt id to its current streak of all-correct ("right") or all-wrong ("wrong")
+        # groups, and to the streak's length z.
         self.visits: dict[str, tuple[str, int]] = {}
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:

@@ -36,8 +36,8 @@ class PODS(Uniform):
             )
         return least, most
 
-    # Every prompt keeps some responses, so `default_hooks` keeps this override from counting as a
-    # filter on prompts.
+    # `@default_hooks` tells rlzoo that this override does not filter out prompts: every prompt
+    # keeps some responses.
     @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         subset = torch.zeros(len(rollouts), dtype=torch.bool)
@@ -49,7 +49,9 @@ class PODS(Uniform):
 
 
 def max_variance_subset(rewards: Tensor, size: int) -> Tensor:
-    """Returns the indices of the `size` rewards with the largest variance, or all if fewer.
+    """Returns the indices of the subset of `size` rewards that has the largest variance.
+
+    If there are fewer rewards, it returns all indices.
 
     The best subset consists of some of the lowest and some of the highest rewards (PODS Theorem 1).
     Ties go to the most even split between the two ends.

@@ -12,17 +12,19 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast0, AtLeast1, AtLeast2, ShareAbove0
 
-# The observations that the prior is fitted to lose weight by this factor in each rollout step.
+# The prior on a prompt's accuracy is fitted to past observations, which lose weight by this factor
+# in each rollout step.
 PRIOR_DECAY = 0.9
-# The upper bound on a + b of the Beta prior, which so counts for at most this many responses.
+# The upper bound on a + b of the prior Beta(a, b). So the prior never weighs more than this many
+# observed responses.
 MAX_STRENGTH = 100.0
-# The initial sums of `moments`. They correspond to two prompts with two responses each, and accept
-# rates from Beta(1/2, 1/2).
+# The starting value of the sums that `moments` computes, from which the prior is fitted. It
+# corresponds to two prompts with two responses each, whose accuracies follow Beta(1/2, 1/2).
 INITIAL_MOMENTS = np.array([4.0, 2.0, 4.0, 1.5])
 
 
 class AcceptRateEstimates:
-    """A Beta posterior of each prompt's accept rate p.
+    """A Beta posterior of each prompt's accept rate p, the probability of a correct response.
 
     The prior is fitted to the recent results of all prompts, so that it describes a new prompt.
 
@@ -80,12 +82,12 @@ class AcceptRateEstimates:
         return a + correct, b + wrong
 
     def mean(self, prompt_ids: Sequence[str]) -> np.ndarray:
-        """Returns each prompt's expected accept rate E[p], [P]."""
+        """Returns each prompt's expected probability of a correct response, E[p], [P]."""
         a, b = self.posterior(prompt_ids)
         return np.asarray(a / (a + b))
 
     def variance(self, prompt_ids: Sequence[str]) -> np.ndarray:
-        """Returns E[p (1 - p)] for each prompt, [P], the variance of a 0/1 reward."""
+        """Returns the expected variance of each prompt's 0/1 reward, E[p (1 - p)], [P]."""
         a, b = self.posterior(prompt_ids)
         return np.asarray(a * b / ((a + b) * (a + b + 1)))
 
@@ -107,7 +109,9 @@ class AcceptRateEstimates:
 def moments(
     num_correct: np.ndarray, num_responses: np.ndarray, count: np.ndarray | float = 1.0
 ) -> np.ndarray:
-    """Returns the sums over prompts of n, h, n (n - 1) and h (h - 1), as an array [4].
+    """Returns the four sums from which a Beta prior on the prompts' accuracy is fitted.
+
+    The array [4] holds the sums over prompts of n, h, n (n - 1) and h (h - 1).
 
     A prompt has h correct responses out of n. The sums estimate the first two moments of p, since
     E[h] = n E[p] and E[h (h - 1)] = n (n - 1) E[p^2] hold for any n, even for 1 or 2.
@@ -134,7 +138,9 @@ def beta_parameters(sums: np.ndarray) -> tuple[float, float]:
 
 @checks_arguments
 class RateSampler(BoundedSampler):
-    """Base class of samplers that only need accept rates. A subclass defines `allocate`.
+    """Base class of samplers that only need each prompt's estimated accuracy (accept rate).
+
+    A subclass defines `allocate`.
 
     Args:
         n_min, n_max: smallest and largest budget of a prompt.
@@ -268,7 +274,9 @@ class VIP(RateSampler):
 
 @checks_arguments
 class TwoRounds(RateSampler):
-    """Generates a few responses to each prompt, then the rest in proportion to E[p (1 - p)].
+    """Generates a few responses per prompt, then more where the reward variance is high.
+
+    The rest of the responses are distributed in proportion to E[p (1 - p)].
 
     For a prompt with accept rate p, that is how much a further response raises the squared
     signal-to-noise ratio of a policy gradient with a baseline (docs/formulas.md). All responses

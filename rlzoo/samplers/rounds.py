@@ -26,14 +26,14 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast1, AtLeast2
 
-# The counts of groups decay by this factor in each rollout step, so the estimated share of mixed
-# groups reflects about the last three steps.
+# The sampler estimates the share of groups that have both correct and wrong responses. Its counts
+# decay by this factor in each rollout step, so the estimate reflects about the last three steps.
 COUNT_DECAY = 0.7
 
 
 @checks_arguments
 class Dynamic(Uniform):
-    """DAPO's dynamic sampling (arXiv:2503.14476 section 3.2), with uniform budgets.
+    """DAPO's dynamic sampling (arXiv:2503.14476 section 3.2), with equal group sizes.
 
     A prompt whose responses are all correct or all wrong is replaced by another prompt in the next
     round of the rollout step. Its responses still count as generated. If the reward does not judge
@@ -64,10 +64,11 @@ class Dynamic(Uniform):
             self.baseline = "kept"
         # The prompts of the last round whose responses were all correct or all wrong.
         self._unanimous: set[str] = set()
-        # The number of mixed groups that fill a step. It is 0 until a step is oversampled.
+        # How many groups with both correct and wrong responses a rollout step needs. It stays 0
+        # until a step generates for extra prompts (`oversample`).
         self._num_needed = 0
-        # Decayed counts of the mixed groups and of all groups. The initial values make the first
-        # step expect half of the groups to be mixed.
+        # Decayed counts of the mixed groups (with both correct and wrong responses) and of all
+        # groups. The initial values make the first step expect half of the groups to be mixed.
         self._num_mixed = 1.0
         self._num_observed = 2.0
 
@@ -80,7 +81,9 @@ class Dynamic(Uniform):
         return super().bounds(prompts, total)
 
     def num_spare_prompts(self, num_prompts: int) -> int:
-        """Returns how many extra prompts are likely to give `num_prompts` mixed groups in all.
+        """Returns how many extra prompts to try, so that `num_prompts` groups are likely usable.
+
+        A group is usable if it is mixed, with both correct and wrong responses.
 
         The number of prompts that this takes has a negative binomial distribution. A step uses its
         mean plus one standard deviation.
@@ -246,8 +249,8 @@ class ReinforceAda(Sampler):
             return correct > 0
         return min(correct, wrong) >= self.group_size // 2
 
-    # Every prompt keeps some responses, so `default_hooks` keeps this override from counting as a
-    # filter on prompts.
+    # `@default_hooks` tells rlzoo that this override does not filter out prompts: every prompt
+    # keeps some responses.
     @default_hooks
     def keep(self, rollouts: Rollouts) -> Tensor:
         return balanced_subset(successes(rollouts), rollouts.group_ids, self.group_size)

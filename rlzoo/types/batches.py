@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-# The name of a [4, Q] tensor with a microbatch's `Sequences`. It exists only if the sequences
-# differ from the rows.
+# The name of a [4, Q] tensor that locates a microbatch's Q training sequences; see `Sequences`. It
+# exists only if some row does not hold exactly one sequence.
 CUTS = "cuts"
 
 
@@ -31,7 +31,8 @@ class BatchRow(NamedTuple):
     tokens: Mapping[str, Tensor | float] = {}  # name -> [L] float32, or one value for all tokens
     generated: Tensor | None = None  # [L] bool, True on tokens that the policy generated
     media_hash: str = ""  # hash of the prompt's images
-    # The sequences of an episode. Empty if the response simply continues the prompt.
+    # The positions of an episode's separate training sequences. Empty if prompt and response form a
+    # single sequence.
     spans: tuple[Span, ...] = ()
     images: Images | None = None  # the prompt's images
 
@@ -67,7 +68,7 @@ class BatchRow(NamedTuple):
 
 
 class Sequences(NamedTuple):
-    """The positions of the Q sequences in a microbatch. Each field is [Q] int64."""
+    """Where a microbatch's Q training sequences lie in `input_ids`. Each field is [Q] int64."""
 
     # The index of each sequence's first token in the flattened `input_ids`, ascending.
     starts: Tensor
@@ -91,7 +92,7 @@ class Credit(NamedTuple):
 
 
 class NoSuchScore(UserError, AttributeError):
-    """An algorithm reads a score that it does not declare or that nothing computes."""
+    """Raised if an algorithm reads a per-token value that is undeclared or never computed."""
 
 
 class DeclaredScores(dict[str, list["Tensor"]]):
@@ -148,7 +149,8 @@ class RolloutBatch:
 
     rewards: Tensor
     correct: Tensor
-    # These three exist only if the algorithm declares them in `scores`.
+    # `old_logprobs`, `ref_logprobs` and `entropy` exist only if the algorithm lists them in its
+    # attribute `scores`.
     old_logprobs: Tensor
     ref_logprobs: Tensor
     entropy: Tensor
@@ -172,7 +174,8 @@ class RolloutBatch:
     def _explain_missing(self, name: str, reader: FrameType) -> str:
         place = f"{reader.f_code.co_filename}, line {reader.f_lineno}"
         known = [*self.tensors(), "given_mask"]
-        # No spelling hint for log-probs: the names of two models' log-probs always look alike.
+        # Suggest a similar name for a typo, except for names that end in `_logprobs`, since those
+        # always look alike.
         similar = [] if name.endswith("_logprobs") else get_close_matches(name, known, 1, 0.8)
         if similar:
             return f"batch.{name} does not exist ({place}). Did you mean batch.{similar[0]}?"
@@ -194,13 +197,16 @@ class RolloutBatch:
 
     @property
     def given_mask(self) -> Tensor:
-        """[B, T] bool, True on tokens that were given through `from_responses`, and not sampled."""
+        """[B, T] bool, True on tokens that the algorithm supplied instead of sampling them.
+
+        See `from_responses`.
+        """
         given: Tensor | int = vars(self).get("given_tokens", 0)
         return self.response_mask & (given != 0)
 
     @property
     def has_cuts(self) -> bool:
-        """Whether any row of `input_ids` holds something other than exactly one sequence."""
+        """Whether some row of `input_ids` holds several training sequences, or none."""
         return CUTS in vars(self)
 
     def read_sequences(self) -> Sequences:
@@ -260,7 +266,7 @@ class EmptyStepBatch(RolloutBatch):
 
 
 class Update:
-    """One optimizer step: its microbatches on this rank, as many as on every other rank.
+    """The microbatches of one optimizer step on this rank. All ranks have equally many.
 
     Lightning's batch is an update, not a microbatch.
 
@@ -355,7 +361,10 @@ def collate(
 
 
 def cut_rows(rows: Sequence[BatchRow], width: int) -> list[tuple[int, int, int, int]]:
-    """Returns the fields of `Sequences` for each sequence, for rows padded to `width` tokens."""
+    """Locates each training sequence in the rows, which are padded to `width` tokens.
+
+    Returns the fields of `Sequences` for each sequence.
+    """
     table: list[tuple[int, int, int, int]] = []
     first_rows: dict[InputKey, int] = {}
     for i, row in enumerate(rows):
@@ -369,5 +378,5 @@ def cut_rows(rows: Sequence[BatchRow], width: int) -> list[tuple[int, int, int, 
             length = prompt_length + len(sequence.response_ids)
             prompt_row = first_rows.setdefault(sequence.input_key, len(table))
             table.append((start + span.start - prompt_length, length, prompt_length, prompt_row))
-    # Without any sequence, the dummy row of an empty microbatch is read.
+    # If the rows hold no sequence, return a one-token dummy sequence for the forward pass.
     return table or [(0, 1, 1, 0)]

@@ -1,4 +1,4 @@
-"""Parses lists and objects that a cell of a data file holds as text."""
+"""Parses lists and objects that a data file stores as text in one of its columns."""
 
 import ast
 import re

@@ -89,7 +89,10 @@ def unwrap(value: Any, choice: int | None) -> Any:
 
 
 def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
-    """Gives the float tensor `new` the `DiscreteFloats` class of the tensor `old` it replaces."""
+    """Returns `new` as the same `DiscreteFloats` subclass as `old`, the tensor it replaces.
+
+    This applies only if `new` is a float tensor.
+    """
     if isinstance(old, DiscreteFloats) and new.is_floating_point():
         return new.as_subclass(type(old))
     return new

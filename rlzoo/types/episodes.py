@@ -1,4 +1,4 @@
-"""The record of a response that was made with tools or by an agent."""
+"""The statistics of a response that was made with tools or by an agent."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ class Episode(NamedTuple):
     # Why the environment failed, if it did. Such a response does not train.
     failed: str | None = None
     tool_errors: int = 0  # tool calls that raised an exception
-    # How many training sequences the agent's calls were merged into. None without an agent.
+    # How many training sequences the agent's requests to the policy were merged into. None without
+    # an agent.
     sequences: int | None = None
     # The exception that ended an agent, or a game before it was finished.
     error: str | None = None
@@ -24,10 +25,11 @@ class Episode(NamedTuple):
     limit: str | None = None
     retries: int = 0  # requests that the agent's client sent again
     refused_calls: int = 0  # requests from the agent that were answered with an error
-    # Tool calls that were not run, because they came in the last turn of environment.max_turns.
+    # The number of tool calls that were not run, because the episode had reached
+    # `environment.max_turns`.
     skipped_calls: int = 0
 
     @property
     def is_aborted(self) -> bool:
-        """Whether an agent or a game ended without a result, which the policy may have caused."""
+        """Whether an agent or a game ended without a result, possibly by the policy's fault."""
         return self.failed is None and (self.error is not None or self.limit is not None)

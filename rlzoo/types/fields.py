@@ -42,7 +42,7 @@ class Declaration(ABC):
     temporary: bool = False
 
     def of_field(self, name: str) -> Self:
-        """Returns the declaration with the field's name as its default key and column."""
+        """Returns a copy whose storage key and file column default to the field's `name`."""
         default = None if self.temporary else name
         key = default if self.key == OWN_NAME else self.key
         column = default if self.column == OWN_NAME else self.column
@@ -244,7 +244,9 @@ class PerToken(Tensors):
         ]
 
     def pack(self, value: Sequence[Tensor]) -> Tensor:
-        """Concatenates all responses into one tensor, since ranks need 130 us to exchange each."""
+        """Joins all responses into one tensor, since each tensor sent between ranks costs 130
+        us.
+        """
         import torch
 
         return torch.cat([torch.zeros(0, dtype=self.torch_dtype), *value]).to(self.saved_dtype)
@@ -322,7 +324,10 @@ class TuplePerResponse(ObjectPerResponse):
 
 @dataclass(frozen=True)
 class Named(Declaration):
-    """A field that is a dict of values of one kind. Rollout files name them `COLUMN/NAME`."""
+    """A field that is a dict whose values all have the same type.
+
+    Rollout files name their columns `COLUMN/NAME`.
+    """
 
     each: Tensors
 

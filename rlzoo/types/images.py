@@ -1,4 +1,4 @@
-"""Records that describe a prompt's images. `rlzoo.data.vision` loads and processes them."""
+"""Data classes that describe a prompt's images, which `rlzoo.data.vision` loads and processes."""
 
 from __future__ import annotations
 

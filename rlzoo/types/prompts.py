@@ -18,7 +18,8 @@ import xxhash
 from rlzoo.types.cells import parse_literal
 from rlzoo.types.images import Images
 
-# Keys in `Prompt.row`, which is stored with the rollouts.
+# The keys under which `Prompt.row` holds the numeric tolerance and the accepted answers. `row` is
+# stored with the rollouts.
 TOLERANCE = "answer_tolerance"
 ACCEPTED = "any_of_answers"
 SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
@@ -162,11 +163,14 @@ class Prompt:
 
     @property
     def text_key(self) -> int:
-        """A 64-bit hash of the question and its images, by which test questions are found in the
-        training data. Unlike `row_key`, it ignores a system prompt, tools and other columns."""
+        """A 64-bit hash of the question and its images, to find test questions in training data.
+
+        Unlike `row_key`, it ignores a system prompt, tools and other columns.
+        """
         question = self.question
         if self.turns and not self.is_text and self.turns[0].get("role") == "system":
-            # The text of a chat names the role of each message, unless there is only one.
+            # Strip the system message from the question's text. In that text, each message of a
+            # chat begins with its role, unless there is only one message.
             system = f"system: {str(self.turns[0].get('content')).strip()}\n\n"
             question = question.removeprefix(system)
             if len(self.turns) == 2:

@@ -1,16 +1,18 @@
-"""What one response adds to the counts of a rollout step."""
+"""One response's contribution to a rollout step's diagnostic counts, such as reward failures."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
 
 class ResponseCounts(NamedTuple):
-    """One pilot response's part of the counters of `Rollouts`.
+    """One response's contribution to the diagnostic counters of `Rollouts`.
+
+    It is kept for pilots, the trial responses that estimate a prompt's difficulty.
 
     These are `num_near_ties`, `num_unparsed_references` and `failed`.
     """
 
     near_ties: int = 0
     has_unparsed_reference: bool = False
-    # The reward parts that failed on the response, except those that score whole groups.
+    # The reward functions that failed on the response, except those that score whole groups.
     failed_parts: Sequence[str] = ()

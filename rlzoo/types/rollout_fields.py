@@ -1,4 +1,7 @@
-"""All fields of `Rollouts`, each with its declaration (`rlzoo.types.fields`)."""
+"""All fields of `Rollouts`, each annotated with how it is sliced, joined and saved.
+
+`rlzoo.types.fields` defines these declarations.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class RolloutFields:
-    """The fields of `Rollouts`, and the operations that need only the fields' declarations."""
+    """The fields of `Rollouts`, and generic operations on all of them, such as slicing."""
 
     prompts: Annotated[list[Prompt], PerStep()]  # P distinct prompts
     # [N] index into prompts
@@ -49,7 +52,8 @@ class RolloutFields:
     rewards: Annotated[  # [N]
         Tensor, PerResponse("float32", saved_as="float64", key="reward", column="reward")
     ]
-    # [N] values of rlzoo.rewards.base.Verdict
+    # [N] whether each response is correct, wrong or unverifiable, as values of
+    # rlzoo.rewards.base.Verdict.
     verdicts: Annotated[Tensor, PerResponse("int8", key="verdict", column=None)]
     # How many optimizer steps the weights had taken when they generated these responses.
     policy_version: Annotated[int, PerStep(key="policy_version", column="policy_version")]
@@ -62,10 +66,11 @@ class RolloutFields:
     # The data sets of a mixture whose reward gives only a score, without calling it correct or
     # wrong.
     sources_without_verdicts: Annotated[frozenset[str | None], StepSet()] = frozenset()
-    # How many sampled tokens were so close to a tie that rounding errors could change the choice.
+    # How many tokens were sampled in a near tie with another token, so that rounding errors could
+    # have changed the choice.
     num_near_ties: Annotated[int, StepTotal()] = 0
-    # For each reward part, the number of responses on which it raised, timed out or returned an
-    # invalid value. These get no reward from that part.
+    # For each reward function, the number of responses on which it raised, timed out or returned an
+    # invalid value. These responses get no reward from that function.
     failed: Annotated[Mapping[str, int], StepTotal()] = field(default_factory=dict)
     # The number of responses whose reference answer cannot be parsed.
     num_unparsed_references: Annotated[int, StepTotal()] = 0
@@ -76,9 +81,9 @@ class RolloutFields:
     # Whether the responses were read from a file instead of generated.
     replayed: Annotated[bool, PerStep()] = False
     lag: Annotated[int, PerStep()] = 0  # optimizer steps between generation and training
-    # N x [L] the age of each token: the optimizer steps between the weights that sampled it and
-    # `policy_version`. It is set with `max_staleness`, partial rollouts, stored responses or older
-    # pilot responses.
+    # N x [L] the age of each token: how many optimizer steps before `policy_version` it was
+    # sampled. It is set only where tokens can be stale: with `max_staleness`, partial rollouts,
+    # experience replay, or older pilots (responses that estimated a prompt's difficulty).
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
     # Whether no earlier rollout step had responses to train on
     follows_empty_steps: Annotated[bool, PerStep()] = False
@@ -86,14 +91,15 @@ class RolloutFields:
     answers: Annotated[
         Sequence[str | None], ObjectPerResponse(str, key="answer", column="answer_read")
     ] = ()
-    # N x [L] False on tokens that the policy read but did not generate: tool replies with the chat
-    # template around them, and a given prefix. None if all tokens were generated.
+    # N x [L] True on tokens that the policy generated. False on tool replies, the chat template
+    # around them, and a prefix that the algorithm supplied. None if all tokens were generated.
     generated: Annotated[list[Tensor] | None, PerToken("bool", fill=True, in_batch=False)] = None
     # [N] statistics of each response's tool use, if any.
     episodes: Annotated[
         Sequence[Episode | None], ObjectPerResponse(Episode, key="episode", column=None)
     ] = ()
-    # The unweighted scores, [N], of each reward part. NaN where the part does not apply.
+    # The unweighted scores, [N], of each reward function by name. NaN where the function does not
+    # apply.
     parts: Annotated[
         Mapping[str, Tensor], Named(PerResponse("float32", fill=nan), column="reward")
     ] = field(default_factory=dict)
@@ -119,14 +125,17 @@ class RolloutFields:
         dict[str, list[Tensor]],
         Named(PerTokenOrResponse("float32", fill=None), key=None, column=None),
     ] = field(default_factory=dict)
-    # [N] True on responses that were stored in an earlier step. None if there are none.
+    # [N] True on responses that come from an earlier step, through experience replay. None if there
+    # are none.
     stored_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column=None)] = None
-    # This step's responses together with the stored ones, if any were stored; set by
+    # This step's responses together with those from experience replay, if there are any; set by
     # `prepare_updates`.
     with_stored: Annotated[Self | None, PerStep(temporary=True)] = None
-    # [N] each episode's calls to the policy, in order. None for a single-turn response.
+    # [N] the turns of each episode, in order, one for each time that the policy answered. None for
+    # a single-turn response.
     turns: Annotated[Sequence[tuple[Turn, ...] | None], TuplePerResponse(Turn)] = ()
-    # [N] the data needed to score a group again. None if no reward part compares responses.
+    # [N] the data needed to score each response again when its group changes. None if no reward
+    # function compares responses.
     score_records: Annotated[
         Sequence[ScoreRecord | None],
         ObjectPerResponse(ScoreRecord, key="score_record", column=None),
@@ -136,13 +145,14 @@ class RolloutFields:
     ungraded_mask: Annotated[
         Tensor | None, PerResponse("bool", key="ungraded", column="ungraded")
     ] = None
-    # [N] the counters of each pilot response, which are added to the rollout step that trains on
-    # it. None for other responses.
+    # [N] the diagnostic counts of each pilot (a trial response that estimates a prompt's
+    # difficulty). They are added to the totals of the rollout step that trains on the pilot. None
+    # for other responses.
     pilot_counts: Annotated[
         Sequence[ResponseCounts | None], ObjectPerResponse(ResponseCounts, key=None, column=None)
     ] = ()
-    # The data that a replay needs to repeat the step (`rlzoo.loop.replay`); set by
-    # `prepare_updates`.
+    # The data needed to repeat this step's training from its recorded rollouts
+    # (`rlzoo.loop.replay`); set by `prepare_updates`.
     training_record: Annotated[dict[str, Any] | None, PerStep(temporary=True)] = None
     # [N] the result of the algorithm's `shape_rewards`, unless that leaves the rewards as they are
     shaped_rewards: Annotated[Tensor | None, PerResponse("float32", temporary=True)] = None
@@ -150,27 +160,30 @@ class RolloutFields:
     # The remaining fields are for algorithms with the hook `extend_rollouts`.
     # [N] True on responses that the hook added. None if there are none.
     added_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column="added")] = None
-    # N x [L] True on tokens that were given through `from_responses`, and not sampled.
+    # N x [L] True on tokens that the algorithm supplied through `from_responses`, instead of
+    # sampling them.
     given_tokens: Annotated[list[Tensor] | None, PerToken("bool")] = None
-    # N x [L] True on given tokens that came without log-probs. Their `engine_logprobs` are 0.
+    # N x [L] True on tokens that the algorithm supplied without log-probs. Their `engine_logprobs`
+    # are 0.
     lacks_logprobs: Annotated[list[Tensor] | None, PerToken("bool")] = None
-    # [N] a number that identifies each response in the run, however the hook slices and joins them.
+    # [N] a number that identifies each response in the run, however `extend_rollouts` slices and
+    # joins the rollouts.
     serial_numbers: Annotated[
         Tensor | None, PerResponse("int64", fill=-1, key=None, column=None)
     ] = None
-    # [N] True if the hook set the reward, which is then kept when the group is scored again. None
-    # if no reward part compares responses.
+    # [N] True if `extend_rollouts` set the response's reward. Such a reward is kept when the group
+    # is scored again. None if no reward function compares responses.
     has_assigned_reward: Annotated[Tensor | None, PerResponse("bool", column=None)] = None
-    # The names of the entries that the hook added to `scores`.
+    # The names of the entries that `extend_rollouts` added to `scores`.
     attached: Annotated[frozenset[str], StepSet()] = frozenset()
-    # The rollouts as they were before the hook ran; see `without_added`.
+    # The rollouts as they were before `extend_rollouts` ran; see `without_added`.
     before_extension: Annotated[Self | None, PerStep(temporary=True)] = None
 
     def __post_init__(self) -> None:
         for name, declared in FIELDS.items():
             if not isinstance(declared, ObjectPerResponse):
                 continue
-            # A list of only None is rebuilt, since `dataclasses.replace` may have changed the
+            # Resize a list that holds only None, since `dataclasses.replace` may have changed the
             # number of responses.
             if all(x is None for x in getattr(self, name) or ()):
                 setattr(self, name, [None] * len(self))

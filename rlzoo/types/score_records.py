@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 
 class ScoreRecord(NamedTuple):
-    """A response's text, with its scores from the reward parts that score single responses.
+    """A response's text, with its scores from the reward functions that score it alone.
 
     A group can then be scored again when it grows, without calling those parts again. It has only
     types that a checkpoint can hold.
@@ -16,19 +16,22 @@ class ScoreRecord(NamedTuple):
     messages: list[dict[str, Any]] | None = None
     # Those messages rendered as one text.
     transcript: str | None = None
-    # The unweighted scores by the name of their column. NaN means no score.
+    # The unweighted score from each reward function, by its column name. NaN means no score.
     scores: Mapping[str, float] = {}
-    verdict: int = 0  # a value of `rlzoo.rewards.base.Verdict`
-    # Which reward part gave the verdict, as an index among the parts that can decide it.
+    # Whether the response is correct, wrong or unverifiable, as a value of
+    # `rlzoo.rewards.base.Verdict`.
+    verdict: int = 0
+    # Which reward function decided whether the response is correct, as an index among the functions
+    # that can decide this.
     decider: float = float("inf")
-    # False if the reward gives only a score, and no verdict.
+    # False if the reward gives only a score, and does not mark the response as correct or wrong.
     is_judged: bool = True
     answer: str | None = None
-    # Whether a reward part has excluded the response, whatever its verdict is.
+    # Whether a reward function has excluded the response from training, even if it is correct.
     is_excluded: bool = False
     # Whether the episode failed, in which case the response has no reward.
     has_failed_episode: bool = False
     # The size of the response's group when it was last scored; 0 if it has not been scored yet.
     group_size: int = 0
-    # The reward parts that failed on the response when its group was last scored.
+    # The reward functions that failed on the response when its group was last scored.
     failed_parts: Sequence[str] = ()

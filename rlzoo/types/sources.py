@@ -1,4 +1,4 @@
-"""`Source`, a data set in a mixture, and the names and weights of sources (docs/data.md)."""
+"""`Source`, one data set in a mixture, and helpers for names and weights (docs/data.md)."""
 
 import math
 import numbers
@@ -49,7 +49,8 @@ class Source:
     def __init__(
         self,
         data: Any,
-        # No bounds here: `checked_weight` checks them, so that the error can name the source.
+        # The annotation has no bounds: `checked_weight` checks the weight instead, so that its
+        # error can name the data set.
         weight: SupportsFloat | None = None,
         *,
         reward: Any = None,
@@ -180,7 +181,7 @@ def default_names(paths: Sequence[str | None]) -> list[str]:
 
 
 def source_key(name: str) -> str:
-    """Turns a source's name into a valid part of a dotted setting, as in data.sources.KEY."""
+    """Converts a data set's name to a valid KEY for settings such as `data.sources.KEY`."""
     key = re.sub(r"[^A-Za-z0-9_-]+", "_", name).strip("_-")
     return key if key[:1].isalpha() else f"source_{key}".rstrip("_")
 
@@ -198,7 +199,11 @@ def source_keys(names: Iterable[str]) -> dict[str, str]:
 
 @contextmanager
 def naming_source(name: str | None) -> Iterator[None]:
-    """Prefixes a UserError with the source's name, and makes its settings point to that source."""
+    """Rewrites a UserError raised in the block, so that it names one data set of a mixture.
+
+    The message gets the source's name as a prefix, and the settings that it names point to that
+    source.
+    """
     try:
         yield
     except UserError as error:

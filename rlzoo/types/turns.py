@@ -1,4 +1,4 @@
-"""The calls of the policy in an episode, and the sequences that they form.
+"""The turns of an episode (one per answer of the policy), and their training sequences.
 
 An episode is one response. Its tokens hold all its sequences, one after the other:
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Turn(NamedTuple):
-    """One call of the policy in an episode. Positions count the tokens of the response.
+    """One answer of the policy in an episode, located by token positions in the response.
 
     The call sampled `[start:stop]`. It read `[context:start]` and nothing else; with
     `context=None` it read the prompt and `[0:start]`. Turns with equal `context` form one sequence.
@@ -32,14 +32,14 @@ class Turn(NamedTuple):
     start: int
     stop: int
     context: int | None = None
-    # The reward of this call alone. The episode's reward includes it.
+    # The reward for this turn alone. The episode's reward includes it.
     reward: float | None = None
-    # The environment's state when the call began.
+    # The environment's state when the turn began.
     state: str | None = None
 
 
 class Span(NamedTuple):
-    """One sequence of an episode. Positions count the tokens of the response.
+    """One training sequence of an episode, located by token positions in the response.
 
     It has `[context:start]` as its prompt, or the episode's prompt if `context` is None, and
     `[start:stop]` as its response.
@@ -51,11 +51,12 @@ class Span(NamedTuple):
 
 
 def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
-    """Returns the sequences of a response of `size` tokens, in the order of their tokens.
+    """Splits an episode's response of `size` tokens into its training sequences, in order.
 
     The result is () if all tokens simply continue the prompt.
     """
-    # Maps the position of each context to the start of the first turn that reads it.
+    # A turn's `context` is the position at which its input begins. This maps each such position to
+    # the start of the first turn that has it.
     starts: dict[int, int] = {}
     for turn in turns or ():
         if turn.context is not None:

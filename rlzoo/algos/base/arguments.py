@@ -95,7 +95,7 @@ def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_factory(algorithm: type, name: str, factory: object) -> None:
-    """Raises a UserError if an optimizer's or schedule's `partial` has a number out of bounds.
+    """Raises a UserError if an optimizer's or scheduler's `partial` has an out-of-range setting.
 
     Other libraries accept more than torch does. Adafactor accepts None for `lr` and a pair for
     `eps`, and the schedules of transformers accept a float as their number of steps.
@@ -127,7 +127,7 @@ def is_unsaved(value: object) -> bool:
 
 
 def running_arguments(algorithm: object) -> dict[str, Any]:
-    """Returns the arguments, including defaults, of the constructors that are running now."""
+    """Returns the arguments, with defaults, of the algorithm's `__init__` calls in progress."""
     values = introspection.running_arguments(algorithm)
     introspection.record_arguments(algorithm, values)
     parameters = constructor_signature(type(algorithm)).parameters
@@ -162,7 +162,9 @@ def plain_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def policy_by_name(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Expresses `policy=partial(load_policy, ...)` as plain `policy`, `lora` and `quantization`.
+    """Converts `policy=partial(load_policy, ...)` to arguments that a checkpoint can store.
+
+    These arguments are `policy`, `lora` and `quantization`.
 
     Returns an empty dictionary if these arguments cannot describe the same model.
     """

@@ -1,4 +1,4 @@
-"""Resolves `tis_cap=auto`, and warns if a loss ignores the importance weights."""
+"""Chooses the cap on importance weights for `tis_cap=auto`; warns if a loss ignores the weights."""
 
 from collections.abc import Callable
 
@@ -26,7 +26,7 @@ def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
 
 
 def resolve_auto_cap(algo: ScoringAlgorithm, engine_dtype: str, prefetches: bool) -> str | None:
-    """Sets `algo.tis_cap` if it is "auto" and the run needs importance weights.
+    """Turns on capped importance weights if `algo.tis_cap` is "auto" and the run needs them.
 
     Returns a line for the log that gives the reason, or None if nothing changed.
 

@@ -1,4 +1,4 @@
-"""Counts the forward and backward passes that an algorithm's hooks add to rlzoo's own."""
+"""Counts the extra forward and backward passes that an algorithm runs in its hooks."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -19,9 +19,11 @@ class ExtraPasses:
     """
 
     def __init__(self) -> None:
-        # This rank's token counts since the last `record`, keyed by their column of `ledger.csv`.
+        # This rank's token counts since the last call of `record`. The keys are columns of the
+        # run's cost log, `ledger.csv`.
         self.counts = Counter[str]()
-        # For each open `counting` block, the number of planned passes that have not run yet.
+        # One entry for each active `with counting(...)` block: how many more forward passes in the
+        # block are part of normal training, and so are not counted as extra.
         self._num_planned: list[float] = []
 
     @contextmanager

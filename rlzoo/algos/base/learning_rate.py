@@ -18,7 +18,7 @@ from rlzoo.utils.overriding import overrides
 from rlzoo.utils.values import LearningRate
 
 # A subclass that overrides one of these hooks may set learning rates itself, or expect a number in
-# `hparams.lr`. So its default rate is never "auto".
+# `hparams.lr`. So the learning rate of such a subclass never defaults to "auto".
 RATE_HOOKS = ("configure_optimizers", "parameter_groups", "optimizer_step", "lr_scheduler_step")
 
 
@@ -81,7 +81,7 @@ class LRChoice:
 
     @property
     def is_default(self) -> bool:
-        """Whether the algorithm uses the default, since no `lr` or `optimizer` was given."""
+        """Whether the learning rate is the default, as no `lr` or `optimizer` was given."""
         return self.algo.optimizer_factory is self.default_factory
 
     @property
@@ -108,7 +108,10 @@ class LRChoice:
         return default_lr(num_parameters if may_adapt else None, self.has_lora, declared)
 
     def fix(self, lr: LearningRate) -> None:
-        """Replaces the provisional learning rate with `lr`, for this fit and all later ones."""
+        """Makes `lr` the final default learning rate, for this fit and all later ones.
+
+        It replaces the provisional rate that was chosen before the model's size was known.
+        """
         factory = cast(Callable[..., Optimizer], self.algo.optimizer_factory)
         self.use(partial(factory, lr=lr), previous=self.configured)
         self.default_factory = self.algo.optimizer_factory

@@ -38,8 +38,8 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         is_last = index == len(update.microbatches) - 1
         algo.mismatch.compare_batch(algo, on_policy, update, is_last)
         batch = on_policy if "old_logprobs" in algo.logprob_passes.read_scores else batch
-    # Checking for an entropy term without gradient is slow, so only the first microbatch of each
-    # rollout step is checked.
+    # The check that warns if the loss uses an entropy without gradient is slow. So it runs only on
+    # the first microbatch of each rollout step.
     is_first = update.index == 0 and index == 0
     compute_loss = partial(
         loss_with_entropy_check if is_first else checked_loss, algo, scores, batch
@@ -82,7 +82,10 @@ def loss_with_entropy_check(
 
 @honors_override("correct_off_policy")
 def corrected_batch(algo: TrainedAlgorithm, batch: RolloutBatch, logprobs: Tensor) -> RolloutBatch:
-    """Applies `correct_off_policy` with the algorithm's settings for this rollout step."""
+    """Corrects a microbatch for off-policy sampling, with this rollout step's settings.
+
+    See `correct_off_policy`.
+    """
     return correct_off_policy(
         batch,
         logprobs,

@@ -93,7 +93,7 @@ def find_loop(trainer: lightning.Trainer) -> TrainingLoop | None:
 
 
 def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..., None]:
-    """Wraps a hook so that a `trainer.should_stop` set in it waits for the rollout step's end.
+    """Wraps a hook so that setting `trainer.should_stop` stops only after the rollout step.
 
     A callback cannot do this: Lightning calls none between the algorithm's hook and its own check
     of the flag.
@@ -196,8 +196,8 @@ class PolicyModule(lightning.LightningModule):
         # Models that do not train, by name, such as the KL reference "ref".
         self.frozen = FrozenModels()
         self.is_built = False
-        # True from the start of a Trainer's run until the models are built. In that time, reading
-        # `self.policy` builds them.
+        # True from the start of a Trainer's run until the models are built. While it is True,
+        # accessing `self.policy` builds the models on demand.
         self._may_build_early = False
         # The floating-point buffers as they were before a strategy converted their dtype.
         self.float_buffers: dict[str, Tensor] = {}
@@ -274,13 +274,15 @@ class PolicyModule(lightning.LightningModule):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         upgrade_checkpoint(checkpoint)
-        # There is no Trainer under `load_from_checkpoint`, which starts the automatic rate anew.
+        # Restore the state of `lr="auto"` only when a Trainer resumes. Under `load_from_checkpoint`
+        # there is no Trainer, and the search for the learning rate starts again.
         if self.auto_lr is not None and self._trainer is not None:
             self.auto_lr = AutoLR(**checkpoint.get("auto_lr", {}))
         self.policy_origin = checkpoint[ORIGIN]
         if self.is_built and self._trainer is not None:
             self.fuses_bfloat16_norms = checkpoint["fuses_bfloat16_norms"]
-            # DeepSpeed and FSDP restore a checkpoint after `on_fit_start`.
+            # DeepSpeed and FSDP restore a checkpoint after `on_fit_start` has set up the
+            # normalization layers, so the checkpoint's choice of kernel is applied here.
             self._switch_bfloat16_norms()
         saved = checkpoint.get(QUANTIZATION, {}).get("type")
         if self.is_built and saved != quantization_of(self):
@@ -356,12 +358,14 @@ class PolicyModule(lightning.LightningModule):
             self.policy_source.require_images()
         if not self.is_built:
             self._build_and_restore()
-        # Checked here because the policy may have been built before the data module was known.
+        # Check here that the policy accepts images, since the policy may have been built before the
+        # data module was known.
         if self.policy_source.reads_images:
             expect_images(self.policy, "The policy")
         self._allow_unused_towers()
         choice = self.lr_choice
-        # The default rate may be "auto", which only rlzoo's training loop can adjust.
+        # Choose the final default learning rate only if rlzoo's training loop is in use. The
+        # default may be "auto", which only that loop can adjust.
         if self.loop is not None and choice.is_default and not choice.is_fixed:
             choice.fix(choice.default(count_base_parameters(self.policy), choice.declared))
 
@@ -395,7 +399,7 @@ class PolicyModule(lightning.LightningModule):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            """Builds the models early for a `setup` hook that reads `policy`."""
+            """Builds the models on demand if a `setup` hook reads `policy` before it exists."""
             if name == "policy" and vars(self).get("_may_build_early"):
                 self._build_early()
             return super().__getattr__(name)
@@ -450,7 +454,8 @@ class PolicyModule(lightning.LightningModule):
             model.to(self.device)  # type: ignore[arg-type]
         self._switch_bfloat16_norms()
         if self.device.type == "cpu" and is_wide(self.policy):
-            # `configure_callbacks` registers this cleanup too, but a subclass may have replaced it.
+            # Register the cleanup for the end of the run again, in case a subclass has overridden
+            # `configure_callbacks`, which normally registers it.
             release_at_end(self.trainer)
             limit_kernel_caches()
             keep_freed_memory()

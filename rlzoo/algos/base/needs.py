@@ -61,7 +61,7 @@ def ignores(*names: str, unless: Needs | None = None) -> Callable[[Method], Meth
 
 
 def declared_needs(algorithm: type) -> dict[str, Needs | None]:
-    """Returns the `Needs` of a class's arguments by name; None if an argument is always ignored."""
+    """Maps each argument to the setting that it `Needs`, or to None if it is always ignored."""
     needs: dict[str, Needs | None] = {}
     for cls in reversed(algorithm.__mro__[:-1]):
         if inspect.isfunction(vars(cls).get("__init__")):
@@ -72,7 +72,9 @@ def declared_needs(algorithm: type) -> dict[str, Needs | None]:
 
 
 def hooks_in_use(algorithm: type) -> Iterator[object]:
-    """Yields the `compute_advantages` and `policy_loss` whose `ignores` marks apply to a class.
+    """Yields the methods whose `@ignores(...)` decorators apply to an algorithm class.
+
+    Only `compute_advantages` and `policy_loss` can have this decorator.
 
     `compute_advantages` is left out if a subclass of the class that defines it overrides the loss.
     """
@@ -87,7 +89,8 @@ def warn_of_unmet_needs(algo: Any) -> None:
     """Warns of each argument that has no effect. Call it while the algorithm's constructor runs."""
     arguments: dict[str, Any] = {}
     for _, named in running_calls(algo):
-        # The innermost constructor wins: a base class sees the value that a subclass passed on.
+        # If several constructors have the same argument, the base class's value wins, since that is
+        # the value that the subclass passed on.
         arguments = named | arguments
     class_name = type(algo).__name__
     problems = {}
@@ -103,7 +106,7 @@ def warn_of_unmet_needs(algo: Any) -> None:
 
 
 def warn_if_set(algorithm: type, values: Mapping[str, Any], problems: Mapping[str, str]) -> None:
-    """Warns of each argument in `problems` that is set to neither None (off) nor its default.
+    """Warns that the arguments in `problems` have no effect, unless they are None or default.
 
     Args:
         problems: maps each argument's name to the text that follows "has no effect with".

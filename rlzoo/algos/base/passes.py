@@ -1,4 +1,4 @@
-"""Decides which responses of a rollout step need a forward pass, and for which scores."""
+"""Plans the forward passes that compute per-token values such as old log-probs before training."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ LOSS_METHODS = (
     *("microbatch_loss", "correct_off_policy"),
 )
 SCORE_METHODS = ("policy_scores", "score_batch")
-# If `tis_cap` is None, this cap applies in rollout steps with tokens sampled by older weights.
+# The cap on importance weights in rollout steps that contain tokens sampled by older weights. It
+# applies only if the user's `tis_cap` is None.
 OLD_TOKENS_CAP = 2.0
 
 
@@ -86,13 +87,13 @@ class LogprobPasses:
 
     @property
     def read_scores(self) -> tuple[str, ...]:
-        """The names of all per-token scores that the loss or the advantages read."""
+        """The names of the per-token values (e.g. old log-probs) that loss or advantages use."""
         old = () if self.tis_cap is None else ("old_logprobs",)
         return tuple(dict.fromkeys((*self.algo.scores, *self.algo.credit_scores, *old)))
 
     @property
     def advantages_need_scores(self) -> bool:
-        """Whether the advantages depend on per-token scores, which must then be computed first."""
+        """Whether per-token values, such as log-probs, are needed to compute the advantages."""
         return bool(self.algo.credit_scores or kl_in_reward(self.algo))
 
     @property
@@ -117,7 +118,7 @@ class LogprobPasses:
         return "old_logprobs" in self.read_scores and updates_per_step(self.algo) > 1
 
     def unscored_updates(self, first: bool) -> int:
-        """Returns how many updates reuse their training pass's log-probs as old log-probs.
+        """Returns how many updates take their old log-probs from their own forward pass.
 
         These are the first updates of the rollout step: all of them, none, or only the first one if
         no other score is read.
@@ -135,7 +136,7 @@ class LogprobPasses:
         return not is_packed(self.algo.policy)
 
     def first_undeclared(self, methods: Sequence[str]) -> str | None:
-        """Returns the first of the algorithm's `methods` not marked `token_level`, or None."""
+        """Returns the first of the algorithm's `methods` without `@token_level`, or None."""
         return next((x for x in methods if not hasattr(getattr(self.algo, x), "token_level")), None)
 
     def training_cuts(self, rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Cuts:
@@ -182,7 +183,7 @@ class LogprobPasses:
     def counting_extra(
         self, batch: RolloutBatch | None = None, num_planned: float = 0
     ) -> AbstractContextManager[None]:
-        """Returns a context that counts the model calls after the first `num_planned` as extra.
+        """Returns a context that counts the cost of all but the first `num_planned` model calls.
 
         Nothing is counted for an empty microbatch. Teachers count their passes themselves.
         """
@@ -200,7 +201,10 @@ class LogprobPasses:
     def named_scores(
         self, batch: RolloutBatch, names: Sequence[str], may_lack: bool = False
     ) -> dict[str, Tensor]:
-        """Computes the scores in `names` for a microbatch, each [B, T]; see `select_scores`."""
+        """Computes the [B, T] per-token values in `names`, such as log-probs, for a microbatch.
+
+        See `select_scores`.
+        """
         algo = self.algo
         counting = self.counting_extra(batch, algo.frozen.passes(names))
         with counting, self.logging_for(batch), algo.trainer.precision_plugin.forward_context():
@@ -210,7 +214,7 @@ class LogprobPasses:
             return select_scores(names, scores, lambda: self.forward_scores(batch), may_lack)
 
     def with_update_scores(self, rollouts: Rollouts, index: int) -> Rollouts:
-        """Returns a copy of the rollouts with only the scores that update `index` reads."""
+        """Copies the rollouts, keeping only the entries of `scores` that update `index` uses."""
         names = {*self.read_scores, *rollouts.attached}
         if index < self.unscored_updates(rollouts.is_first):
             names.discard("old_logprobs")
@@ -239,7 +243,7 @@ class LogprobPasses:
     def groups_to_score(
         self, rollouts: Rollouts, groups: Sequence[Sequence[int]], credit: Credit
     ) -> Sequence[Sequence[int]]:
-        """Returns the groups that need a scoring pass, once the advantages are known."""
+        """Returns the groups that need a no-grad forward pass, given their advantages."""
         if rollouts.is_first:
             return groups
         algo = self.algo

@@ -273,8 +273,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.entropy_coef = entropy_coef
         self.entropy_gradient = self.entropy_gradient or entropy_coef > 0
         self.old_logprobs = old_logprobs
-        # With "auto", the loop sets the cap later if the run needs importance weights; see
-        # `rlzoo.algos.base.correction`.
+        # The cap on importance weights. With "auto", it starts as None, and the training loop sets
+        # it if the run needs importance weights; see `rlzoo.algos.base.correction`.
         self.tis_cap = None if tis_cap == "auto" else tis_cap
         self.has_auto_tis_cap = tis_cap == "auto"
         self.tis_min = tis_min
@@ -288,8 +288,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             "max_response_tokens": max_response_tokens,
             "pad_token_id": pad_token_id,
         }
-        # Arguments left at None get placeholder values below, until
-        # `rlzoo.config.assembly.connection` copies the data module's values.
+        # The names of the arguments that were left at None and so come from the data module. They
+        # hold placeholder values until `rlzoo.config.assembly.connection` copies the real ones.
         self.from_data = {name for name, value in of_data.items() if value is None}
         self.temperature = 1.0 if temperature is None else temperature
         self.max_response_tokens = 128 if max_response_tokens is None else max_response_tokens
@@ -337,7 +337,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return overrides(self, "extend_rollouts")
 
     def estimate_added(self) -> AddedResponses | None:
-        """Estimates the most that `extend_rollouts` generates per response, for `plan=`.
+        """Estimates how many responses `extend_rollouts` adds per original response, at most.
+
+        `plan=` uses this estimate.
 
         Returns a `rlzoo.logs.limits.AddedResponses`, or None if the amount is unknown.
         """
@@ -486,7 +488,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     @token_level
     def score_batch(self, batch: RolloutBatch) -> dict[str, Tensor]:
-        """Computes custom scores of a microbatch: [B, T] tensors by name. The default is none.
+        """Computes custom per-token values of a microbatch, each [B, T]; none by default.
+
+        Returns the tensors by name.
 
         Called without gradient, before the updates of a rollout step. rlzoo keeps the scores that
         are named in `scores` or `credit_scores`.
@@ -494,7 +498,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return {}
 
     def add_scores(self, rollouts: Rollouts) -> None:
-        """Adds scores that need more input than the prompt and response. The default adds none.
+        """Adds per-token values that need more input than the prompt and response.
+
+        The default adds none.
 
         Compute them with `self.logprobs`, as OPSD does with a hint in the prompt, and store N
         tensors [L] in `rollouts.scores[name]`. Called once per rollout step, after the declared
@@ -533,7 +539,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return classes[: classes.index(PolicyAlgorithm)]
 
     def _default_smallest_group(self, size: int) -> None:
-        """Sets `smallest_group`, unless a subclass has declared or already set it."""
+        """Sets the minimum group size, `smallest_group`, unless a subclass has set it."""
         if not any("smallest_group" in vars(owner) for owner in (self, *self._subclasses())):
             self.smallest_group = size
 

@@ -149,7 +149,7 @@ def save_algorithm(
 
 
 def is_first_process() -> bool:
-    """Returns whether this is rank 0. Before a fit, the launcher's environment decides."""
+    """Returns whether this is rank 0, judging by environment variables before a fit starts."""
     rank, size = world()
     if size == 1:
         rank = vars(rank_zero_only)["rank"]

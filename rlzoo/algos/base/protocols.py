@@ -82,7 +82,7 @@ class ScoringAlgorithm(TrainedModule, Described, Protocol):
 
 
 class Student(Protocol):
-    """An algorithm that compares its token distributions with a teacher's.
+    """A distillation algorithm: it compares its token distributions with a teacher's.
 
     `rlzoo.algos.distillation.Distillation` implements it.
     """

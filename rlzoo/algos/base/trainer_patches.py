@@ -54,8 +54,8 @@ def run_with_checkpointing(
     # Wrapped because no hook runs after the last `on_save_checkpoint`, and sharded strategies
     # bypass CheckpointIO.
     wrap_method(connector, "dump_checkpoint", dump_checkpoint, trainer, preparer)
-    # Wrapped because no hook runs before a checkpoint is read, and the ranks must first agree on
-    # which one to read.
+    # Wrapped because the ranks must agree on which checkpoint to resume from, and Lightning has no
+    # hook that runs before the checkpoint is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     return run(*args, **kwargs)
 
@@ -83,13 +83,14 @@ def meet_before_collectives(trainer: Trainer) -> None:
     collectives come after the last hook of rlzoo's loop, so no hook can do the exchange.
     """
     epoch_loop = trainer.fit_loop.epoch_loop
-    # `advance` broadcasts whether SIGTERM was received.
+    # Exchange errors before `advance`, which broadcasts whether SIGTERM was received.
     wrap_method(epoch_loop, "advance", call_unless_others_failed)
-    # `val_loop.run` sets up the validation data loader.
+    # Exchange errors before `val_loop.run`, which sets up the validation data loader.
     wrap_method(epoch_loop.val_loop, "run", call_unless_others_failed)
-    # `validation_step` broadcasts buffers, or gathers sharded weights.
+    # Exchange errors before `validation_step`, which broadcasts buffers or gathers sharded weights.
     wrap_method(trainer.strategy, "validation_step", call_unless_others_failed)
-    # `_store_dataloader_outputs` averages the logged scores over the ranks.
+    # Exchange errors before `_store_dataloader_outputs`, which averages the logged scores over the
+    # ranks.
     wrap_method(epoch_loop.val_loop, "_store_dataloader_outputs", call_unless_others_failed)
 
 

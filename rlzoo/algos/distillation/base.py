@@ -67,7 +67,8 @@ class Distillation(PolicyAlgorithm):
         top_k_of: Annotated[Literal["teacher", "student"], Needs("top_k")] = "teacher",
         **shared: Any,
     ) -> None:
-        # Set before `super().__init__`, which calls `check_options`, which reads these attributes.
+        # These attributes must be set before `super().__init__`, because it calls `check_options`,
+        # which reads them.
         if divergence != "sampled":
             self.uses_advantages = self.keeps_policy_gradient
             self.traits = self.traits._replace(compares_distributions=True)
@@ -145,7 +146,7 @@ class Distillation(PolicyAlgorithm):
     @zero_without_advantage
     @ignores(*CLIP_SETTINGS, *TIS_SETTINGS, unless=Needs("divergence", ("sampled",)))
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
-        """Returns the clipped surrogate, or 0 if the loss is a divergence of distributions."""
+        """Returns the clipped surrogate loss, or 0 if training minimizes a divergence instead."""
         if self.uses_advantages:
             return super().policy_loss(logprobs, batch)
         return LossOutput((0 * logprobs).sum(), {})
@@ -153,7 +154,7 @@ class Distillation(PolicyAlgorithm):
     @token_level
     @zero_without_advantage
     def auxiliary_loss(self, scores: dict[str, Tensor], batch: RolloutBatch) -> LossOutput | None:
-        """Returns the divergence from the teacher's distribution, if that is the loss."""
+        """Returns the loss on the student-teacher divergence; None with `divergence="sampled"`."""
         if not self.traits.compares_distributions:
             return None
         weights = batch.weights * (batch.teacher_index != NO_TEACHER)

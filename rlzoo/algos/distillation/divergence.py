@@ -30,7 +30,7 @@ class TeacherStates(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """The token positions of a microbatch that share a teacher, with that teacher's states."""
+    """The token positions of a microbatch that one teacher scores, and its hidden states there."""
 
     positions: Tensor  # [m] int64, indices into the microbatch's response tokens
     # The teacher comes first, followed by any other models that the divergence reads.
@@ -93,7 +93,9 @@ def vocabulary_divergence(
     temperature: float,
     divergence: Callable[..., Tensor] = token_divergence,
 ) -> Tensor:
-    """Returns the [M] divergences from hidden states, with gradient for the policy.
+    """Returns the student-teacher divergence at M token positions, [M], from hidden states.
+
+    The result has a gradient for the policy.
 
     A position without a teacher gets 0.
 
@@ -114,7 +116,7 @@ def vocabulary_divergence(
 def split_comparisons(
     comparisons: Sequence[Comparison], divergence: Callable[..., Tensor], head: Head
 ) -> Iterator[Block]:
-    """Splits the comparisons into blocks of positions, so that few logits exist at a time."""
+    """Splits the token positions into blocks, so that few logits are in memory at a time."""
     for positions, models in comparisons:
         size = len((models[0].head or head).weight)
         for rows in block_slices(len(positions), size, head):
@@ -126,7 +128,7 @@ def split_comparisons(
 def compare_block(
     hidden: Tensor, head: Head, models: Sequence[TeacherStates], divergence: Callable[..., Tensor]
 ) -> Tensor:
-    """Returns the [m] float32 divergences between the policy and a teacher for one block."""
+    """Returns the policy-teacher divergence, [m] float32, for a block of m token positions."""
     size = min(len(head.weight), *(len((x.head or head).weight) for x in models))
     with full_precision(hidden):
         with torch.no_grad():

@@ -35,7 +35,8 @@ class HDPO(OPSD):
 
     traits = Traits(uses_rewards=True)
     keeps_policy_gradient = True
-    # Unlike in `Distillation`, the clip settings have an effect with every `divergence`.
+    # Uses the base class's loss, so that the clip settings apply with every `divergence`. In
+    # `Distillation`, they apply only with "sampled".
     policy_loss = PolicyAlgorithm.policy_loss
 
     def __init__(
@@ -53,7 +54,7 @@ class HDPO(OPSD):
 
     @learns_from("solutions", "verdicts", if_set="teacher_coef")
     def hints(self, rollouts: Rollouts) -> list[str | None]:
-        """Returns the worked solution in groups without a correct response, and None elsewhere."""
+        """Returns each response's hint: the worked solution if its whole group failed, or None."""
         solved = {*rollouts.group_ids[rollouts.correct].tolist()}
         groups = rollouts.group_ids.tolist()
         return [None if g in solved else rollouts.prompts[g].solution for g in groups]

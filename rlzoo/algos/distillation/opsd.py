@@ -41,7 +41,8 @@ log = logging.getLogger(__name__)
 
 HINT = "\n\nThis is a correct solution:\n\n{}\n\nAnswer the question in your own words."
 MAX_PROMPT_TOKENS = 2**20
-# Maps each value of `reference` to the model name that `self.logprobs` takes.
+# Maps each value of the argument `reference`, which chooses the teacher's weights, to the model
+# name that `self.logprobs` takes.
 TEACHER_NAMES = {"current": "policy", "initial": "ref", "average": AVERAGE}
 
 
@@ -52,7 +53,7 @@ class HintedPrompt(NamedTuple):
     hinted: Sequence[int]
 
     def sequences(self, row: BatchRow) -> list[BatchRow]:
-        """Returns the sequences of a response, each with the hint inserted into its prompt."""
+        """Returns a response's training sequences, with the hint inserted into their prompts."""
         return [x._replace(prompt_ids=insert_hint(x.prompt_ids, *self)) for x in row.sequences()]
 
 
@@ -113,7 +114,8 @@ class OPSD(Distillation):
     def build_models(self) -> None:
         super().build_models()
         if self.traits.average_rate is not None:
-            # Checked again here, since the loaded model may come with its own LoRA adapters.
+            # Check again that the moving-average teacher is not combined with LoRA, since the
+            # loaded model may come with its own adapters.
             refuse_average_with(lora_of(self.policy))
             self.frozen[AVERAGE] = self.policy_source.build()
 
@@ -132,7 +134,7 @@ class OPSD(Distillation):
             solution = without_thoughts(response_text(data.tokenizer, hint))
             hint = without_special_tokens(data.tokenizer, solution).strip()
         text = HINT.format(hint)
-        # An image placeholder in the hint would be taken for one of the prompt's images.
+        # Replace image placeholders in the hint, which would be mistaken for the prompt's images.
         if prompt.images is not None:
             text = text.replace(IMAGE, "[image]")
         turns = prompt.turns
@@ -204,7 +206,8 @@ class OPSD(Distillation):
         if self.traits.compares_distributions:
             return
         prompts = self._encode_hints(rollouts)
-        # Maps each sequence of each response to its tokens with the hint in the prompt.
+        # Maps each training sequence (one per response, or several for an agent) to its tokens with
+        # the hint in the prompt.
         hinted: dict[Entry, BatchRow] = {}
         for i, row in zip(prompts, rollouts.rows(prompts), strict=True):
             entries: Sequence[Entry] = pieces_of(rollouts, i) or [i]
@@ -245,7 +248,9 @@ def refuse_average_with(lora: object) -> None:
 def insert_hint(
     context: Sequence[int], plain: Sequence[int], hinted: Sequence[int]
 ) -> tuple[int, ...]:
-    """Inserts the hint at the end of the last message in `context`, a sequence's first prompt.
+    """Inserts the hint's tokens at the end of the last message of the prompt `context`.
+
+    `context` is the first prompt of a training sequence.
 
     Args:
         plain, hinted: the data set's prompt without and with the hint. Both end in the same tokens

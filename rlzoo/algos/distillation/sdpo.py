@@ -6,7 +6,9 @@ from rlzoo.types import Rollouts
 
 
 class SDPO(OPSD):
-    """Self-distillation policy optimization (arXiv:2601.20802): the hint is another response.
+    """Self-distillation policy optimization (arXiv:2601.20802).
+
+    The hint in the teacher's prompt is another response.
 
     The teacher is the policy itself, shown another, correct response to the same prompt as a hint.
     Prompts without a correct response do not train.
@@ -28,7 +30,10 @@ class SDPO(OPSD):
 
     @learns_from("verdicts")
     def hints(self, rollouts: Rollouts) -> list[Tensor | None]:
-        """Returns for each response the first other correct response of its group, or None."""
+        """Returns each response's hint: another correct response of its group, or None.
+
+        If there are several, the first is used.
+        """
         groups = rollouts.group_ids.tolist()
         solutions = [solution_ids(rollouts, i) for i in range(len(rollouts))]
         hints = []

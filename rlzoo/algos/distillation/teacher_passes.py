@@ -1,4 +1,4 @@
-"""Runs a teacher on its part of a microbatch, for a loss that compares whole distributions."""
+"""Runs a teacher on its share of a microbatch, for losses on full next-token distributions."""
 
 from collections.abc import Iterator
 from typing import NamedTuple, Self

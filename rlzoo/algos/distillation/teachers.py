@@ -187,7 +187,7 @@ class Teachers:
                 )
 
     def add_advantages(self, credit: Credit, rollouts: Rollouts) -> Credit:
-        """Adds the teachers' per-token term to the advantages of the selected responses."""
+        """Adds coef * (teacher's log-prob - policy's) to the selected responses' advantages."""
         assert rollouts.selected is not None, "set by training_groups"
         policy = rollouts.scores["old_logprobs"]
         teacher = rollouts.scores["teacher_logprobs"]
@@ -197,7 +197,7 @@ class Teachers:
         )
 
     def warn_if_endless(self, rollouts: Rollouts) -> None:
-        """Warns once if the share of responses that end falls below half of its best value."""
+        """Warns once if the share of untruncated responses falls below half of its maximum."""
         if self.least_truncated is None or not len(rollouts):
             return
         truncated = float(rollouts.truncated.float().mean())
@@ -225,7 +225,7 @@ def as_teacher(given: Teacher | os.PathLike[str]) -> Teacher:
 
 
 def check_recorded(rollouts: Rollouts) -> None:
-    """Raises a UserError if a response was recorded without the teacher's log-probs."""
+    """Raises a UserError if a response replayed from a file lacks the teacher's log-probs."""
     pairs = zip(rollouts.scores["teacher_logprobs"], rollouts.responses, strict=True)
     if missing := sum(len(logprobs) < len(response) for logprobs, response in pairs):
         raise UserError(
