@@ -182,7 +182,8 @@ def job_score(cfg: DictConfig) -> float | None:
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:
-        # With Hydra's flags on the command line, Hydra composed `cfg` and has not escaped it.
+        # Escape `${` in prompt texts, which Hydra would interpolate. If the command line has
+        # Hydra's flags, Hydra itself composed `cfg`, and the texts are not escaped yet.
         escape_file_texts(cfg)
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():

@@ -175,7 +175,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     __signature__ = ClassSignature()
     # The import path of the callback that runs the training loop on this data.
     loop_class = "rlzoo.loop.RolloutLoop"
-    # The largest number of tokens per microbatch that fits into memory beside the inference engine.
+    # The number of tokens per microbatch, chosen to fit into memory beside the inference engine.
     tokens_per_microbatch = AUTO_TOKENS
     # The estimate of the run's memory use.
     forecast: Forecast | None = None

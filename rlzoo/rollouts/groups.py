@@ -64,7 +64,7 @@ def score_groups(
     ledger: Ledger,
     bars: ProgressBars,
 ) -> list[str]:
-    """Rescores, in place, each group that has gained or lost responses since its last scoring.
+    """Scores, in place, each group that is new or has changed size since it was last scored.
 
     All ranks must call it.
 

@@ -117,7 +117,9 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """How many times the sampler has allocated responses before the upcoming step's turn.
+        """The index, from the run's start, of the sampler's plan that covers the upcoming step.
+
+        Such a plan, or allocation, sets the number of responses for each prompt.
 
         This is the index of the upcoming step's allocation, counted from the start of the run.
         """

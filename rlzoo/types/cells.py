@@ -22,7 +22,7 @@ def parse_literal(text: str) -> Any:
         raise
     except ValueError:
         text = re.sub(r"\barray\(|,\s*dtype=\w+\)", "", text)
-        # NumPy prints arrays without commas between the items.
+        # Insert commas between the items if there are none, as when NumPy prints an array.
         if not re.search(r"""['"],\s*['"]""", text):
             text = re.sub(r"""(?<=['"])\s+(?=['"])""", ", ", text)
         # Python's parser raises one of the last three errors when the nesting is too deep.

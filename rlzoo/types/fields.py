@@ -244,8 +244,9 @@ class PerToken(Tensors):
         ]
 
     def pack(self, value: Sequence[Tensor]) -> Tensor:
-        """Joins all responses into one tensor, since each tensor sent between ranks costs 130
-        us.
+        """Joins all responses into one tensor, to send them to other ranks faster.
+
+        Ranks need 130 us to exchange each tensor.
         """
         import torch
 
