@@ -9,17 +9,21 @@ from rlzoo.compatibility.old_names import DECLARATIONS
 
 
 def update_algorithm(algorithm: type) -> None:
-    """Maps a subclass's hooks and declarations from format 1 to the current ones, and warns."""
+    """Maps the hooks and attributes of an old-style subclass to the current ones, and warns.
+
+    The old style is that of the releases with checkpoint format 1.
+    """
     members = dict(vars(algorithm))
     scores = getattr(algorithm, "scores", ())
     changes: dict[str, Any] = {}
-    # The old name is added too, for a subclass that calls `super().piece_scores`.
+    # `policy_scores` was renamed to `piece_scores`. A subclass that overrides either gets both
+    # names, so that `super().piece_scores` finds the override.
     if "policy_scores" in members:
         changes["piece_scores"] = members["policy_scores"]
     elif "piece_scores" in members:
         changes["policy_scores"] = members["piece_scores"]
-    # `units` alone decided which responses train, whatever `algo.rejected` was. So `rejected` is
-    # fixed to "drop".
+    # The old hook `units` became `select`. It alone decided which responses are trained on, and
+    # ignored `algo.rejected`. So `rejected` is fixed to "drop".
     if "units" in members:
         drop = property(lambda self: "drop", lambda self, value: None)
         changes |= {"select": members["units"], "rejected": drop}

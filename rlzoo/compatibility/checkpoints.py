@@ -9,7 +9,8 @@ from typing import Any
 
 from rlzoo.compatibility.records import upgrade_run_record
 
-# The old and new names of the fields of prefetched rollouts.
+# Maps old field names to current ones, for the rollouts that were generated ahead and saved in a
+# checkpoint.
 RENAMED_FIELDS = {
     "num_unparsed_golds": "num_unparsed_references",
     "sampler_logprobs": "engine_logprobs",
@@ -108,7 +109,9 @@ def upgrade_epoch_count(state: dict[str, Any], progress: dict[str, Any]) -> None
 
 
 def order_state(data_pass: int, position: int) -> dict[str, Any]:
-    """Returns the state of a `PromptOrder` that starts at a position, with no prompts chosen."""
+    """Returns a `PromptOrder` state at the given position in the data, with no prompts drawn
+    yet.
+    """
     import torch
 
     places = torch.zeros(0, dtype=torch.long)
@@ -116,7 +119,7 @@ def order_state(data_pass: int, position: int) -> dict[str, Any]:
 
 
 def run_state_of_format_1(data: dict[str, Any]) -> dict[str, Any]:
-    """Extracts the run's state from the data module's state, where format 1 keeps it."""
+    """Extracts the run's state from the data module's state, where checkpoint format 1 kept it."""
     engine = (data["fingerprint"] or {}).get("engine")
     return {"ledger": data["ledger"], "record": data.get("record"), "drawn_by": engine}
 
@@ -137,7 +140,10 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
 
 
 def prefetched_step(rollouts: dict[str, Any]) -> dict[str, Any]:
-    """Converts the rollouts that an older `pipeline=one_step` saved to a step of the queue."""
+    """Converts the prefetched rollouts of an old checkpoint to an entry of the rollout queue.
+
+    They were saved by runs with `pipeline=one_step`.
+    """
     upgrade_rollouts(rollouts)
     return {
         "rollout_step": rollouts["rollout_step"],
@@ -179,7 +185,7 @@ def upgrade_checkpoint_callback(
 def saved_cells(
     state: dict[str, Any], header: list[str], rows: list[list[str]]
 ) -> list[list[str]] | None:
-    """Returns the rows that a CSV file had when its state was saved.
+    """Returns the rows that a CSV log file had when the checkpoint was saved.
 
     An old state has only the number of rows, so they are taken from the file's current `rows`. The
     result is None if the file's header or length does not match the state.

@@ -25,13 +25,14 @@ ADDED_SETTINGS = {
     "describe_format": (False, True),
     "loss_keys": (["weight"], ["weight", "loss", "step_loss_mask"]),
 }
-# These arguments of an algorithm default to "auto". Older releases behaved as if they had these
-# values.
+# These algorithm arguments default to "auto" today. The values here reproduce the behavior of older
+# releases.
 RELEASED_ARGUMENTS = {"tis_cap": None, "head_dtype": "model"}
-# These settings default to "auto", and had these defaults in older releases. A stored result with
-# the old default stays valid, and a resumed run behaves as it did.
+# The old defaults of settings that default to "auto" today. A result saved with the old default
+# stays valid, and a resumed run behaves as before.
 BECAME_AUTO = {"tensor_parallel": 1, "n_max": 16}
-# The learning rate that older releases used for every model that declared none, with LoRA too.
+# The default learning rate of older releases, with or without LoRA, unless the model declared its
+# own.
 RELEASED_LR = 1e-6
 # The fixed `discount` of the sampler `Auto` before it became a setting.
 RELEASED_DISCOUNT = 0.99
@@ -56,7 +57,9 @@ def keep_released_defaults(
 def keep_released_behavior(
     node: Any, resumed: Mapping[str, Any], given: Collection[str] = ()
 ) -> None:
-    """Sets the keys of `ADDED_SETTINGS` to the values with which a resumed run began.
+    """Keeps the old behavior of a resumed run for settings that were added after it began.
+
+    These settings are the keys of `ADDED_SETTINGS`.
 
     It does so in all nested nodes, such as the sources of a mixture. The run's first checkpoints
     lack these keys, and those written after a resume have the old values. A value that the user
@@ -82,7 +85,8 @@ def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> N
     Args:
         resumed: the configuration in the checkpoint.
     """
-    # Format 1 has no `sizes`, and keeps these values at the top level and under `limits`.
+    # Checkpoints of format 1 have no `sizes` node, and keep the sizes at the top level and under
+    # `limits`.
     before = resumed.get("sizes") or {**resumed, **resumed.get("limits", {})}
     for name, (released, today) in CHANGED_SIZES.items():
         if before.get(name) in released and cfg.get("sizes", {}).get(name) == today:
@@ -90,7 +94,9 @@ def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> N
 
 
 def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values in `RELEASED_ARGUMENTS` that a resumed run keeps in place of "auto".
+    """Returns the old algorithm defaults that a resumed run keeps instead of today's "auto".
+
+    They are taken from `RELEASED_ARGUMENTS`.
 
     Args:
         present, recorded: the algorithm's current arguments, and those in the checkpoint.
@@ -103,7 +109,9 @@ def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) 
 
 
 def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the `RELEASED_ARGUMENTS` that behave exactly like "auto" in a stored run.
+    """Returns the old algorithm defaults that, in a saved run, act exactly like today's "auto".
+
+    They are taken from `RELEASED_ARGUMENTS`.
 
     The result has dotted keys, such as `algo.tis_cap`.
 
@@ -112,8 +120,8 @@ def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     formats = [x for key, x in settings.items() if key.endswith((".precision", ".dtype"))]
     on_cpu = settings.get("trainer.accelerator") == "cpu"
-    # The engine's precision may be unknown: vLLM chooses half precision on a GPU, and external
-    # servers may use any.
+    # The settings reliably give the precision of the transformers engine. Other engines may differ:
+    # vLLM chooses half precision on a GPU, and external servers may use any precision.
     uses_transformers = str(settings.get("engine._target_")).endswith("TransformersEngine")
     follows_settings = uses_transformers or settings.get("engine.dtype") == "float32"
     is_known = (on_cpu or follows_settings) and not settings.get("engine.addresses")
@@ -140,7 +148,10 @@ def released_lr(recorded: float | str | None, declared: float | str | None) -> f
 
 
 def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns GVM's old defaults for the `unset` settings, unless the run recorded other values."""
+    """Returns the GVM sampler's old defaults for the settings that the user left `unset`.
+
+    A setting is skipped if the run saved a different value for it.
+    """
     return {
         name: released
         for name, released in RELEASED_GVM.items()
@@ -159,15 +170,15 @@ def complete_released_sampler(config: dict[str, Any]) -> None:
 
 
 def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, Any]:
-    """Makes a sampler behave as in older releases, and returns the old defaults that it got.
+    """Gives a sampler the defaults of older releases, and returns the values that were set.
 
     Args:
         unset: the arguments of GVM that the user has not given.
     """
     if sampler.reuse and "reuse" not in unset:
         sampler.reuse = "first_step"
-    # GVM stores n_max="auto" as a number, so the attribute does not show that it was left at its
-    # default.
+    # Treat n_max="auto" as not set by the user. This needs the flag `has_auto_n_max`, because the
+    # GVM sampler has already replaced "auto" by a number.
     if getattr(sampler, "has_auto_n_max", False) and sampler.n_max == RELEASED_GVM["n_max"]:
         unset = {*unset, "n_max"}
     settings = released_gvm_settings(unset, {})
@@ -176,7 +187,7 @@ def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, 
 
 
 def trained_on_bare_questions(template: Mapping[str, Any] | None) -> bool:
-    """Returns whether an SFT run trained on prompts without the texts of its recorded template.
+    """Returns whether an old SFT run trained on bare questions, ignoring its template's texts.
 
     Only older releases did so, and only they record `only_with_answer` for a supervised run.
     """

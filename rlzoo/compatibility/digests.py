@@ -29,12 +29,15 @@ def leading_values_digest(tensor: "Tensor") -> str:
 
 
 def released_part(digest: str, num_parts: int = 1) -> str:
-    """Cuts a digest down to the parts that an older release computed; see `NUM_PARTS`."""
+    """Cuts a colon-separated digest to the leading fields that an older release computed.
+
+    See `NUM_PARTS`.
+    """
     return ":".join(digest.split(":")[:num_parts])
 
 
 def have_same_parts(digest: str, other: str) -> bool:
-    """Returns whether two digests agree in all parts that both of them have."""
+    """Returns whether two colon-separated digests agree in all fields that both have."""
     return all(a == b for a, b in zip(digest.split(":"), other.split(":"), strict=False))
 
 
@@ -65,7 +68,7 @@ def ends_digest(file: Path) -> str:
 
 
 def has_block_digest(file: Path, stored: str) -> bool:
-    """Returns whether a weight file matches the digest `stored` in an old fingerprint."""
+    """Returns whether a weight file has the digest `stored`, which an older release computed."""
     has_weights = file.suffix in (*WEIGHT_FILES, ".ckpt") and file.is_file()
     return has_weights and block_digest(file).hex() == stored
 
@@ -81,7 +84,10 @@ def block_digest(file: Path) -> bytes:
 
 
 def has_weights_id(path: str, stored: str) -> bool:
-    """Returns whether a directory, checkpoint or hub model matches an old evaluation's id."""
+    """Returns whether a model has the weights hash `stored`, saved by an old evaluation.
+
+    The model may be a directory, a checkpoint or a name on the hub.
+    """
     source = Path(path).expanduser().resolve()
     if not source.exists():
         from huggingface_hub import hf_hub_download

@@ -1,4 +1,4 @@
-"""Recognizes the files of older releases, which kept no record of what they wrote.
+"""Recognizes the output files of older releases, which kept no list of the files they wrote.
 
 Each command wrote one file whose content only rlzoo writes, such as a run's `environment.json`. If
 that file is there, the command's other files count as rlzoo's too. A file name alone is no
@@ -16,8 +16,8 @@ RUN_FILES = (
     *("config.yaml", "config.resume-*.yaml", "environment.json", "environment.resume-*.json"),
     *("forecast.json", "out_of_memory.json", "metrics.csv", "status.json", "summary.json"),
     *("learning.png", "objective.png", "report.html", "log.txt"),
-    # Later versions also write these files. They keep a record of their files, but it is a hidden
-    # file, so a copied folder may lack it.
+    # Only later rlzoo versions write these two files. Those versions list their output in a hidden
+    # file, but a copied folder may have lost that list.
     *("warnings.jsonl", "question_keys.npy"),
     *("checkpoints", "policy", "policy/README.md", "adapter", "inputs/model", "inputs/tokenizer"),
 )
@@ -49,7 +49,10 @@ def released_files(folder: Path) -> list[str]:
 
 
 def released_patterns(folder: Path) -> Iterator[str]:
-    """Yields the patterns of those files that another file in the folder shows to be rlzoo's."""
+    """Yields glob patterns for the files that an older rlzoo release wrote in a folder.
+
+    A set of patterns is yielded only if a telltale file in the folder proves that rlzoo wrote them.
+    """
     conditions = folder.glob("responses/suite=*/_about.json")
     is_evaluation = any(has_keys(file, "temperature", "max_response_tokens") for file in conditions)
     evidence: dict[tuple[str, ...], bool] = {
@@ -71,7 +74,7 @@ def released_patterns(folder: Path) -> Iterator[str]:
 
 
 def files_beside_runs(folder: Path) -> Iterator[str]:
-    """Yields the output and the fingerprint that a study wrote beside each of its runs."""
+    """Yields the `.out` and `.fingerprint.json` files that a study wrote beside its runs."""
     for file in folder.glob("*.fingerprint.json"):
         if has_keys(file, "settings") or has_keys(file, "model.path"):
             yield file.name

@@ -23,7 +23,7 @@ def LoopComponents(**callbacks: object) -> list[object]:  # noqa: N802
 
 
 def accepts_parts(init: Callable[..., None]) -> Callable[..., None]:
-    """Lets the constructor of a loop take `(run, data, algo, callbacks)` too."""
+    """Decorates a loop's `__init__` to also accept the old `(run, data, algo, callbacks)`."""
 
     @wraps(init)
     def construct(loop: Any, /, *parts: Any, **settings: Any) -> None:
@@ -47,7 +47,8 @@ def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[obj
     loop.data = data
     loop.algo = algo
     without_check = pkgutil.resolve_name("rlzoo.loop.engine_checks.NoLogprobCheck")
-    # The log-prob check is off, unless the program passes its own.
+    # Turn off the check that compares the engine's log-probs with the trainer's, unless `callbacks`
+    # contains such a check.
     loop.callbacks = [*callbacks, without_check()]
     # A partial instead of a closure, because ddp_spawn pickles the loop.
     loop.make_run = partial(given_run, run)
@@ -59,5 +60,5 @@ def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[obj
 
 
 def given_run(run: object, bars: object) -> object:
-    """Replaces `LoopCallback.make_run`."""
+    """Returns the program's own `Run`. It stands in for `LoopCallback.make_run`."""
     return run

@@ -15,8 +15,8 @@ from types import CodeType, ModuleType
 from rlzoo.compatibility.deprecation import OldNameWarning
 from rlzoo.compatibility.old_names import BECAME_PACKAGES, MODULES, NAMES, SUPPORTED
 
-# The source of the package `rlzoo_bench` in a checkout, which need not be installed. A wheel has
-# that package beside rlzoo.
+# The source folder of the package `rlzoo_bench` in a git checkout, where it need not be installed.
+# In a wheel, that package is installed beside rlzoo.
 BENCHMARKS = Path(__file__).parents[2] / "experiments" / "benchmarks"
 
 
@@ -46,7 +46,7 @@ def file_of(module: str) -> str | None:
 
 
 class OldNames:
-    """An import finder for modules' old names, and for old names in modules that still exist."""
+    """An import finder that resolves renamed modules, and renamed attributes of modules."""
 
     @staticmethod
     def find_spec(
@@ -70,7 +70,7 @@ class OldNames:
 
 
 class PresentModule(SourceFileLoader):
-    """Loads a module that still exists, and lets it resolve its attributes' old names."""
+    """Loads a module that still exists, and makes its renamed attributes work by old name."""
 
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = partial(old_attribute, module)
@@ -128,7 +128,8 @@ def old_attribute(module: ModuleType, name: str, stacklevel: int = 2) -> object:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
     holder, _, attribute = new.rpartition(".")
     value: object = getattr(import_module(holder), attribute) if holder else import_module(new)
-    # A renamed module has already warned when it was imported.
+    # Warn only if the module itself still exists. A renamed module has already warned when it was
+    # imported.
     if file_of(module.__name__) and not is_supported(old):
         warnings.warn(f"{old} is now {new}.", OldNameWarning, stacklevel=stacklevel)
     vars(module)[name] = value

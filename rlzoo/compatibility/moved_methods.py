@@ -31,8 +31,8 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
-    # Declares the properties of the built-in loss, which this method keeps. Only an override may
-    # add terms to the loss.
+    # Mark this method as having the same properties as the built-in loss, since it only forwards
+    # the call. Only a subclass's override may add terms to the loss.
     vars(method)["zero_without_advantage"] = True
     vars(method)["token_level"] = True
     return method
@@ -74,12 +74,15 @@ class MovedFactory(Moved):
 
 
 def moved_call(path: str, read: Callable[[Any, Any], Any]) -> Moved:
-    """Returns a `Moved` whose value is `read(function, algo)`, for the function at `path`."""
+    """Returns a deprecated attribute that forwards to the function at the dotted name `path`.
+
+    It is a `Moved` whose value is `read(function, algo)`.
+    """
     return Moved(path, lambda algo: read(pkgutil.resolve_name(path), algo))
 
 
 class MovedMethods:
-    """The former members that a program, or a subclass through `super()`, may still use."""
+    """Deprecated members of `PolicyAlgorithm`, kept for old programs and `super()` calls."""
 
     begin_step = moved_to("rlzoo.loop.updates.begin_step")
     training_groups = moved_to("rlzoo.loop.updates.training_groups")
@@ -107,7 +110,8 @@ class MovedMethods:
     needs_reference_model = moved_call("rlzoo.learning.traits.needs_reference_model", call)
     kl_in_reward = moved_call("rlzoo.learning.traits.kl_in_reward", call)
     updates_per_step = moved_call("rlzoo.learning.traits.updates_per_step", call)
-    # Whether a prompt's responses are spread over the updates of a step, as in the first releases.
+    # If True, a prompt's responses are spread over the optimizer steps of a rollout step, as
+    # rlzoo's first releases did.
     splits_groups = False
     connect = moved_to("rlzoo.config.assembly.connection.connect")
     microbatch_loss = moved_to("rlzoo.algos.base.microbatch.microbatch_loss")
@@ -142,7 +146,7 @@ class MovedMethods:
 
 
 def honors_override(name: str) -> Callable[[Function], Function]:
-    """Makes a function call an algorithm's override of the former method `name`, if it has one."""
+    """Decorates a function so that a subclass's override of the old method `name` runs instead."""
 
     def decorate(function: Function) -> Function:
         @wraps(function)

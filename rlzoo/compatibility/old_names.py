@@ -76,8 +76,9 @@ MOVED: dict[tuple[str, str], str] = {
     ("rlzoo_bench", "rlzoo_bench.versions"): "main_job readability same_metrics start_checks",
 }
 
-# Modules that became packages. Each value has the submodule that holds the old module's contents,
-# and the NAMEs of the modules that moved from `PACKAGE_NAME` to `PACKAGE.NAME`.
+# Modules that became packages. Each value is a pair. The first item is the submodule that holds the
+# old module's contents. The second lists each NAME whose module moved from `PACKAGE_NAME` to
+# `PACKAGE.NAME`.
 BECAME_PACKAGES: dict[str, tuple[str, str]] = {
     "rlzoo.algos.base": ("policy_algorithm", ""),
     "rlzoo.cli.study": ("command", "changes drift evaluation output settings variants"),
@@ -86,8 +87,8 @@ BECAME_PACKAGES: dict[str, tuple[str, str]] = {
     "rlzoo.models.lora": ("adapters", "coverage experts"),
 }
 
-# Old names that the manual or conf/ of 0.5.0 teach. They and their submodules load without a
-# warning.
+# Old names that appear in the manual or the config files of rlzoo 0.5.0. These names and their
+# submodules load without a warning.
 SUPPORTED = (
     "rlzoo.agents",
     "rlzoo.algos.needs",
@@ -196,7 +197,7 @@ MODULES: dict[str, str] = {
     "rlzoo.tools.evaluation": "rlzoo.evaluation.runner",
 }
 
-# Maps library functions that stored settings may name to rlzoo's functions that compute the same.
+# Maps functions of other libraries, which saved settings may name, to their rlzoo equivalents.
 EQUIVALENTS: dict[str, str] = dict.fromkeys(
     (
         "transformers.get_constant_schedule_with_warmup",
@@ -292,8 +293,8 @@ SETTINGS: dict[str, str] = {
     "reward.seconds_per_answer": "reward.parts.accuracy.seconds_per_answer",
 }
 
-# Former boolean keys, each with the new key and the value that replaces true. False corresponds to
-# the new key's default.
+# Maps each removed boolean key to its new key, and to the new value that means true. The old value
+# false corresponds to the new key's default.
 SWITCHES: dict[str, tuple[str, str]] = {
     "algo.overlong_filter": ("reward.truncated", "drop"),
     "reward.truncated_is_wrong": ("reward.truncated", "wrong"),
@@ -322,8 +323,8 @@ RELEASED_GVM = {
     "logprob": "sum",
     "cost": "responses",  # Older releases had no such setting.
 }
-# The settings of the former callbacks that generated pilot responses for a sampler.
-# `DEFAULT_PILOTS` has each callback's default for `pilots`.
+# The settings of the former callbacks that sampled extra responses (pilots) to estimate each
+# prompt's difficulty. `DEFAULT_PILOTS` has each callback's default number of pilots.
 PILOT_SETTINGS = ("pilots", "reuse", "logprob", "average", "norm_of")
 DEFAULT_PILOTS = {"Pilots": 4, "GVM": 8}
 RATE_SAMPLERS = ("GVM", "GVMBudgets", "Neyman", "Knapsack", "VIP")

@@ -1,4 +1,4 @@
-"""Converts what older releases stored to the fields of a `rlzoo.config.records.Record`.
+"""Converts the settings that older releases saved to a `rlzoo.config.records.Record`.
 
 That covers runs, studies, evaluations and curations. Fields that a release did not store stay
 missing, and so are not compared.
@@ -18,9 +18,11 @@ Fields = dict[str, Any]
 TRAINER_SETTINGS = "rlzoo_settings"
 # The prefix of the `_target_` path of an object that a program passed in.
 LOCAL = "rlzoo.config.local."
-# In an old fingerprint, keys with this prefix hold the digests of files.
+# Older releases identified a run by a flat dict of settings and hashes, its "fingerprint". Keys
+# with this prefix hold the hashes of files.
 FILE = "file "
-# The keys of an old fingerprint that are not settings.
+# The keys that are not settings in the flat dict (fingerprint) by which older releases identified a
+# run.
 NOT_SETTINGS = ("rlzoo version", "rewards list their settings")
 # The name under which an old evaluation stored the digest of the model's config.
 MODEL_CONFIG = "config.json of the model"
@@ -37,7 +39,9 @@ NOT_IN_RESPONSES = ("seconds", "threads", "max_episodes", "max_failures")
 
 
 def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
-    """Returns the `Effect` of each argument that a function or class lists in the old way.
+    """Reads the old-style declarations of which arguments may change, such as `free_on_resume`.
+
+    Returns the `Effect` of each argument that the function or class lists there.
 
     The old way is an attribute with one of the names in `LISTS`.
     """
@@ -52,7 +56,7 @@ def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
 
 
 def upgrade_run_record(run: dict[str, Any], checkpoint: Mapping[str, Any]) -> None:
-    """Upgrades the record of settings in a run's state, in place, if the checkpoint has one."""
+    """Upgrades the settings saved in a checkpoint's run state, in place, if there are any."""
     record = run["record"] or {}
     if record.get("config"):
         upgrade_config(record["config"])
@@ -66,7 +70,7 @@ def upgrade_run_record(run: dict[str, Any], checkpoint: Mapping[str, Any]) -> No
 
 
 def upgrade_command_record(record: Mapping[str, Any]) -> Fields:
-    """Converts the record that an older `rlzoo run` or `rlzoo.train` stored."""
+    """Converts the settings that an older `rlzoo run` or `rlzoo.train` saved to today's format."""
     config = record["config"]
     dependencies = record.get("dependencies") or {}
     objects = dependencies.get("rewards", {}) | {"sampler": dependencies.get("sampler")}
@@ -87,15 +91,17 @@ def upgrade_command_record(record: Mapping[str, Any]) -> Fields:
 
 
 def built_algorithm(configured: Mapping[str, Any], built: Mapping[str, Any] | None) -> Fields:
-    """Returns the `algo` settings, with the optimizer and schedule that trained, if known."""
+    """Returns the `algo` settings, including the optimizer and schedule really used, if known."""
     factories = ("optimizer", "scheduler", "lr")
     node = {name: x for name, x in configured.items() if name not in (*factories, "policy")}
     if built is not None:
         return node | dict(built)
-    # The stored value is the size that was fitted to memory, not the constructor's argument.
+    # Drop the saved `tokens_per_microbatch`: it is the size that was fitted to memory, not the
+    # constructor's argument.
     node.pop("tokens_per_microbatch", None)
     if not str(node.get("_target_")).startswith("rlzoo.") or LOCAL in node["_target_"]:
-        # A user's constructor may have wrapped the optimizer and the schedule, so they are unknown.
+        # Leave out the optimizer and the schedule. They are unknown, because a user's constructor
+        # may have wrapped them.
         return node
     if isinstance(configured.get("optimizer"), Mapping):
         return node | {name: configured[name] for name in factories if name in configured}
@@ -109,7 +115,7 @@ def with_optimizer_lr(arguments: Mapping[str, Any]) -> Fields:
 
 
 def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fields:
-    """Converts the record that an older release stored for a user's own Trainer.
+    """Converts the settings that an older release saved in a user's Trainer to today's format.
 
     Args:
         model: the name of the model, if the checkpoint has it elsewhere.
@@ -135,14 +141,14 @@ def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fiel
 
 
 def record_of_hyperparameters(checkpoint: Mapping[str, Any]) -> Fields:
-    """Builds a record from the numeric hyperparameters of a checkpoint that has no record."""
+    """Recovers settings from a checkpoint's numeric hyperparameters if it saved no others."""
     arguments = checkpoint.get("hyper_parameters", {})
     numbers = {name: x for name, x in arguments.items() if isinstance(x, int | float)}
     return {"settings": {"algo": with_optimizer_lr(numbers)}}
 
 
 def with_objects(node: Mapping[str, Any], key: str, implied: list[str]) -> Fields:
-    """Replaces the path of each object that a program passed in with the object's description.
+    """Replaces the generated import path of each user object with the object's saved description.
 
     A path without a description is left out. The keys of the objects are appended to `implied`.
     """
@@ -179,7 +185,7 @@ def read_released_weights(stored: dict[str, Any], present: Mapping[str, Any], fo
 
 
 def upgrade_fingerprint(stored: Mapping[str, Any], present: Mapping[str, Any]) -> Fields:
-    """Converts the old fingerprint of a study's run, which had dotted keys, to a record.
+    """Converts the flat dict of settings that an old study saved for a run to a `Record`'s fields.
 
     Args:
         present: the digests of the record that it is compared with.
@@ -222,7 +228,10 @@ def without_parser_version(node: Any) -> Any:
 def upgrade_stage_record(
     metadata: Mapping[str, Any], name: str, present: Mapping[str, Any]
 ) -> Fields:
-    """Builds a record from the metadata of a curation stage's file; see `upgrade_fingerprint`."""
+    """Converts the metadata in a file of an old `rlzoo curate` stage to a `Record`'s fields.
+
+    See `upgrade_fingerprint`.
+    """
     if "record" in metadata:
         return dict(metadata["record"])
     fields = split_fingerprint(metadata["settings"], present)
@@ -233,7 +242,7 @@ def upgrade_stage_record(
 
 
 def upgrade_conditions(stored: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Upgrades the conditions under which an evaluation's responses were stored.
+    """Upgrades the settings that an old evaluation saved with its responses to today's format.
 
     The result has the current keys `reward_record` and `generation_record`.
 
@@ -247,12 +256,14 @@ def upgrade_conditions(stored: Mapping[str, Any], other: Mapping[str, Any]) -> d
 
 
 def rewrote_curated_rows(conditions: Mapping[str, Any]) -> bool:
-    """Returns whether an evaluation is from rlzoo 0.3.0, which changed the rows of curated data."""
+    """Returns whether rlzoo 0.3.0 wrote an evaluation; that version altered curated data rows."""
     return conditions.keys().isdisjoint(("reward_fingerprint", "reward_record"))
 
 
 def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """Removes the old keys that describe the reward from `conditions`, and returns a record."""
+    """Pops an old evaluation's reward keys from `conditions`, and returns them in today's
+    format.
+    """
     text = conditions.pop("judge", None)
     truncated = conditions.pop("truncated", None)
     if fingerprint := conditions.pop("reward_fingerprint", None):
@@ -266,7 +277,10 @@ def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fie
 
 
 def released_generation(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """Does the same as `released_reward` for the model, the engine and the environment."""
+    """Pops an old evaluation's model, engine and environment keys, and returns them upgraded.
+
+    It is the counterpart of `released_reward`.
+    """
     if "weights" not in conditions:
         return {}
     present = other.get("digests", {})
@@ -290,7 +304,7 @@ def released_generation(conditions: dict[str, Any], other: Mapping[str, Any]) ->
 
 
 def verdict_text(reward: Mapping[str, Any], implied: list[str]) -> str:
-    """Returns the text with which rlzoo 0.3.0 described the reward parts that decide verdicts."""
+    """Returns rlzoo 0.3.0's text description of the reward functions that judge correctness."""
     verdict = reward.get("verdict")
     names = [verdict] if isinstance(verdict, str) else verdict or ()
     nodes = {f"reward.parts.{name}": reward["parts"][name] for name in names} or {"reward": reward}

@@ -23,8 +23,9 @@ ANSWERS = re.compile(
 ANY_COLUMN = "**"
 # Matches the columns with test cases, which are the reference for a generated program.
 TESTS = re.compile(r"(\w+_)?tests?(_\w+)?|verification_info")
-# Words in a reward function's name. `EXACT` suggests an exact comparison, `PARTIAL` credit for a
-# part of the answer, and `OTHER_SUBJECTS` that it measures something else.
+# Sets of words that may occur in a reward function's name. `EXACT` words suggest an exact
+# comparison with the answer, `PARTIAL` words suggest partial credit, and `OTHER_SUBJECTS` words
+# suggest that the function does not measure correctness.
 EXACT = frozenset("correct correctness accuracy accurate acc exact exactly equal equals".split())
 PARTIAL = frozenset(
     "partial soft loose lenient relaxed fuzzy approx approximate approximately close closeness near"
@@ -41,19 +42,22 @@ log = logging.getLogger(__name__)
 
 
 class GuessedVerdictWarning(DeprecationWarning):
-    """A sum of rewards does not declare which part decides correctness, so rlzoo has guessed."""
+    """Warns that rlzoo had to guess which of several summed rewards judges correctness."""
 
 
 class Guess(NamedTuple):
     """The guessed properties of a reward. The defaults mean that nothing could be guessed."""
 
     columns: frozenset[str] = frozenset()  # the data columns that the reward reads
-    names_columns: bool = False  # whether its parameters name any column
+    names_columns: bool = False  # whether the reward's parameters name a data column
     reads_answer: bool = False  # whether one of the columns has the reference answer
-    # Whether the reward's name suggests partial credit, or another subject than a correct answer.
+    # Whether the reward's name suggests that it gives partial credit, or measures something other
+    # than correctness.
     is_loose: bool = False
-    may_compare: bool = False  # whether its scores may come from the reference answer
-    # The evidence that this part of a reward decides correctness, the strongest first.
+    # Whether the reward's scores may depend on the reference answer.
+    may_compare: bool = False
+    # A sort key for choosing which of several rewards judges correctness. Each flag is one clue in
+    # favor of this reward, and the strongest clue comes first.
     precedence: tuple[bool, ...] = ()
     words: frozenset[str] = frozenset()  # the strings and attribute names in its code
     is_for_swift: bool = False
@@ -92,13 +96,15 @@ def guess_reward(
     is_about_form = bool(name & OTHER_SUBJECTS) and name.isdisjoint({*EXACT, "answer"})
     divides = any(step.argrepr == "/" for code in codes for step in dis.get_instructions(code))
     precedence = (
-        # This ranks first, because a reward for the length may read the answer too.
+        # The strongest clue is that the name does not suggest a reward for form, such as length. It
+        # outranks reading the answer, because a length reward may read the answer too.
         not is_about_form,
         reads_answer or any(map(TESTS.fullmatch, columns)),
         not is_loose,
         reads_answer,
         bool(name & EXACT),
-        # A division suggests that the function gives credit for a near answer.
+        # A division in the code suggests partial credit for a near answer, so it counts against the
+        # function.
         not divides,
     )
     texts = {value for code in codes for value in code.co_consts if isinstance(value, str)}
@@ -115,13 +121,13 @@ def guess_reward(
 
 
 def asks_for_messages(error: Exception) -> bool:
-    """Returns whether a TRL reward function seems to have failed on text, expecting messages."""
+    """Returns whether a TRL reward seems to have failed because it got strings, not messages."""
     is_type_error = isinstance(error, TypeError | AttributeError)
     return is_type_error and TEXT_FOR_MESSAGES.search(str(error)) is not None
 
 
 def announce_guess(name: str, attribute: str, value: bool) -> None:
-    """Logs that rlzoo has acted on a guess, with the declaration that would replace the guess.
+    """Logs that rlzoo guessed a property of a reward, and how to declare that property instead.
 
     Args:
         name: the reward's name, including its module.
@@ -133,7 +139,7 @@ def announce_guess(name: str, attribute: str, value: bool) -> None:
 
 
 def announce_choice(parts: Collection[str], chosen: str, name: str) -> None:
-    """Warns that rlzoo has guessed which part of a reward decides correctness.
+    """Warns that rlzoo has guessed which of several summed rewards judges correctness.
 
     `chosen` is that part, and `name` is the name of its function.
     """
@@ -180,7 +186,7 @@ def nested_codes(code: CodeType | None) -> Iterator[CodeType]:
 
 
 def variables_read(code: CodeType) -> Iterator[tuple[str, str]]:
-    """Yields each variable that the code reads, with the string key that it looks up.
+    """Yields (variable name, string key looked up in it) for each variable that bytecode reads.
 
     The key is "answer" for `kwargs["answer"]` and `kwargs.get("answer")`. It is `ANY_COLUMN` if no
     string constant follows the variable.

@@ -74,8 +74,8 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
         value = node[name]
         new, for_true = SWITCHES.get(old, (SETTINGS.get(old, ""), None))
         target = node_at(config, new.rpartition(".")[0])
-        # The new key has no parent node, so this is a user's own class that takes an argument of
-        # this name.
+        # Leave the old key in place if the new key's parent node does not exist. The old key is
+        # then an argument of a user's own class.
         if target is None:
             continue
         del node[name]
@@ -103,7 +103,7 @@ def unresolved(node: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def wrap_math_reward(config: MutableMapping[str, Any]) -> None:
-    """Makes the reward of format 1, a MathReward, the only part of a weighted sum."""
+    """Wraps the single `MathReward` of an old config (checkpoint format 1) in a weighted sum."""
     reward = node_at(config, "reward")
     if reward is None or "truncated_is_wrong" not in reward or "parts" in reward:
         return
@@ -140,7 +140,8 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     callback = unresolved(sampler.get("callback") or {})
     kind = callback.get("_target_", "").rpartition(".")[2]
     if kind not in ("", "Replan", *DEFAULT_PILOTS):
-        # The callback is a user's own class. The check of the settings reports it.
+        # Do not merge if the callback is a user's own class. The validation of the settings reports
+        # that case later.
         return []
     merged = {name: x for name, x in nodes.items() if name not in ("allocator", "callback")}
     merged |= allocator

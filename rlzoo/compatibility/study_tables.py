@@ -1,4 +1,4 @@
-"""Functions that the scripts of older releases' studies import, with unchanged results.
+"""Helper functions that old releases' study scripts import. They give the same results as then.
 
 `cost_ratios` counts a run that misses the target with its whole cost. Use `rlzoo.compare` instead.
 """

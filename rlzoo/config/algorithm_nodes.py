@@ -21,7 +21,8 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.utils.targets import ancestors
 
 BASE = "rlzoo.algos.PolicyAlgorithm"
-# The name of the config node that conf/algo/shared.yaml includes.
+# The name of a node in Hydra's ConfigStore: the settings that all algorithms share, without the
+# clip ranges. conf/algo/shared.yaml includes this node.
 UNCLIPPED = f"{BASE}.unclipped"
 CLIPS = ("clip_low", "clip_high", "dual_clip")
 # These constructor arguments get no key under `algo`. They are either set elsewhere in the config,
@@ -40,7 +41,7 @@ def class_files() -> dict[str, str]:
 
 
 def nearest_class(algorithm: str | type) -> str:
-    """Returns the import path of the class, or its nearest ancestor, with a file in conf/algo.
+    """Returns the import path of the nearest class in the MRO that has a file in conf/algo.
 
     Args:
         algorithm: a class, or its import path.

@@ -1,4 +1,4 @@
-"""Adapts the data settings to whether the reward needs reference answers."""
+"""Relaxes the data settings if the reward function needs no reference answers."""
 
 import logging
 from typing import Any
@@ -25,7 +25,7 @@ def has_verifier(reward: DictConfig) -> bool:
 
 
 def reads_answers(reward: DictConfig) -> bool:
-    """Returns whether any part of the reward needs reference answers.
+    """Returns whether any of the summed reward functions needs reference answers.
 
     The math verifier needs them, unless it is a `MajorityVote`. So does any function with a
     parameter named `answer` or `ground_truth`.
@@ -37,7 +37,10 @@ def reads_answers(reward: DictConfig) -> bool:
 
 
 def adapt_to_rewards(cfg: DictConfig) -> None:
-    """Applies `accept_missing_answers` to each data source of a run, with that source's reward."""
+    """Makes each data set's reference answers optional if its reward does not need them.
+
+    See `accept_missing_answers`.
+    """
     rewards = reward_nodes(cfg)
     for name, data in data_nodes(cfg).items():
         reward = rewards.get(name or "") or cfg.reward
@@ -59,8 +62,8 @@ def accept_missing_answers(data: DictConfig, reward: DictConfig, environment: An
     if data.get("answer_column") == AUTO and not needs_answers:
         data.answer_column = OPTIONAL
     if data.get("answer_format") == ANY and has_verifier(reward):
-        # This is only a warning, because the saved `config.yaml` of a run with another reward
-        # contains this value.
+        # Warn instead of raising an error: `answer_format=any` may come from the saved
+        # `config.yaml` of a run that used a different reward.
         log.warning(
             "data.answer_format=any keeps reference answers as objects, which the math verifier"
             " cannot read, so the format is detected. Leave it out, or use a reward function."

@@ -1,4 +1,6 @@
-"""Finds the inputs and modules that a `--config` file names, if the working directory lacks them.
+"""Lets a `--config` file refer to data files and Python modules in its own folder.
+
+The working directory takes precedence.
 
 They are looked for beside that file, so a project also runs from outside its folder.
 """
@@ -17,18 +19,21 @@ from rlzoo.config.composition import IMPORT_PATH
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 
-# Matches the full and the short names of the settings that may name a file or folder to read.
+# Matches the names of the settings whose value may be a path to read, both as full dotted keys and
+# as short names.
 INPUT_KEY = re.compile(
     r"(.*\.)?(data|eval|model|reward|tokenizer|init_from|replay|rollouts|image_folder"
     r"|(val_|test_)?path|teacher(\.[^.]+)?)"
 )
 
-# Maps the name of each module that was found beside a file to the folder that has it.
+# Maps each module that was found next to a `--config` file to its folder.
 _module_folders: dict[str, str] = {}
 
 
 def locate_inputs(node: Any, folder: Path, key: str = "") -> Any:
-    """Returns settings in which each input that only `folder` has is a path into that folder.
+    """Rewrites relative paths in the settings to point into `folder`, the config file's folder.
+
+    A path is rewritten only if it exists in `folder` and not in the working directory.
 
     Args:
         key: the dotted name of `node` among all settings.
@@ -47,12 +52,12 @@ def locate_inputs(node: Any, folder: Path, key: str = "") -> Any:
 
 
 def has_input(folder: Path, name: str) -> bool:
-    """Returns whether a folder has a file or folder of this name, or one that this glob matches."""
+    """Returns whether a name or glob pattern matches anything in a folder."""
     return os.path.exists(folder / name) or any(glob.iglob(name, root_dir=folder, recursive=True))
 
 
 def locate_modules(settings: Mapping[str, Any], file: Path) -> None:
-    """Lets Python import from the folder of a file, if only that has a module of its settings.
+    """Adds a config file's folder to `sys.path` if the settings name a module found only there.
 
     Raises:
         UserError: this process has taken a module of the same name from beside another file.
@@ -69,12 +74,13 @@ def locate_modules(settings: Mapping[str, Any], file: Path) -> None:
             )
         if folder not in sys.path and not is_importable(name):
             _module_folders[name] = folder
-            # The folder follows the working directory, as it does with PYTHONPATH on other ranks.
+            # Insert the folder after the working directory. Other ranks get the same order through
+            # PYTHONPATH.
             sys.path.insert(1, folder)
 
 
 def module_names(node: Any) -> Iterator[str]:
-    """Yields the first part of each text in the settings that has the form of an import path."""
+    """Yields the top-level module name of each setting that looks like an import path."""
     if isinstance(node, Mapping | list):
         for child in node.values() if isinstance(node, Mapping) else node:
             yield from module_names(child)
@@ -91,8 +97,11 @@ def is_importable(name: str) -> bool:
 
 
 def export_module_folders() -> None:
-    """Adds the folders of `locate_modules` to PYTHONPATH, since the ranks and jobs that a run
-    starts get its settings without the name of the file."""
+    """Adds to PYTHONPATH the folders of config files from which modules were imported.
+
+    `locate_modules` finds these folders. The ranks and jobs that a run starts cannot find them,
+    because they get the settings without the name of the config file.
+    """
     if folders := [folder for folder in _module_folders.values() if folder in sys.path]:
         entries = filter(None, [*folders, os.environ.get("PYTHONPATH")])
         os.environ["PYTHONPATH"] = os.pathsep.join(entries)

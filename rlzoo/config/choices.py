@@ -72,7 +72,8 @@ def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) ->
         return "environment" if has_reward(environment) else None
     names = {name.removeprefix("reward.") for name in settings}
     if callable(reward) and names & {"correct_above", "whole_text", "truncated"}:
-        # These settings belong to a sum of rewards, so wrap the function in a sum with one part.
+        # Only a weighted sum of rewards accepts settings such as `truncated`, so wrap the single
+        # function in a list.
         return [reward]
     return reward
 
@@ -178,7 +179,7 @@ def mixed_sources(data: Any) -> dict[str, Arguments] | None:
 
 
 def is_column(value: Any) -> bool:
-    """Returns whether a dict value is a column of cells, as in `Dataset.from_dict`."""
+    """Returns whether a dict value is a whole data column, as in `Dataset.from_dict`."""
     if not isinstance(value, list | tuple) or not value:
         return False
     return not is_data_set(value) and not all(map(is_data_name, value))

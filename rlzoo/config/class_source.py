@@ -88,7 +88,9 @@ def lineage(path: str) -> Iterator[ClassSource]:
 
 
 def source_arguments(path: str) -> dict[str, ast.expr | None]:
-    """Returns a class's arguments and their defaults, like `constructor_signature` but unevaluated.
+    """Reads a class's constructor arguments and their unevaluated defaults from its source.
+
+    It is the counterpart of `constructor_signature`.
 
     Inherited arguments come first.
     """

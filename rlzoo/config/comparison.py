@@ -1,4 +1,4 @@
-"""Compares the recorded settings of two runs, and decides which differences matter.
+"""Compares the saved settings of two runs, and decides which differences matter.
 
 Resumes, studies, evaluations and curations all use this comparison.
 """
@@ -35,30 +35,31 @@ from rlzoo.models.weight_digests import are_same_weights
 from rlzoo.utils.targets import is_node
 from rlzoo.utils.values import leaves, value_at
 
-# Stands in for the value of a key that a record lacks.
+# Stands in for the value of a setting that one of the two compared runs lacks.
 MISSING = object()
 # A one-line summary lists at most this many differences.
 NUM_NAMED = 8
 # Values in messages are cut to this many characters.
 MAX_CHARS = 80
-# A resume rejects a change with one of these effects even if only one of the two runs sets the
-# value explicitly.
+# These kinds of change stop a resume even if only one of the two runs set the value explicitly.
+# Other kinds stop it only if both runs did.
 GUARDED = (Effect.OPTIMIZER, Effect.REWARDS, Effect.SCORES)
 
 
 class Difference(NamedTuple):
-    """A setting, module or file that differs between the records of two runs."""
+    """A setting, user module or file that differs between two runs."""
 
     key: str
     old: Any
     new: Any
     effect: Effect
-    # How many of the two records set the value explicitly. See `Record.implied`.
+    # How many of the two compared runs set the value explicitly, instead of using a default. See
+    # `Record.implied`.
     num_stated: int = 2
     is_digest: bool = False
 
     def action(self, caller: Caller) -> Action:
-        """Returns how `caller` reacts to this difference.
+        """Returns whether `caller`, such as a resume, allows, warns of or refuses the change.
 
         A value that the user did not set explicitly, such as a default or an object's argument, may
         differ for harmless reasons. So it gives a warning instead of an error.
@@ -84,13 +85,13 @@ class Difference(NamedTuple):
 
 
 def compare(old: Record, new: Record) -> list[Difference]:
-    """Returns the differences between two records: files first, then settings by nesting depth."""
+    """Returns the differences between two runs: files first, then settings by nesting depth."""
     settings = sorted(SettingComparison(old, new).differences(), key=lambda x: x.key.count("."))
     return [*digest_differences(old, new), *settings]
 
 
 class SettingComparison:
-    """Compares the settings of two records.
+    """Compares the saved settings of two runs.
 
     A key that only one record has is a difference if the records are comparable: the same rlzoo
     version wrote them, and both come from settings or both from a user's Trainer. Otherwise, such a
@@ -125,7 +126,8 @@ class SettingComparison:
             if child == "lr" and MISSING in pair:
                 continue
             if key == "algo" and pair == (MISSING, RELEASED_ARGUMENTS.get(name)):
-                # The run behaves as it did before this argument existed.
+                # This is no real change: the older run predates the argument, and the new value
+                # gives the old behavior.
                 continue
             if name in BECAME_AUTO and pair == (BECAME_AUTO[name], "auto"):
                 continue
@@ -155,12 +157,13 @@ class SettingComparison:
         if is_moved and effect not in (Effect.NOTHING, Effect.EXECUTION):
             effect = Effect.CODE
         has_weights = all(record.digests.get(weights_key(key)) for record in (self.old, self.new))
-        # Both records have digests of the weights, so those are compared and the path does not
-        # matter.
+        # Both runs saved hashes of their weights. The hashes are compared, so the model's path does
+        # not matter.
         if has_weights:
             effect = Effect.CONTENT
         elif key == "model.path" and old and new:
-            # Without digests, a changed path may point to a different model.
+            # Without hashes of the weights, a changed path may point to a different model. Treat it
+            # like a change of code.
             effect = Effect.CODE
         return Difference(key, none_if_missing(old), none_if_missing(new), effect, num_stated)
 
@@ -222,7 +225,7 @@ def value_text(value: Any) -> str:
 
 
 def digest_differences(old: Record, new: Record) -> Iterator[Difference]:
-    """Yields the differences between the digests of files and weights in two records.
+    """Yields the files and weights whose hashes differ between two runs.
 
     A file that only one record has counts if both records have other files from its folder. It does
     not count if a setting names it, because the run itself may write that file.
@@ -271,7 +274,7 @@ def summary(differences: Sequence[Difference]) -> str:
 def without_followers(
     differences: Sequence[Difference], written: Mapping[str, Any]
 ) -> list[Difference]:
-    """Drops the differences of keys that changed only because they reference another changed key.
+    """Drops the differences that merely follow from another one through a `${...}` reference.
 
     Args:
         written: the unresolved settings, which still have their `${...}` references.

@@ -80,7 +80,7 @@ class Choices(NamedTuple):
     agent: Any = None
 
     def built(self) -> set[str]:
-        """Returns the config groups whose component the user passed as a built object."""
+        """Returns the names of the components that the user passed as ready-made objects."""
         is_built = {
             "data": is_source(self.data),
             "reward": isinstance(self.reward, WeightedReward),
@@ -120,7 +120,9 @@ def is_environment(environment: Any) -> bool:
 
 
 def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the settings with their full dotted keys. Short names work as in `rlzoo.train`.
+    """Validates a data module's settings, and expands their short names to full dotted keys.
+
+    Short names work as in `rlzoo.train`.
 
     Raises:
         UserError: a name does not exist, or a setting does not belong to one of the data module's
@@ -143,12 +145,13 @@ def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> d
     if not settings and "data" in built:
         return {}
     for name, value in settings.items():
-        # These names are rejected first, regardless of their value.
+        # Reject settings that belong to other parts of a run first, whatever their value.
         if name in OWNERS or name in RUN_GROUPS:
             raise UserError(refusal(name, value, name))
     names = choices.settings(settings)
     if choices.sampler is None:
-        # Compose with a sampler, so that sampler settings are recognized and get specific advice.
+        # Add a stand-in sampler to the config, so that sampler settings are recognized and get a
+        # specific error message.
         names["sampler"] = "gvm"
     cfg = compose(names, "train" if settings else "components")
     values = dict(leaves(settings, whole="_target_")) if settings else {}
@@ -160,7 +163,8 @@ def component_key(cfg: DictConfig, name: str, value: Any, built: set[str]) -> st
     key = full_name(cfg, name)
     if key is None:
         with open_dict(cfg):
-            # This raises an error unless `name` adds a new key to an existing node.
+            # This call validates `name`: it raises an error unless `name` adds a key to an existing
+            # config node.
             set_values(cfg, {name: value})
         key = name
     group = key.partition(".")[0]
@@ -216,7 +220,8 @@ def component_config(
     for group in choices.built():
         cfg[group] = None
     if cfg.data is not None and is_rows(choices.data):
-        # With an environment, rows may be duplicates, because its `reset` makes them differ.
+        # With an environment, identical data rows count as separate prompts, because the
+        # environment's `reset` can make each one different.
         may_repeat = cfg.data.get("environment") is not None
         cfg.data.path = str(save_rows(choices.data, folder, may_repeat))
     expand_sources(cfg, mixed_sources(choices.data), folder)

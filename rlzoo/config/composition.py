@@ -51,7 +51,7 @@ algorithm_nodes.store_nodes()
 HOME = re.compile(r"(?<=[=,\[:])~[^\s,\[\]{}()=:]*")
 # These files are only included by other files, so they are not suggested as options.
 PARTS = ("shared", "clipped")
-# Each set holds names for the same setting, which differ by the kind of data.
+# Each set holds synonyms: names that different kinds of data use for the same setting.
 SYNONYMS = (
     {"num_train", "max_prompts"},
     {"num_val", "val_prompts"},
@@ -132,8 +132,8 @@ def setting_groups() -> frozenset[str]:
 IMPORT_PATH = r"\w+(?:\.\w+)+"
 # Matches the path of a file or folder, or a name on the Hugging Face hub.
 PATH = r"[^,={}\[\]()]*[/.][^,={}\[\]()]*"
-# Shorthand overrides. Each entry has a config group, a pattern for values that are not files of
-# that group, and the overrides that the shorthand expands to.
+# Shorthands such as `algo=my.Class`, whose value is not a file of the config group. Each entry has
+# the group, a regex for the value, and the overrides that replace the shorthand.
 CHOICES = (
     ("algo", IMPORT_PATH, ("algo={file}", "algo._target_={value}")),
     ("sampler", IMPORT_PATH, ("~sampler", "+sampler={{_target_: {value}}}")),
@@ -171,7 +171,7 @@ def group_file(group: str, value: str) -> str | None:
 
 
 def model_file_for(declared: Mapping[str, object]) -> str:
-    """Returns which file of conf/model to use, given the defaults that a model declares."""
+    """Returns the conf/model file to use: "declared" if the model has own defaults, else "hf"."""
     return "declared" if declared else "hf"
 
 
@@ -342,7 +342,8 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
             # The key exists already as a default of the class, so Hydra needs `++` instead of `+`.
             text = f"+{text}"
         elif name.startswith(new_nodes) and name not in keys and text[0] not in "+~":
-            # Force the key in. It is checked later against the signature of the added component.
+            # Use `++` to add the key without Hydra's check. The key is checked later against the
+            # signature of the component that it belongs to.
             text = f"++{text}"
         elif not (is_choice(override) or is_old_key(name) or override.is_add()):
             key = name if override.is_delete() else full_name(cfg, name)
@@ -355,7 +356,8 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
                     unknown[text] += f" To add a new key, write +{text}."
             text = as_choice("++" * is_new + text.replace(name, key or name, 1))
         complete.append(text)
-    # Unknown keys are allowed in a sweep, because the files that it selects may define them.
+    # Raise for unknown keys only outside a sweep. The config files that a sweep selects may still
+    # define these keys.
     if unknown and len(single) == len(parsed):
         raise UnknownKeys(unknown, keys if config_name == "train" else ())
     return complete
@@ -420,7 +422,10 @@ def compose_in_program(overrides: Sequence[str], config_name: str) -> DictConfig
 
 @contextmanager
 def search_path_of(overrides: Sequence[str]) -> Iterator[None]:
-    """Makes `compose_in_program` use the `hydra.searchpath` of a run that is not composed yet."""
+    """Makes `compose_in_program` use the `hydra.searchpath` in `overrides` within the block.
+
+    This is for a run whose configuration is not composed yet.
+    """
     token = _run_overrides.set([*_run_overrides.get(), *overrides])
     try:
         yield

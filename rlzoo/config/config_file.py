@@ -46,8 +46,8 @@ WRITTEN = ("run_dir", "save_dir", "log_file")
 VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 # This class is used when the reward is given as the name of a model.
 CLASSIFIER = "rlzoo.rewards.classifier.Classifier"
-# A new run does not copy these settings from a saved config.yaml. The values of `sizes` are already
-# in the settings that refer to them, and `doctor` is the old name of `trial`.
+# A new run does not copy these settings from a saved config.yaml. `sizes` is skipped because the
+# settings that referred to it already hold its values. `doctor` is the old name of `trial`.
 NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "doctor", "sizes", "algo_fixed")
 # Maps a setting to the other settings that take its value, unless they are set explicitly.
 FOLLOWING = {
@@ -57,8 +57,8 @@ FOLLOWING = {
     "val_every": ("callbacks.validation.every",),
     "replay": ("datamodule.replay",),
     "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
-    # This entry must come after "model": the copies of `model` hold the value of `init_from`, and
-    # are recognized by being equal to `model`.
+    # Keep this entry after "model". Settings such as `algo.policy` are recognized as copies of
+    # `model` by equality, which no longer holds once `model.init_from` has become a reference.
     "init_from": ("model.init_from",),
     "model.path": tuple(f"{engine}.path" for engine in ENGINES),
     "model.trust_remote_code": tuple(f"{engine}.trust_remote_code" for engine in ENGINES),
@@ -176,7 +176,7 @@ def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str
 
 
 def verifier_node() -> dict[str, Any]:
-    """Returns the verifier node of `reward=math`, for a sum in which its name is taken."""
+    """Returns the math verifier's config, for a sum of rewards that must give it another name."""
     node: dict[str, Any] = to_container(compose_node("reward", "math"), resolve=False)
     return dict(node["parts"]["accuracy"])
 
@@ -191,12 +191,13 @@ def function_of(node: Mapping[str, Any]) -> Any:
         target = None if node["_target_"] == CLASSIFIER else target_of(node)
     except UserError:
         return None
-    # If the user passed an object, `rlzoo.config.local.node` has stored it in `instance`.
+    # If the user passed a reward object, the `_target_` is a wrapper from
+    # `rlzoo.config.local.node`, which holds the object in `instance`.
     return getattr(target, "instance", target)
 
 
 def part_nodes(reward: str | tuple[str, dict[str, Any]], model: str) -> tuple[dict[str, Any], str]:
-    """Returns the nodes that one reward adds to a sum, and the name of its correctness part.
+    """Returns a reward's terms as config nodes, and the name of the term that judges correctness.
 
     The name is empty if the reward does not say which part decides correctness.
 
@@ -211,7 +212,7 @@ def part_nodes(reward: str | tuple[str, dict[str, Any]], model: str) -> tuple[di
     if "/" in reward:
         return {model: {"_target_": CLASSIFIER, "model": reward}}, ""
     chosen = to_container(reward_node(reward), resolve=False)
-    # The reward is a single function, not a sum of parts.
+    # The reward is a single function, not a weighted sum of several.
     if "parts" not in chosen:
         return {chosen["_target_"].rpartition(".")[2]: chosen}, ""
     return {key: node for key, node in chosen["parts"].items() if node}, chosen["verdict"]
@@ -283,7 +284,8 @@ def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[st
     keys = [override.lstrip("+").partition("=")[0] for override in overrides]
     known = {*setting_groups(), TEMPLATE}
     if any(group_of(key) not in known or key in ALGORITHM_KEYS for key in keys):
-        # To find the group of a short name, expand it with the groups that the file itself selects.
+        # A short name such as `kl_coef` must be expanded to find its config group. Expanding it
+        # needs a config, so compose one from the groups and classes that the file selects.
         classes = [x for x in overrides if "_target_" in x]
         choices = expand_rewards([*chosen_groups(overrides).values(), *classes])
         cfg = compose_in_program([*choices, "run_dir=unused"], "train")
@@ -292,13 +294,16 @@ def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[st
 
 
 def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> list[str]:
-    """Works like `with_file` for a run's saved settings, as `repeated_settings` returns them."""
+    """Prepends a saved run's settings to a command line, as overrides.
+
+    It works like `with_file`, and takes the result of `repeated_settings`.
+    """
     chosen = chosen_groups(arguments)
     replaced = {*chosen}
     was_supervised = "batch_size" in (settings.get("datamodule") or ())
     if "algo" in chosen and was_supervised != (chosen["algo"].replace("'", "") == "algo=sft"):
-        # Switching to or from SFT also replaces these groups, because conf/algo/sft.yaml selects
-        # them.
+        # Switching to or from SFT also replaces the saved `datamodule` and `callbacks`, because
+        # conf/algo/sft.yaml selects its own.
         replaced |= {"datamodule", "callbacks"}
     # Hydra cannot select a template file when `data` is passed as a whole node, so insert the
     # template here.
@@ -310,7 +315,7 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
     sizes = size_overrides(settings["model"].get("path"), replaced)
     settings = {name: value for name, value in settings.items() if name not in replaced}
     groups = [name for name in settings if (conf_dir() / name).is_dir()]
-    # `eval` has no default option that could be deleted.
+    # Delete each group's default option. `eval` is skipped, because it has no default.
     overrides = [f"~{name}" for name in groups if name != "eval"]
     overrides += [f"+{name}={text(settings.pop(name))}" for name in groups]
     overrides += [f"++{key}={text(value)}" for key, value in leaves(settings, whole="_target_")]
@@ -318,7 +323,7 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
 
 
 def size_overrides(model_path: str, replaced: set[str]) -> list[str]:
-    """Returns overrides that give a repeated run the node `sizes` exactly when it needs it.
+    """Returns overrides that add or remove `sizes` (the default sizes) when a run is repeated.
 
     `sizes` comes with a file of conf/model. It is needed only if a newly selected group refers to
     it.
@@ -349,7 +354,8 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
     if "sources" in (settings.get("data") or ()):
         # A mixture's saved template is only a copy of its first source's template.
         settings["data"].pop("template", None)
-    # The run passes these arguments itself, so the saved run ignored their values.
+    # Drop the arguments that rlzoo always supplies itself. Their saved values had no effect on the
+    # saved run.
     for key in passed_by_run(settings):
         parent, _, last = key.rpartition(".")
         del value_at(settings, parent)[last]

@@ -21,15 +21,15 @@ Target = Callable[..., Any]
 
 # These Hydra keys control how the target is called, and are not its arguments.
 HYDRA_OPTIONS = ("_partial_", "_recursive_", "_convert_")
-# The nodes of these groups already list all their settings, so no defaults are added. Their other
-# arguments are components, which have their own groups.
+# No constructor defaults are added to these groups when they are saved, because they already list
+# all their settings. Their other constructor arguments are components, which have their own groups.
 COMPLETE = ("algo", "datamodule", "trainer")
 # The default arguments of these libraries contain no secrets, so they may be recorded.
 LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")
 
 
 class Describer:
-    """Converts settings to plain values, and collects information about them while doing so.
+    """Converts settings to plain values, noting their defaults and the code they refer to.
 
     A `_target_` may be an import path, a class or a function.
 
@@ -88,7 +88,7 @@ class Describer:
         return {**node, **omitted}
 
     def complete_part(self, key: str, node: Any) -> Any:
-        """Adds the defaults of `Part`, whose fields every node in a sum of rewards accepts."""
+        """Adds the defaults that all terms of a reward sum share (`Part`), such as `weight`."""
         return self.complete(key, node, Part) if isinstance(node, Mapping) else node
 
     def import_path(self, key: str, definition: Target) -> str:
@@ -133,7 +133,7 @@ def node_of(thing: Any) -> dict[str, Any]:
 
 
 def as_sum(reward: Mapping[str, Any], like: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Wraps a single reward's node in the one-part sum that a run would build from it.
+    """Wraps a single reward's config in a weighted sum with one term, as a run would do.
 
     A node that is already a sum is returned unchanged.
 
@@ -150,7 +150,7 @@ def as_sum(reward: Mapping[str, Any], like: Mapping[str, Any]) -> Mapping[str, A
 
 
 def functions_in(attribute: Any, description: Any) -> Any:
-    """Returns `attribute` if it holds one or more functions, and `description` otherwise."""
+    """Returns `attribute` if it holds functions, or else its placeholder text `description`."""
     if isinstance(attribute, Mapping):
         attribute = [*attribute.values()]
     return attribute if is_functions(attribute) else description
@@ -193,7 +193,7 @@ def plain_items(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def numbers_or_digest(value: Any) -> Any:
-    """Returns numbers unchanged, and replaces any other argument of user code with a digest.
+    """Returns a number unchanged, and hashes any other argument of user code before saving.
 
     A string may be an API key, and a mapping may be a large table.
     """

@@ -23,13 +23,13 @@ from rlzoo.models.weight_digests import WEIGHT_FILES, weight_digests
 
 MODEL_WEIGHTS = "model.weights"
 INITIAL_WEIGHTS = "init_from.weights"
-# Matches the keys under which a record stores the digests of weight tensors.
+# Matches the keys under which the hashes of a run's weight tensors are saved.
 WEIGHTS_KEY = re.compile(r"(model|init_from|algo\.teacher(\..+)?)\.weights")
 MODEL_CONFIG = "model.config"
 # These keys of config.json depend on how the model was saved, so its digest ignores them.
 VOLATILE = ("_name_or_path", "transformers_version", "torch_dtype", "dtype", "use_cache", DECLARED)
 DATA_KEY = re.compile(r"(data|eval|curate\.\w+\.suites)\b.*(path|sources)")
-# Matches the `data` key of a mixture's source, whose value is a path or a name in conf/data.
+# Matches the `data` key of one data set in a mixture. Its value is a path or a name in conf/data.
 SOURCE_KEY = re.compile(r"data\.sources\.[^.]+\.(choices\.)?data")
 FOLDER_KEY = re.compile(
     r"(.*\.)?(path|model|teacher(\.[^.]+)?|tokenizer|init_from|replay|rollouts)"
@@ -58,13 +58,13 @@ def model_digests(path: str, weights: str | None) -> dict[str, Any]:
 
 
 def weights_key(setting: str) -> str:
-    """Returns the key under which a record stores the weight digests for a setting."""
+    """Returns the key under which the hashes of the weights that a setting names are saved."""
     owner = {"model.path": "model", "model.init_from": "init_from"}.get(setting, setting)
     return f"{owner}.weights"
 
 
 def code_digests(texts: Iterable[str], definitions: Sequence[Callable[..., Any]]) -> dict[str, Any]:
-    """Returns a digest of each user module's code that the given classes and functions use.
+    """Hashes the user code that the given classes and functions depend on, one hash per module.
 
     The keys are the modules' file names.
 

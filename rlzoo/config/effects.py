@@ -1,4 +1,6 @@
-"""Classifies the effect of changing each setting, and how resumes and studies react to it.
+"""Classifies what changing each setting affects, and when such a change is allowed.
+
+Resumes and studies react to a change according to its class.
 
 A setting's effect is declared in the signature that takes it (`rlzoo.declarations.Effect`). `TABLE`
 covers the settings that no rlzoo signature takes, and gives the default effect for each group's
@@ -16,7 +18,8 @@ from rlzoo.compatibility.records import listed_effects
 from rlzoo.declarations import Effect
 from rlzoo.utils.introspection import declared_by
 
-# Key patterns by effect. A pattern also applies to all keys nested below it.
+# Maps each kind of effect to the patterns of the settings whose change has that effect. A pattern
+# also applies to all keys nested below it.
 TABLE = {
     Effect.NOTHING: ("*run_dir", "debug", "report", "reporter", "logger", "strategy.timeout"),
     Effect.EXECUTION: (
@@ -33,8 +36,8 @@ TABLE = {
     Effect.TRAINING: (
         *("trainer.accelerator", "trainer.precision", "trainer.gradient_clip_*"),
         *("sizes.max_response_tokens", "sizes.max_solution_tokens"),
-        # These are arguments of transformers' schedules, which a checkpoint's scheduler state does
-        # not store.
+        # These arguments of transformers' schedules affect training after a resume, because a
+        # checkpoint's scheduler state does not store them.
         "algo.scheduler.num_*",
     ),
     Effect.SCORES: (
@@ -56,15 +59,15 @@ class Action(Enum):
 
 
 class Caller(IntEnum):
-    """The operations that compare two records. Each is a column of `ACTIONS`."""
+    """The operations that compare two runs' settings. Each is a column of `ACTIONS`."""
 
     EXACT = 0  # a resume with resume=exact
     WEIGHTS = 1  # a resume with resume=weights
     # A resume in a user's Trainer, or from a checkpoint that such a Trainer wrote.
     TRAINER = 2
-    # An evaluation that adds responses to stored ones.
+    # An evaluation that adds more responses to those that an earlier evaluation saved.
     EVALUATION = 3
-    # A study or a curation that reuses a finished result.
+    # `rlzoo study` or `rlzoo curate`, when it reuses a finished result.
     STORED_RESULT = 4
 
 
@@ -117,7 +120,9 @@ def listed_effect(key: str) -> Effect | None:
 
 
 def declared_effects(target: Callable[..., Any], is_reward: bool = False) -> dict[str, Effect]:
-    """Returns the effect declared for each argument of a function, or a class and its ancestors.
+    """Returns what changing each argument of a function or class affects, as declared there.
+
+    For a class, the declarations of its ancestors are included.
 
     Args:
         is_reward: whether the target is a reward. If a reward subclass names an argument again, the
@@ -150,18 +155,18 @@ def is_reward_key(key: str) -> bool:
 
 
 def is_sum(key: str, node: Mapping[str, Any]) -> bool:
-    """Returns whether a node describes a `WeightedReward`, which is a sum of reward parts."""
+    """Returns whether a config node describes a `WeightedReward`, a sum of reward functions."""
     return is_reward_key(key) and isinstance(node.get("parts"), Mapping)
 
 
 def deciding_names(node: Mapping[str, Any]) -> list[str]:
-    """Returns the names of the reward parts that decide whether a response is correct."""
+    """Returns the names of the summed rewards that decide whether a response is correct."""
     verdict = node.get("verdict", "accuracy")
     return [*verdict] if isinstance(verdict, list) else [verdict]
 
 
 def parts_without_verdict(node: Mapping[str, Any], key: str = "") -> Iterator[str]:
-    """Yields the dotted keys of all reward parts under `node` that do not decide correctness."""
+    """Yields the dotted keys of the summed rewards under `node` that do not judge correctness."""
     if is_sum(key, node):
         deciding = deciding_names(node)
         yield from (f"{key}.parts.{name}" for name in node["parts"] if name not in deciding)

@@ -43,7 +43,7 @@ class Entry:
         return build
 
     def weak_reference(self) -> Callable[[], "Entry | None"]:
-        """Returns a function that gives an equal entry, or None once the object is freed.
+        """Returns a weak reference: calling it gives this entry, or None if the object is gone.
 
         A function without a closure holds almost no memory, so it is kept alive for `rlzoo.load`.
         """
@@ -53,8 +53,8 @@ class Entry:
         try:
             reference = make_reference(self.thing)
         except TypeError:
-            # An object with `__slots__` cannot be weakly referenced. Refer to the entry instead,
-            # which lives as long as its owner.
+            # An object with `__slots__` cannot be weakly referenced. Reference this entry instead,
+            # which lives as long as the run that registered it.
             return weakref.ref(self)
         is_instance = self.is_instance
 
@@ -68,11 +68,11 @@ class Entry:
 # Maps the import path of an object to its entry.
 Entries = dict[str, Entry]
 
-# Holds a list with the entries of the active `owned_by` block, which empties the list on exit.
-# Otherwise, an event loop that starts in the block would keep the objects alive through its copy of
-# the context.
+# Holds the objects that were registered in the active `owned_by` block. They are wrapped in a list
+# that the block empties on exit. Otherwise, an event loop started in the block would keep them
+# alive through its copy of the context.
 _owner: ContextVar[Sequence[Entries]] = ContextVar("rlzoo_local_objects", default=())
-# For each path, a reference to the entry that was last registered under it.
+# Maps each import path to a weak reference to the object that was last registered under it.
 _latest: dict[str, Callable[[], Entry | None]] = {}
 
 
@@ -84,7 +84,7 @@ def __getattr__(name: str) -> Any:
 
 @contextmanager
 def owned_by(entries: Entries) -> Iterator[Entries]:
-    """Stores in `entries` the objects that get an import path within the block.
+    """Collects in `entries` the user's objects that are given an import path within the block.
 
     Within the block, they take precedence over objects of the same name from other runs.
     """

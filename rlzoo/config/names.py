@@ -18,7 +18,8 @@ from rlzoo.utils.values import Positive, leaves, value_at, value_text
 
 # Top-level keys that a configuration may lack.
 OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")
-# The keys that every part of a reward accepts, with their types. See rlzoo.rewards.calling.Part.
+# The keys that every reward in a weighted sum accepts, with their types. See
+# rlzoo.rewards.calling.Part.
 PART = {"weight": float, "seconds": Positive, "by_group": bool}
 # Maps algorithm arguments to their keys in conf/, which are outside `algo`.
 ALGORITHM_KEYS = {
@@ -26,8 +27,8 @@ ALGORITHM_KEYS = {
     "algo.lora": "model.lora",
     "algo.quantization": "model.quantization",
 }
-# These short names always mean the training setting, even if evaluation suites or rewards have a
-# key of the same name.
+# Maps ambiguous short names to the training setting that they always mean, even if a benchmark or a
+# reward has a key of the same name.
 MAIN_KEYS = {
     "responses_per_step": "datamodule.responses_per_step",
     "max_response_tokens": "datamodule.max_response_tokens",
@@ -134,7 +135,8 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         if key in keys and name not in keys and f"{name}.".startswith(f"{argument}."):
             return key + name.removeprefix(argument)
     is_part = node is not None and parent.rpartition(".")[0].endswith(".parts")
-    # These keys are valid for any `_target_`.
+    # Some keys are valid whatever the node's class is: `_target_` itself, and the keys that all
+    # summed rewards share.
     is_general = last == "_target_" or (is_part and last in PART)
     if name in (*keys, *OPTIONAL_KEYS, *PASSED_BY_RUN) or is_general or takes(node, last):
         return name
@@ -166,12 +168,13 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
 
 
 def passed_by_run(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values in `settings` that the run would overwrite with its own, by key."""
+    """Returns the settings that would be ignored because rlzoo supplies these arguments itself."""
     values = {key: value_at(settings, key) for key in PASSED_BY_RUN}
     return {
         key: value
         for key, value in values.items()
-        # False is allowed for the trainer's flags, because conf/ sets it.
+        # A Trainer flag that is False does not count, because the files in conf/ set such flags to
+        # False.
         if value is not None and not (key.startswith("trainer.") and value is False)
     }
 

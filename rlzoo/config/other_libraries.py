@@ -55,7 +55,8 @@ def names() -> dict[str, dict[str, Any]]:
 
 def explain(error: UnknownKeys) -> str:
     """Returns the message for unknown keys, with rlzoo's equivalents for TRL and verl settings."""
-    # Only training commands fill `keys`, and other commands get no translation.
+    # Only training commands fill `error.keys`. For other commands, skip the translation of TRL's
+    # and verl's names.
     if not error.keys:
         return str(error)
     lines = []
@@ -106,14 +107,17 @@ def translated(row: dict[str, Any], value: str) -> str | None:
 
 
 def full_key(key: str, keys: Collection[str]) -> str:
-    """Returns where `key` is in this configuration: engine.vllm.max_num_seqs with `engine=auto`."""
+    """Returns the full form of `key` in this config, which may nest it more deeply.
+
+    An example is engine.vllm.max_num_seqs with `engine=auto`.
+    """
     group, _, last = key.partition(".")
     nested = (k for k in keys if k.startswith(f"{group}.") and k.endswith(f".{last}"))
     return key if key in keys or not last else next(nested, key)
 
 
 def equivalents(row: dict[str, Any]) -> str:
-    """Lists rlzoo's names for the values of a setting, where they differ from TRL's or verl's."""
+    """Lists a setting's values that have different names in rlzoo than in TRL or verl."""
     pairs = row.get("values", {}).items()
     return ", ".join(f"`{here}` for `{there}`" for there, here in pairs if str(here) != there)
 

@@ -75,7 +75,8 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
     step = number("datamodule.responses_per_step")
     k = number("datamodule.val_responses")
     if step is None or k is None:
-        # Either training is supervised, or a value is invalid, which is reported later.
+        # Return the unreduced number. The batch sizes are missing either because training is
+        # supervised, or because a value is invalid, which is reported later.
         return most
     seconds = OmegaConf.select(_root_, "limits.max_seconds")
     if isinstance(seconds, int | float):
@@ -103,7 +104,7 @@ def expected_length(
     sampler: object = None,
     sampled: float = 1.0,
 ) -> tuple[StepCosts, tuple[int, str] | None]:
-    """Estimates the costs of a rollout step, and from them the `run_length` of an RL run.
+    """Estimates the length of an RL run (see `run_length`) from the costs of one rollout step.
 
     Args:
         tokens: the mean number of tokens in a response.
@@ -141,7 +142,10 @@ def register() -> None:
 
 
 def automatic_sizes(cfg: DictConfig) -> list[str]:
-    """Returns the `datamodule` size keys that still have their `${at_most:...}` default."""
+    """Returns the data module's size settings that may still shrink to fit the data.
+
+    These are the keys that still have their `${at_most:...}` default.
+    """
     bounded = placeholder_arguments(cfg.get("sizes"), "at_most")
     return [name for name in default_sizes(cfg.datamodule) if name in bounded]
 
@@ -157,7 +161,7 @@ def has_automatic_limit(cfg: DictConfig) -> bool:
 
 
 def automatic_passes(cfg: DictConfig) -> int:
-    """Returns after how many passes over the data the run ends, or 0 if passes do not end it.
+    """Returns the number of passes over the data that limits the run, or 0 if there is none.
 
     `${passes:N}` in `limits` always applies. In `sizes` it is only a default, which any other limit
     replaces.
@@ -193,7 +197,10 @@ def default_sizes(node: DictConfig) -> list[str]:
 
 
 def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
-    """Resolves `${declared:NAME}` to the default NAME of the model at `model.path`."""
+    """Resolves `${declared:NAME}` to the default that the model declares for the setting NAME.
+
+    The model is the one at `model.path`.
+    """
     value = getattr(model_defaults(model_path(_root_)), name)
     return fallback if value is None else value
 

@@ -1,4 +1,4 @@
-"""Defines where a saved run's settings may name a class or function, and what it must be.
+"""Defines which classes and functions a saved run's settings may name, and under which keys.
 
 Each such place, such as a reward or a tool, requires a certain interface.
 """
@@ -23,7 +23,7 @@ REWARD_PARAMETERS = (
 
 
 class Place(NamedTuple):
-    """A kind of component that saved settings may name, with the requirements for it.
+    """A kind of component, such as a reward or a tool, and the interface that it must have.
 
     Classes and functions in the user's own modules are exempt from these requirements.
     """
@@ -46,7 +46,7 @@ def is_within(module: str, packages: tuple[str, ...]) -> bool:
 
 
 def is_reward(target: Any) -> bool:
-    """Returns whether a function or class is, or creates, a reward, judged by parameter names."""
+    """Guesses from parameter names whether a function or class is a reward or creates one."""
     if "WeightedReward" in ancestors(target):
         return True
     function = target if is_routine(target) else target.__call__
@@ -127,13 +127,14 @@ TOOL = Place("tool", is_tool, EXAMPLES)
 
 
 def place_of(key: str) -> Place:
-    """Returns the kind of component that the `_target_` at a dotted key must be.
+    """Returns the kind of component, such as a reward, that is allowed at a dotted key.
 
     The default is a reward, because rewards may be nested in any component as arguments.
     """
     if key == "environment":
         return ENVIRONMENT
-    # This is checked first, because a reward's parts may have any name, including "data".
+    # Check for a reward before the other kinds, because a reward in a sum may have any name,
+    # including "data".
     if key.startswith("reward"):
         return REWARD
     return {"template": TEMPLATE, "data": SOURCE}.get(key.rpartition(".")[2], REWARD)

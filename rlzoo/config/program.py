@@ -114,7 +114,9 @@ def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, An
 def join_new_mappings(
     cfg: DictConfig, values: dict[str, Any], settings: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Rejoins a mapping that `split_settings` flattened, if it is a new key of a node.
+    """Turns dotted keys back into one dict value if that dict is a new key of a config node.
+
+    This undoes the flattening by `split_settings`.
 
     An example is a dict that is passed as an argument to a user's class.
     """
@@ -146,7 +148,7 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
             supplies that argument itself.
     """
     settings = {name: plain_setting(name, value) for name, value in settings.items()}
-    # Set the classes first, because other settings may be their arguments.
+    # Set the `_target_` classes first, because other settings may be their arguments.
     classes = set()
     for name, value in settings.items():
         is_class = name.endswith("._target_") or (isinstance(value, dict) and "_target_" in value)
@@ -155,8 +157,8 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
             classes.add(name)
     problems = {}
     keys = list(all_keys(cfg))
-    # Nodes that these settings add count as existing, so that a reward from a list can also be
-    # given a weight.
+    # Count the nodes that these settings add as existing. That way, one call can both add a list of
+    # rewards and set the weight of one of them.
     nodes = {*keys, *settings}
     names = {name: full_name(cfg, name) for name in settings if name not in classes}
     for name, key in names.items():

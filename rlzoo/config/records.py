@@ -67,7 +67,7 @@ def make_record(
     run_dir: str | None = None,
     implied: Sequence[str] = (),
 ) -> Record:
-    """Builds a record of `settings`, with digests of the code and files that matter to `caller`.
+    """Takes a snapshot of `settings`, with hashes of the code and files that `caller` compares.
 
     For a resume, files get no digests, because the data module compares the prompts themselves.
 
@@ -82,8 +82,8 @@ def make_record(
     describer = Describer()
     described = describer.describe("", without_policy(settings, settings.get("model")))
     effects = describer.effects
-    # A user's function that builds the policy gets the same keys as `load_policy`, so they have the
-    # same effects.
+    # The `model.*` settings are classified as `load_policy` declares. This also holds if a user's
+    # function builds the policy, because that function gets the same keys.
     if "model" in described:
         effects = {
             f"model.{name}": x for name, x in declared_effects(load_policy).items()

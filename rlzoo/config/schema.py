@@ -87,8 +87,8 @@ TOP: dict[str, Any] = {
     "lr": LearningRate,
     "critic_lr": PositiveRate,
 }
-# Each group in ONE is a single node with a `_target_`. Each group in NAMED maps names to such
-# nodes.
+# `ONE` lists the config groups that describe one object with a `_target_`. `NAMED` lists those that
+# map names to several such objects.
 ONE = (
     "model",
     "data",
@@ -103,8 +103,8 @@ ONE = (
     "reporter",
 )
 NAMED = ("callbacks", "logger")
-# Bounded types for the arguments of the optimizer and scheduler factories, whose own annotations
-# have no bounds.
+# Types with value ranges for the arguments of optimizers and schedulers, whose own annotations give
+# no ranges.
 FACTORIES = {
     **{f"algo.{name}": arguments for name, arguments in FACTORY_ARGUMENTS.items()},
 }
@@ -118,8 +118,8 @@ NOT_NULL = {
     "datamodule.on_too_long",
     "datamodule.seed",
 }
-# Maps a base class to the config group that accepts it, and to the advice for using it in the wrong
-# group.
+# Maps a base class to the config group that it belongs in, and to the advice shown if it is used in
+# another group.
 KINDS = {
     "PolicyModule": ("algo", "an algorithm. Write algo="),
     "Sampler": ("sampler", "a sampler. Write sampler="),
@@ -207,7 +207,8 @@ def check_values(
     cfg: DictConfig, types: Iterable[tuple[str, Any]], problems: dict[str, str]
 ) -> None:
     """Converts each value to its type, or records in `problems` why it does not fit."""
-    # Problems of values that other keys refer to. They are reported first.
+    # Collects the errors in values that other keys refer to with `${...}`. These errors are
+    # reported first.
     referenced: dict[str, str] = {}
     for key, annotation in types:
         setting = value_at(cfg, key, problems)
@@ -318,8 +319,8 @@ def node_types(cfg: DictConfig, key: str, problems: dict[str, str]) -> Iterator[
             continue
         if (bounded := FACTORIES.get(key, {}).get(name)) is not None:
             yield f"{key}.{name}", bounded
-            # Skip the optimizer's own annotation: it does not allow "auto", which is replaced by a
-            # number before the call.
+            # For `lr`, skip the check against the optimizer's own annotation. That annotation does
+            # not allow "auto", which becomes a number before the optimizer is built.
             if name == "lr":
                 continue
         annotation = signature.arguments.get(name, Any)
@@ -351,7 +352,8 @@ def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature |
         missing = [name for name in REQUIRED if name not in node]
         problems |= {f"{key}.{name}": "is missing: it was deleted." for name in missing}
         return Signature(signature.arguments | TRAINER, signature.open)
-    # Every reward part also accepts the keys of PART, which `WeightedReward` reads itself.
+    # Every reward in a weighted sum also accepts the keys of `PART`, such as `weight`, which
+    # `WeightedReward` reads itself.
     if re.match(rf"(reward|{REWARDS}\.[\w-]+)\.parts\.", key):
         return Signature(signature.arguments | PART, signature.open)
     return signature
@@ -375,7 +377,7 @@ def called_arguments(target: object) -> list[str]:
 
 
 def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:
-    """Yields the keys of the `_target_` nodes in an argument: itself, or its values."""
+    """Yields the keys of the `_target_` nodes that an argument is or directly contains."""
     value = node._get_node(name)
     if not isinstance(value, DictConfig) or value._is_none():
         return

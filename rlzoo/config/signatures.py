@@ -62,7 +62,8 @@ def signature_of(node: Mapping[str, Any]) -> Signature:
     target = target_of(node)
     if isinstance(target, type):
         return class_signature(target)
-    # If the user passed an object, `rlzoo.config.local.node` has stored it in `instance`.
+    # If the user passed an object, the `_target_` is a wrapper from `rlzoo.config.local.node`,
+    # which holds the object in `instance`.
     function = getattr(target, "instance", target)
     try:
         parameters = inspect.signature(function).parameters.values()

@@ -1,12 +1,12 @@
-"""Finds the data node and the reward node of each data source in a configuration."""
+"""Finds the data settings and the reward settings of each data set in a mixture."""
 
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.utils.values import unescape
 
 MIXTURE = "rlzoo.data.mixture.Mixture"
-# The top-level key that holds each source's reward. Null means that the source uses the run's
-# reward.
+# The top-level key that holds the reward of each data set in a mixture. Null means that the data
+# set uses the run's reward.
 REWARDS = "reward_by_source"
 
 
@@ -15,26 +15,26 @@ def is_mixture(data: DictConfig | None) -> bool:
 
 
 def data_nodes(cfg: DictConfig) -> dict[str | None, DictConfig]:
-    """Maps each source's name to its data node. Without a mixture, maps None to `cfg.data`."""
+    """Maps each data set's name to its settings; `{None: cfg.data}` if there is no mixture."""
     if not is_mixture(cfg.data):
         return {None: cfg.data}
     return {unescape(source.name): source.data for source in cfg.data.sources.values()}
 
 
 def reward_nodes(cfg: DictConfig) -> dict[str, DictConfig | None]:
-    """Maps each source's name to its reward node, or to None if it uses the run's reward."""
+    """Maps each data set's name to its reward settings, or to None if it uses the run's reward."""
     sources = cfg.data.sources if is_mixture(cfg.get("data")) else {}
     rewards = cfg.get(REWARDS) or {}
     return {unescape(source.name): rewards.get(key) for key, source in sources.items()}
 
 
 def reward_keys(cfg: DictConfig) -> list[str]:
-    """Returns the dotted keys of the rewards that belong to individual sources."""
+    """Returns the dotted keys of the rewards that belong to single data sets of a mixture."""
     return [f"{REWARDS}.{key}" for key, node in (cfg.get(REWARDS) or {}).items() if node]
 
 
 def all_reward_parts(cfg: DictConfig) -> DictConfig | None:
-    """Returns a node whose `parts` are the parts of all the distinct rewards in a run."""
+    """Returns one config node that lists, under `parts`, every reward function of a run."""
     rewards = [cfg.reward]
     for node in reward_nodes(cfg).values():
         if node is not None and node not in rewards:

@@ -1,4 +1,4 @@
-"""Rewrites command-line settings for a mixture's sources into overrides that Hydra can apply."""
+"""Rewrites command-line settings for the data sets of a mixture into valid Hydra overrides."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,8 +11,9 @@ from rlzoo.config.texts import text
 from rlzoo.types.sources import Arguments, arguments_of, named_sources, source_keys
 from rlzoo.utils.values import ESCAPED, leaves
 
-# A source's `data=NAME`, `reward=NAME` and `template=NAME` are stored under this key. If the name
-# were stored under `reward`, a setting such as `reward.truncated=drop` would overwrite it.
+# Each data set of a mixture stores its choices `data=NAME`, `reward=NAME` and `template=NAME` under
+# this key. If a name were stored directly under `reward`, a setting such as `reward.truncated=drop`
+# would overwrite it.
 CHOICES = "choices"
 SOURCES = re.compile(r"(data(?==[\[{])|\+*data\.sources(\.(?P<key>[\w-]+))?)=.*", re.DOTALL)
 SETTING = re.compile(r"\+*(data\.sources\.[\w-]+)\.([\w.-]+)=(.*)", re.DOTALL)
@@ -30,7 +31,7 @@ def expand_source_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def source_lines(override: str) -> list[str]:
-    """Splits an override that lists sources into one override per setting.
+    """Splits an override that lists several data sets into one override per setting.
 
     Keeps any other as is.
     """
@@ -65,7 +66,7 @@ def parsed_value(override: str) -> Any:
 
 
 def are_sources(data: Any) -> bool:
-    """Returns whether the value of `data` lists sources, and not the settings of one data set."""
+    """Returns whether the value of `data` lists several data sets, not the settings of one."""
     if not isinstance(data, Mapping):
         return isinstance(data, list)
     return bool(data) and all(
@@ -86,7 +87,7 @@ def as_new_key(override: str) -> str:
 
 
 def with_sources_listed(settings: dict[str, Any]) -> dict[str, Any]:
-    """Converts the sources in a YAML file's settings to a list, so that names can be any string."""
+    """Converts a YAML file's mapping of data sets to a list, so that names can be any string."""
     data: Any = settings.get("data")
     others = dict(settings)
     if isinstance(data, Mapping) and isinstance(data.get("sources"), Mapping | list):

@@ -1,4 +1,6 @@
-"""Expands each source of `data=mixture` into config nodes, composed like a single data set.
+"""Builds full config nodes for each data set (source) of `data=mixture`.
+
+Each is composed like a single data set.
 
 Users give a source as names and short settings: `{data: gsm8k, weight: 0.7, reward: math}`.
 Afterwards, `data.sources.KEY` holds the source's name, its weight and a node from conf/data, and
@@ -32,13 +34,15 @@ from rlzoo.types.sources import (
 from rlzoo.utils.values import ESCAPED, leaves, unescape
 
 SOURCE = "rlzoo.types.sources.Source"
-# A key of `data.shared` with this value is not shared, so each source keeps its own setting.
+# `data.shared` holds the settings for all data sets of a mixture. A key with this value is not
+# shared, so each data set keeps its own setting.
 UNSET = "own"
-# These keys of `data.shared` take a list with one value per source.
+# These keys of `data.shared` take a list with one value for each data set of the mixture.
 ONE_EACH = ("val_path", "test_path")
-# A source that has been expanded has exactly these keys.
+# The config of a mixture's data set has exactly these keys once `expand_sources` has processed it.
 NODE_KEYS = {"_target_", "name", "weight", "data"}
-# The run's values for these keys also apply to a source that has its own template or reward.
+# A data set of a mixture inherits these template and reward keys from the run, even if it has its
+# own template or reward.
 RUN_WIDE = {
     "template": ("arguments", "date"),
     "reward": ("truncated", "on_verifier_trouble", "max_unverifiable"),
@@ -66,7 +70,7 @@ class Inherited(NamedTuple):
 def expand_sources(
     cfg: DictConfig, given: Mapping[str, Arguments] | None = None, folder: Path = Path()
 ) -> None:
-    """Replaces a mixture's sources with full nodes, in place. Skips sources that are expanded.
+    """Expands each data set of a mixture to a full config node, in place, unless already done.
 
     Args:
         given: the sources that were passed from Python, by name.
@@ -151,7 +155,10 @@ def apply_weights(sources: Mapping[str, Arguments], weights: Any) -> None:
 
 
 def shared_values(shared: Mapping[str, Any], position: int, count: int) -> dict[str, Any]:
-    """Returns the `data.shared` settings for the source at `position` among `count` sources."""
+    """Returns the settings from `data.shared` for the mixture's data set at index `position`.
+
+    `count` is the number of data sets.
+    """
     values = dict(shared)
     for name in values.keys() & ONE_EACH:
         if not isinstance(values[name], list) or len(values[name]) != count:
@@ -189,7 +196,7 @@ def compose_source(
     saved_reward: Node | None,
     folder: Path,
 ) -> tuple[Node, Node | None]:
-    """Returns a source's data node and reward node.
+    """Returns the data config and the reward config for one data set of a mixture.
 
     The latter is None if it uses the run's reward.
 
@@ -227,7 +234,7 @@ def skips_bad_rows(settings: Mapping[str, Any], shared: Mapping[str, Any]) -> bo
 
 
 def refuse_run_setting(name: str, source: DictConfig, run_keys: list[str]) -> None:
-    """Raises a UserError if a source sets a key that applies only to the whole run.
+    """Raises a UserError if one data set of a mixture sets a key that only the run may set.
 
     The key may be given by a short name.
     """
@@ -246,7 +253,7 @@ def only(node: Mapping[str, Any], keys: Any) -> Node:
 
 
 def split_choices(source: Arguments) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Splits a source into its data, reward and template choices, and its other dotted settings."""
+    """Splits a data set's entry into its choices (data, reward, template) and other settings."""
     settings = {name: x for name, x in source.items() if name not in ("_target_", "name", "weight")}
     choices: dict[str, Any] = {
         group: settings.pop(group)
@@ -304,8 +311,9 @@ def source_data(key: str, data: Any, folder: Path, may_repeat: bool) -> dict[str
         # Imported lazily: this module loads pyarrow.
         from rlzoo.data.saved_rows import is_repeated, save_rows, to_table
 
-        # `save_rows` already numbers data that repeats only a few rows. `may_repeat` would number
-        # them in another column, but a resumed run must keep the same one.
+        # If the data only repeats a few rows, `save_rows` already numbers the rows in an extra
+        # column. Turn off `may_repeat` then: it would use a different column name, which would
+        # change the data of a resumed run.
         may_repeat = may_repeat and not is_repeated(to_table(data))
         return {"data": "file", "data.path": str(save_rows(data, folder, may_repeat))}
     chosen = data_choice(data)

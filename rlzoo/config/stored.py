@@ -125,7 +125,7 @@ class StoredRun:
             raise self.refusal(key, name, f"is no {place.noun}, nor in a module of your own")
 
     def may_call(self, target: Any, place: Place) -> bool:
-        """Returns whether `target` may be called as this kind of component.
+        """Returns whether `target` is safe to call as the kind of component `place`.
 
         The check uses the module that defines the target, not its import path, because a module
         also exposes every name that it imports.
@@ -157,7 +157,10 @@ def mappings_in(key: str, value: Any) -> Iterator[tuple[str, Mapping[str, Any]]]
 
 
 def names_in(key: str, node: Mapping[str, Any]) -> Iterator[tuple[str, Any, Place]]:
-    """Yields (key, import path, kind) for everything a node imports, ignoring its nested nodes."""
+    """Yields (key, import path, kind of component) for each import that a config node causes.
+
+    Nested nodes are ignored.
+    """
     if "_target_" in node:
         yield f"{key}._target_", node["_target_"], place_of(key)
     if key != "environment":
@@ -216,7 +219,7 @@ def is_users_module(name: str) -> bool:
 
 
 def resumed_settings(content: Any, checkpoint: Path) -> dict[str, Any]:
-    """Returns a checkpoint's settings, from which a resume copies values the user has not set.
+    """Returns the settings in a checkpoint, which serve as the defaults of a resumed run.
 
     Nested `_target_` nodes are removed, because the command line names the components. Only the
     groups themselves keep theirs, and so do an optimizer and a schedule that conf/ gave to a run of

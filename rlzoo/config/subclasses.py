@@ -1,4 +1,4 @@
-"""Adapts the `algo` and `sampler` nodes to a user's class with its own constructor or defaults.
+"""Adapts the `algo` and `sampler` settings to a user's subclass that has its own defaults.
 
 Hydra composes each node from that of an ancestor class, so that all inherited keys can be set. A
 user's algorithm class then receives only the values that were set explicitly. For the rest it uses
@@ -29,15 +29,15 @@ from rlzoo.utils.targets import target_of
 
 # The run always passes these arguments to an algorithm that accepts them.
 RUN_VALUES = ("temperature", "max_response_tokens", "seed")
-# These two keys are handled together, because an explicitly passed optimizer gets no default
-# schedule.
+# These two keys are kept or dropped together, because an algorithm that is given an optimizer does
+# not use its default schedule.
 OPTIMIZATION = ("optimizer", "scheduler")
 
 
 def keep_only_set_arguments(cfg: DictConfig) -> None:
     """Removes inherited defaults from `algo`, so that a user's class can apply its own."""
     algorithm = class_with_defaults(cfg.get("algo"))
-    # `--config` adds the whole `algo` node this way when it repeats a saved run.
+    # An override that starts with `+algo={` shows that `--config` is repeating a saved run.
     is_repeated = any(text.startswith("+algo={") for text in overrides_given())
     if algorithm is None or is_repeated:
         return
@@ -59,7 +59,9 @@ def keep_only_set_arguments(cfg: DictConfig) -> None:
 
 
 def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
-    """Returns whether a key that equals the inherited default should be left to the user's class.
+    """Returns whether to drop a key of `algo`, so that the user's class applies its own default.
+
+    The key's value equals the default that is inherited from the parent class.
 
     A config file may repeat that default, as recipes do for every algorithm. The class receives
     such a value only if its constructor names the argument. Otherwise it may not accept the
@@ -79,7 +81,10 @@ def inherited_keys(node: DictConfig, algorithm: type) -> set[str]:
 
 
 def optimization_of_class(algorithm: type, unset: set[str]) -> set[str]:
-    """Returns which of the `unset` keys "optimizer" and "scheduler" the class chooses itself."""
+    """Returns which of "optimizer" and "scheduler" to leave to the algorithm class's defaults.
+
+    Only the keys in `unset` are considered.
+    """
     overridden = overridden_defaults(algorithm)
     may_have_schedule = has_constructor(algorithm) or "scheduler" in overridden
     if may_have_schedule and unset.issuperset(OPTIMIZATION):
@@ -99,7 +104,8 @@ def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) 
         if has_lr:
             cfg.algo.lr = "${lr}"
         elif "lr" in cfg and "lr" not in placeholder_arguments(cfg, "default_lr"):
-            # This rate comes from a recipe, and applies only if the class does not set its own.
+            # This learning rate comes from a recipe's config file. It applies only if the algorithm
+            # class does not set its own.
             cfg.lr = f"${{unless_class_sets:{cfg.lr}}}"
     elif parameter is not None and isinstance(parameter.default, float):
         if not has_lr:

@@ -1,4 +1,4 @@
-"""Turns files of questions into evaluation suites, for `eval=FILE`."""
+"""Turns files of questions into evaluation benchmarks, for `eval=FILE`."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -38,7 +38,7 @@ def is_path(item: str) -> bool:
 
 
 def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
-    """Yields the overrides that add several files as suites, alongside suites from conf/eval."""
+    """Yields the overrides that add several files as benchmarks, beside those from conf/eval."""
     names = [suite_name(file) for file in files]
     yield f"eval=[{','.join(suites)}]"
     for name, file in zip(names, files, strict=True):

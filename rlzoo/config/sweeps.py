@@ -56,8 +56,8 @@ class JobLoader(ConfigLoaderImpl):
 class SweepCallback(Callback):
     """Installs `JobLoader` in a sweep, and records its failed jobs. conf/train.yaml enables it."""
 
-    # The folder from `recording_failures`. It is an attribute because launchers copy the callback
-    # to their jobs.
+    # The folder in which failed jobs leave their errors; see `recording_failures`. It is stored on
+    # the callback because launchers copy the callback to their jobs.
     folder: Path | None = None
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:

@@ -13,7 +13,7 @@ from functools import cache, lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-# As a used name, this means that all names of a module are used.
+# In a set of used names, this value means that every name of the module is used.
 ALL = "*"
 SCRIPT = "__main__"
 PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
@@ -71,7 +71,7 @@ class ModuleCode:
             self.unused.setdefault(name, []).append(index)
 
     def use(self, name: str) -> Iterator[ast.stmt]:
-        """Marks the statements that `name` depends on as used, and yields the new ones."""
+        """Marks the statements that `name` depends on as used; yields those newly marked."""
         pending = [None, name]
         while pending:
             needed = pending.pop()

@@ -42,7 +42,8 @@ _SCIENTIFIC = re.compile(r"[+-]?([0-9]++\.?[0-9]*+|\.[0-9]++)[eE][+-]?[0-9]+")
 _NUMBER = re.compile(r"[+-]?[0-9][0-9.,]*([eE][+-]?[0-9]+)?")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
-# Two boxes may form one answer if they start at most this many characters apart.
+# Two `\boxed{...}` expressions may form one answer if they start at most this many characters
+# apart.
 _BOX_DISTANCE = 200
 # Captures the rest of the line after "answer is". The lookahead finds every occurrence in a line.
 _SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)
@@ -161,7 +162,7 @@ def decimal_text(number: Decimal) -> str:
 
 
 def to_number(value: Any) -> Any:
-    """Converts each Decimal in a cell to int or float, and drops keys that the JSON repeats."""
+    """Converts each Decimal in a cell to int or float, and drops duplicate JSON keys."""
     if isinstance(value, Decimal):
         is_integer = value.is_finite() and value == value.to_integral_value()
         return int(value) if is_integer and abs(value.adjusted()) < MAX_DIGITS else float(value)
@@ -317,7 +318,8 @@ ANSWER_FORMATS: dict[str, Callable[[Any], str]] = {
     "sentence": sentence,
     "first": first,
     "all": all_elements,
-    # This gives the first correct answer; `Prompt.accepted_answers` holds all of them.
+    # For a list of alternative answers, this parser returns the first. `Prompt.accepted_answers`
+    # holds all of them.
     ANY_OF: first_accepted,
     ANY: any_text,
 }
@@ -347,7 +349,9 @@ def is_tagged(text: str) -> bool:
 
 
 def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: int) -> str:
-    """Extracts the answer from the same part of a cell that the verifier reads in a response.
+    """Extracts a reference answer from the text after any `<think>` reasoning.
+
+    The verifier reads the same part of a response.
 
     Reasoning in `<think>` tags is never the answer. The format inside an `<answer>` element is
     detected separately, so `parse` does not apply to it.

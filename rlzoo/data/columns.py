@@ -19,18 +19,20 @@ AUTO = "auto"
 OPTIONAL = "optional"
 # As the solution column, this value means: detect the column, and fail without one (for SFT).
 REQUIRED = "required"
-# The usual names of a solution column. All but the first count only if solutions are required.
+# The usual names of a column with worked solutions. Names other than "solution" are used only if
+# the run requires solutions.
 SOLUTIONS = ("solution", "completion", "response", "output")
 CONTEXTS = ("body", "context", "passage", "article", "premise", "story", "paragraph")
-# These columns are joined to the question, and may be empty in a row. Contexts go before the
-# question; `starter_code` and Alpaca's `input` go after it.
+# Columns with these names are joined to the question text, and may be empty in a row. Those in
+# `CONTEXTS` go before the question; `starter_code` and Alpaca's `input` go after it.
 PARTS = (*CONTEXTS, "starter_code", "input")
-# These two columns are passed to the chat template, and have the same names as in TRL.
+# The columns `tools` and `chat_template_kwargs` are passed to the chat template. TRL uses the same
+# names.
 TOOLS = "tools"
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
 # `rlzoo curate` adds this column to its output. It stores each row's `Columns` as JSON.
 RECORDED = "rlzoo_columns"
-# The description of a layout lists at most this many unused columns.
+# The log line that describes a table's columns lists at most this many unused columns.
 MAX_NAMED = 12
 
 
@@ -40,8 +42,8 @@ class Columns(NamedTuple):
     Dots in a name index into nested dicts and lists, as in `messages.0.content`.
     """
 
-    # These columns are joined; those in PARTS may be empty. The tuple is empty if an environment
-    # supplies the question.
+    # The columns whose texts are joined to form the question. Optional ones (see `PARTS`) may be
+    # empty in a row. The tuple is empty if an environment supplies the question.
     question: tuple[str, ...]
     answer: str | None  # None if the data has no reference answers
     answer_format: str  # a key of ANSWER_FORMATS or one of CHOICE_FORMATS
@@ -58,7 +60,8 @@ class Columns(NamedTuple):
     template_arguments: str | None = None
     # The image columns. Each cell holds an image or a list of images.
     image: str | tuple[str, ...] | None = None
-    # If set, these columns apply only to rows whose RECORDED column equals this string.
+    # For the output of `rlzoo curate`, in which each row stores its column names as JSON in the
+    # column `RECORDED`. If set, this `Columns` applies only to rows that store this string.
     record: str | None = None
     parser_version: int = PARSER_VERSION
 
@@ -72,7 +75,7 @@ class Columns(NamedTuple):
         return (self.image,) if isinstance(self.image, str) else self.image or ()
 
     def to_record(self) -> str:
-        """Serializes these columns as JSON for the RECORDED column.
+        """Serializes these column names as JSON, which `rlzoo curate` saves in each row.
 
         `is_raw` and `parser_version` are left out, since they belong to a run and not to the data.
         """
@@ -138,7 +141,10 @@ class Layout(NamedTuple):
     unused_images: tuple[str, ...] = ()
 
     def columns_of(self, row: Row) -> Columns:
-        """Returns the set of columns, among `variants`, that applies to a row."""
+        """Returns the columns to read from a row, since rows of one table may differ.
+
+        The result is one of `variants`.
+        """
         if len(self.variants) == 1:
             return self.variants[0]
         fitting = [columns for columns in self.variants if columns.fit(row)] or self.variants[:1]
@@ -160,7 +166,7 @@ class Layout(NamedTuple):
 
 
 def unused_columns(variants: Sequence[Columns], rows: Sequence[Row]) -> tuple[str, ...]:
-    """Returns the columns that no variant reads.
+    """Returns the table's columns that are not used to build any prompt.
 
     For a dict column that is only partly read, the result lists its unread fields.
     """

@@ -87,7 +87,8 @@ log = logging.getLogger(__name__)
 # Matches column names such as generated_solution and r1_solution_1.
 OTHER_SOLUTION = re.compile(r"(?!has|is)\w+_solution(_1)?")
 TOLERANCES = ("tolerance", "error")
-# Patterns of column names that, in a mixture of data sets, may be filled only in later rows.
+# Patterns of the column names to also look for beyond a table's first rows. In a mixture of data
+# sets, such columns may be filled only in later rows.
 LATER = (
     *PARTS,
     *SYSTEMS,
@@ -101,13 +102,16 @@ LATER = (
 
 
 class Proposal(NamedTuple):
-    """The columns detected for some rows, before the search for unusually named image columns."""
+    """The columns detected for some rows. Image columns with unusual names are added later."""
 
     columns: Columns
-    # The fields below are set only in a file's first proposal, whose rows are checked for warnings.
+    # The fields from `name` on serve to check a file's rows for warnings. They are set only in the
+    # first `Proposal` of each file.
     name: str = ""  # the file's name, for messages
     settings: Columns | None = None  # the column settings that apply to the file
-    rows: Sequence[Row] = ()  # the file's first rows, then its `later_questions`
+    # The file's first rows, followed by later rows that fill further columns (see
+    # `later_questions`).
+    rows: Sequence[Row] = ()
     num_first: int = 0
 
 
@@ -156,7 +160,7 @@ def has_questions(table: Table, rows: Sequence[Row]) -> bool:
 
 
 def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Proposal]:
-    """Returns one proposal for each distinct set of columns that the table's rows use."""
+    """Detects the columns of a table, once for each group of rows that uses different columns."""
     proposals = [Proposal(columns) for columns in recorded_columns(table, settings)]
     ends = [*(file.start for file in table.files[1:]), len(table)]
     for file, end in zip(table.files, ends, strict=False):
@@ -226,8 +230,8 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
         columns = settings._replace(**fields, is_prompt=is_prompt, record=record)
         sampled = range(len(table))[:NUM_SAMPLED]
         rows = dict_rows(table, sampled)
-        # `rlzoo curate` keeps the image column but does not read it, so the record does not name
-        # it.
+        # The column names that `rlzoo curate` saved never include the image column, which it keeps
+        # but does not read. So detect that column here.
         if settings.image in (AUTO, ANY):
             later = later_questions(table, IMAGES, columns, rows, sampled)
             columns = columns._replace(image=usual_image_column([*rows, *later]))
@@ -253,7 +257,10 @@ def read_record(record: str, table: str) -> Columns:
 def later_questions(
     table: Table, patterns: Sequence[str], settings: Columns, rows: Sequence[Row], sampled: range
 ) -> list[Row]:
-    """Returns the `later_rows` whose question is in the same column as in the sampled rows."""
+    """Returns rows from further down the table that fill columns that the first rows lack.
+
+    These are the `later_rows` whose question is in the same column as in the sampled rows.
+    """
 
     def find() -> dict[str, Any]:
         return {"rows": np.array(later_rows(table, patterns), int)}
@@ -267,7 +274,10 @@ def later_questions(
 
 
 def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) -> Columns:
-    """Returns an earlier file's columns, adapted to the answer format of a later file's `rows`."""
+    """Adapts the columns detected in an earlier file to the answer format of a later file.
+
+    `rows` are rows of the later file.
+    """
     is_detected = settings.answer_format in (AUTO, ANY)
     if not is_detected or columns.answer is None or columns.answer_format == ANY or columns.options:
         return columns
@@ -286,7 +296,9 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
 def columns_of_other_rows(
     columns: Columns, settings: Columns, rows: Sequence[Row], name: str
 ) -> Iterator[Columns]:
-    """Yields further sets of columns for rows that fit `columns` except for their options.
+    """Detects columns again for rows whose multiple-choice options do not fit `columns`.
+
+    Yields each further set of columns.
 
     If there are only a few such rows, they count as invalid and get no columns.
     """
@@ -341,7 +353,8 @@ def resolve_columns(
     if columns.template_arguments == AUTO:
         names = [] if columns.is_raw else filled_columns([TEMPLATE_ARGUMENTS], rows)
         columns = columns._replace(template_arguments=next(iter(names), None))
-    # Only the usual names are tried here. `choose_images` later searches the other columns.
+    # Only the usual names of an image column are tried here. `choose_images` later searches the
+    # other columns.
     if columns.image in (AUTO, ANY):
         columns = columns._replace(image=usual_image_column(rows))
     check_columns(columns, settings, rows, name)
@@ -434,14 +447,14 @@ def undetected_format(settings: Columns) -> str:
 
 
 def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
-    """Returns the indices of 200 rows from where each column in `patterns` is first filled.
+    """For each column in `patterns`, returns 200 row indices, starting at its first filled row.
 
     A mixture of data sets may have options, or a context, only after thousands of other rows.
     """
     names = set[str]()
     indices = set[int]()
     for start, batch in zip(table.starts.tolist(), table.batches, strict=False):
-        # Release the pages of the previous batch.
+        # Release the memory-mapped pages of the previous batch.
         table.free_memory()
         missing = "|".join(x for x in patterns if not any(re.fullmatch(x, name) for name in names))
         for i, row in rows_with(batch, missing):
@@ -544,8 +557,8 @@ def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
             with suppress(InvalidRow):
                 tools = read_objects(get_cell(row, name), TOOLS)
                 turns = get_cell(row, columns.chat)
-                # Look for the schemas only in the first message, since later messages contain tool
-                # calls.
+                # Check only the first message for a copy of the tool schemas, since later messages
+                # contain tool calls.
                 first = turns[:1] if isinstance(turns, list) else turns
                 if not is_copied(name, ["first"], [{name: tools, "first": first}]):
                     return name

@@ -12,9 +12,9 @@ from rlzoo.models.loading import limits_of
 from rlzoo.types import Episode, Prompt, Rollouts
 from rlzoo.utils.targets import build
 
-# The limit on prompt tokens in an agent's calls, if the run has not set one.
+# The default limit on the prompt tokens of each request that an agent sends to the policy.
 PROMPT_TOKENS = 1024
-# A conversation is the messages after the prompt, and the episode's environment instance.
+# The messages that follow the prompt, paired with the environment object of that episode.
 Conversation = tuple[list[dict[str, Any]], Any]
 # This callback gets the request's index, the response's index within that request, the response and
 # its conversation.
@@ -31,13 +31,14 @@ class Episodes(FollowUps, Protocol):
     def add(self, request: int, index: int, response: Response) -> None: ...
     def responses(self) -> list[Response]: ...
     def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
-        """Writes the records of the finished episodes in `keys` (default: all) to `rollouts`."""
+        """Stores the data of the finished episodes `keys` (default: all) in `rollouts`."""
 
 
 class Environment(Protocol):
     """The object that the setting `environment=` builds: tools, a game or an agent."""
 
-    # The class or agent that reads the data's columns; None if there are only tool functions.
+    # The environment class or agent, which receives the data's columns. None if there are only tool
+    # functions.
     target: Any
     tools: Mapping[str, Any]  # tool name -> tool
     # The most tokens, prompt plus answer, that the engine accepts in one call. The run sets it.
@@ -83,7 +84,7 @@ def make_environment(
     tokenizer: PreTrainedTokenizerBase,
     stop_ids: Sequence[int],
 ) -> Environment | None:
-    """Builds the configured environment, and adds its tools to every source's prompt template.
+    """Builds the configured environment, and adds its tools to each data set's prompt template.
 
     Args:
         stop_ids: the token ids that end a turn of the policy.
@@ -93,6 +94,7 @@ def make_environment(
     environment: Environment = build(node)
     for source in sources:
         environment.prepare(source.template, tokenizer, stop_ids)
-        if hasattr(source, "require"):  # Only `FilePrompts` and `Mixture` have it.
+        # Only `FilePrompts` and `Mixture` have the method `require`.
+        if hasattr(source, "require"):
             source.require(row=environment.target is not None)
     return environment

@@ -31,7 +31,8 @@ SAVED = ("state.json", "dataset_dict.json")
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")  # OWNER/NAME
 # Maps rlzoo's split names to the usual names on the hub.
 SPLIT_NAMES = {"train": "train", "val": "validation", "test": "test"}
-# The scan of a table with at least this many rows is cached on disk.
+# The results of scanning a table's rows are cached on disk if the table has at least this many
+# rows.
 LARGE = 50_000
 # The in-memory cache of `cached_arrays`, for scans of tables with fewer than LARGE rows.
 _arrays: dict[str, dict[str, Array]] = {}
@@ -174,8 +175,9 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     }
     visible = [file for file in folder.rglob("*") if not is_metadata(file.relative_to(folder))]
     tables = sorted(filter(file_format, visible))
-    # In a folder with images, `datasets` either treats the image files as the rows, or finds only
-    # the tables that are named after a split. So the tables are assigned to splits here.
+    # For a folder with images, rlzoo assigns the table files to splits itself. `datasets` would
+    # either treat the image files as the rows, or find only the tables that are named after a
+    # split.
     lacks_train = "train" not in splits and not (folder / "README.md").exists()
     has_images = any(re.fullmatch(IMAGE_ENDINGS, file.suffix[1:].lower()) for file in visible)
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)

@@ -49,7 +49,7 @@ NO_TABLES = {
 }
 # Arrow reads a CSV file in blocks of this many bytes, and cannot read a longer row.
 CSV_BLOCK = 2**24
-# The column names of a CSV file may have at most this many characters in total.
+# The header line of a CSV file may have at most this many characters of column names.
 MAX_HEADER = 2**20
 # A Parquet file is read in batches of at most this many rows.
 BATCH_ROWS = 4096
@@ -60,9 +60,10 @@ BLOCK = 2**22
 # Increase this when a parser fix changes prompts, since a resumed run compares its prompts with the
 # checkpoint's.
 PARSER_VERSION: Final = 3
-# The name of the only column of a text file, which has one prompt per line.
+# A text file is read into a table with a single column of this name, with one prompt per line.
 PROMPT = "prompt"
-# The name of the only column of a JSON file. Each cell holds one unparsed line.
+# A JSON file is read into a table with a single column of this name. Each cell holds one unparsed
+# line.
 JSON = "\0json"
 QUESTIONS = "problem question query prompt input instruction question_stem question.stem".split()
 ANSWERS = (
@@ -331,7 +332,8 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
     """Returns the rows of a JSON object that is a table in a layout such as pandas', or else []."""
 
     def has_question(row: Any) -> bool:
-        # `input` does not identify a question here, since test cases have that key too.
+        # A key named `input` does not mark a row with a question here, since test cases have that
+        # key too.
         names = {*QUESTIONS} - {"input"}
         return isinstance(row, dict) and any(name.lower() in names for name in row)
 
@@ -346,8 +348,8 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
         return lists[tables[0]]
     if all(map(has_question, table.values())):  # pandas' orient="index"
         return [*table.values()]
-    # The object may map column names to cells: {"question": {"0": ...}} or {"question": [...]}. A
-    # list of dicts is a chat, and not such a column.
+    # Handle a table stored by column: {"question": {"0": ...}} or {"question": [...]}. A value that
+    # is a list of dicts is a chat, and does not count as a column.
     columns = [dict(enumerate(c)) if isinstance(c, list) else c for c in table.values()]
     labels = [*columns[0]] if isinstance(columns[0], dict) else []
     is_table = (has_question(table) and len(labels) > 1) or all(str(x).isdigit() for x in labels)

@@ -21,7 +21,8 @@ from rlzoo.types.images import IMAGE
 
 log = logging.getLogger(__name__)
 
-# The usual names of an image column. They take precedence, and are detected with any model.
+# The usual names of an image column. Columns with these names are preferred, and are detected even
+# if the model does not accept images.
 IMAGES = ("images", "image", "image_paths", "image_path", "image_url", "file_names", "file_name")
 IMAGE_NAME = re.compile(rf"""^data:image|\.({IMAGE_ENDINGS})($|[?"'])""", re.IGNORECASE)
 # Matches the path or URL of an image file.
@@ -193,7 +194,7 @@ def image_columns(
 def choose_images(
     table: Table, variants: Sequence[Columns], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[list[Columns], list[Row]]:
-    """Adds image columns of any name to each variant of a layout that has none yet.
+    """Searches the unused columns for images, for each set of columns that has no image yet.
 
     Args:
         rows: the first rows of the table. They are returned too, extended by later rows in which
@@ -274,8 +275,8 @@ def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
     """
 
     def find() -> dict[str, Any]:
-        # Maps (column, whether the prompt has a placeholder for it) to the index of the first such
-        # row.
+        # Maps (image column, whether the prompt refers to it by a placeholder) to the index of the
+        # first row with that combination.
         first: dict[tuple[str, bool], int] = {}
         for index, row in rows_near_images(table):
             names = [name for name in column_names([row]) if names_image(row, name)]
@@ -293,9 +294,9 @@ def names_image(row: Row, name: str) -> bool:
 
 
 def rows_near_images(table: Table) -> Iterator[tuple[int, Row]]:
-    """Yields (index, row) for all rows of those batches that may contain an image."""
+    """Yields (index, row) for every row of each Arrow batch that may contain an image."""
     for start, batch in zip(table.starts.tolist(), table.batches, strict=False):
-        # Release the pages of the previous batch.
+        # Release the memory-mapped pages of the previous batch.
         table.free_memory()
         if any(map(may_have_images, batch.columns)):
             rows = enumerate(parse(batch), start)

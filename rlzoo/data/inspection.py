@@ -1,4 +1,4 @@
-"""Warns of damaged text in a table, and of columns and keys that the prompts leave out."""
+"""Warns of garbled text in a table, and of columns and keys that the prompts leave out."""
 
 import logging
 import re
@@ -138,11 +138,13 @@ def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
 
 # Damaged text
 
-# Only this many characters at each end of a text are searched for damage.
+# Only this many characters at each end of a text are searched for garbled text, such as broken
+# LaTeX.
 NUM_SEARCHED = 2**14
 SPECIAL_TOKENS = r"<\|\w+\|>|<｜.+?｜>|\[/?INST\]|<(?:start|end)_of_turn>|<think>\s*\Z"
 IMAGE_MARKS = r"<image ?\w*>|<\|?vision_start|!\[[^\]]*\]\("
-# Maps a regex to its warning, which continues a text such as "12 of the first 200 rows".
+# Maps a regex for garbled text to the end of its warning. The warning begins with a count, such as
+# "12 of the first 200 rows".
 DAMAGE = {
     # With a single backslash, JSON reads the start of \frac, \beta, \theta and \rho as an escape.
     r"\x0c(?=rac|orall|lat)|\x08(?=ar\b|eta|egin|inom|oxed|ig|mod)|\r(?=ight|ho\b|angle)"

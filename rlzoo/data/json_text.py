@@ -85,8 +85,8 @@ def suspect_texts(codes: NDArray[np.uint8], offsets: NDArray[Any]) -> NDArray[An
     # Do not count brackets if a text is huge, since the array of their positions could fill memory.
     if sizes.max(initial=0) > ROW.values:
         return np.flatnonzero(sizes > ROW.depth)
-    # `| 0x20` maps [ to {, so this finds both. The next line keeps only brackets where a JSON value
-    # can start, which excludes most braces of LaTeX.
+    # Find both kinds of opening bracket: `| 0x20` turns the byte [ into {. The next line keeps only
+    # brackets where a JSON value can start, which excludes most braces of LaTeX.
     openings = np.flatnonzero((codes | 0x20) == ord("{"))
     openings = openings[_MAY_PRECEDE_VALUE[codes[openings - 1]]]
     return np.flatnonzero(np.diff(np.searchsorted(openings, offsets)) >= ROW.depth)

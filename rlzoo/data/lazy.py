@@ -25,7 +25,8 @@ CHUNK = 1024
 SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")
 # Ranks compare the tokens of this many prompts per split, to detect differing tokenizers.
 NUM_COMPARED = 16
-# A checkpoint hashes the tokens of only this many prompts, as a sample of all.
+# To detect changed tokenization on resume, a checkpoint hashes the tokens of a sample of this many
+# prompts.
 NUM_HASHED = 64
 # An upper bound on the tokens of any image, used until its prompt has been tokenized.
 IMAGE_TOKENS = 2**20
@@ -33,14 +34,19 @@ DEFAULT_ID = re.compile("prompt-[0-9a-f]{16}")
 
 
 class PromptIndex(NamedTuple):
-    """The hashes and lengths of P prompts, 40 bytes each, to compare them without loading them."""
+    """The hashes and lengths of P prompts, used to compare prompts without loading them.
+
+    They take 40 bytes per prompt.
+    """
 
     ids: Array  # [P] uint64 hashes of the ids
-    questions: Array  # [P] uint64, `Prompt.row_key`
+    # [P] uint64 hashes that identify each prompt's data row (`Prompt.row_key`).
+    questions: Array
     answers: Array  # [P] uint64 hashes of reference answers
     # [P] int64, an upper bound on the token count. Before tokenization it is the length in bytes.
     max_tokens: Array
-    texts: Array  # [P] uint64, `Prompt.text_key`
+    # [P] uint64 hashes of only the question and its images (`Prompt.text_key`).
+    texts: Array
 
     def at(self, indices: Array | slice) -> "PromptIndex":
         return PromptIndex(*(part[indices] for part in self))
@@ -77,7 +83,8 @@ class LazyPrompts(Sequence[Prompt]):
     create: Callable[[Array], Iterable[Prompt]]  # builds the prompts at the given indices
     sources: SourceIndex | None = None  # None unless the data has several sources
     has_images: bool = False  # whether any prompt of the data has an image
-    # The hashes from before encoding dropped prompts as too long; None if it dropped none.
+    # The hashes of all prompts, including those that tokenization dropped as too long. None if no
+    # prompt was dropped.
     hashes_as_loaded: PromptIndex | None = None
 
     def __len__(self) -> int:
@@ -118,7 +125,7 @@ def has_images(prompts: Sequence[Prompt]) -> bool:
 
 
 def find_prompts(prompts: LazyPrompts, ids: Sequence[str]) -> dict[str, Prompt]:
-    """Returns the prompts with the given ids, keyed by id, and creates hardly any other prompts.
+    """Returns the prompts with the given ids, keyed by id, without building all the others.
 
     In a mixture an id is SOURCE/ID, and the index holds only the hash of ID. A prompt that is
     chosen twice in one allocation has the id SOURCE/ID#2 the second time.

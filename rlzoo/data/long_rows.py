@@ -26,7 +26,7 @@ class LeadingTokens(tuple[int, ...]):
 
 
 class PromptTooLong(UserError):
-    """Raised for a prompt over the token limit. `naming_row` adds its file and line."""
+    """Raised for a prompt over the token limit. `naming_row` adds the prompt's file and line."""
 
     def __init__(self, message: str, prompt: Prompt | None = None) -> None:
         super().__init__(message)

@@ -21,7 +21,8 @@ THOUGHT_KEYS = ("reasoning_content", "thinking", "reasoning")
 LOSS_KEYS: tuple[LossKey, ...] = get_args(LossKey)
 # These keys of a tool result only link it to its call, so a template may ignore them.
 LINK_KEYS = ("name", "tool_call_id")
-# This string is substituted for a part of a message, to see where a template renders that part.
+# A unique dummy text. It replaces a piece of a message, to find out where the chat template renders
+# that piece.
 MARKER = "rlzoo_marker"
 
 
@@ -65,7 +66,7 @@ def parse_arguments(message: Message) -> Message:
 
 
 def further_keys(message: Message) -> set[str]:
-    """Returns the non-empty keys of a message that have no effect unless a template reads them."""
+    """Returns a message's extra non-empty keys, which matter only if the template reads them."""
     known = ("role", "content", *LOSS_KEYS, *(LINK_KEYS if message["role"] == "tool" else ()))
     return {key for key, value in message.items() if key not in known and value not in ("", [], {})}
 
@@ -86,7 +87,7 @@ def without_spaces(text: str) -> str:
 
 
 def missing_part(messages: Sequence[Message], text: str, render: Render) -> str | None:
-    """Returns the name of a part of a chat that a template drops, or None if it renders all.
+    """Returns the name of anything in a chat that the chat template leaves out, or else None.
 
     Templates shorten earlier assistant turns on purpose, so only the tool calls of those turns are
     checked. Tool calls, reasoning and tool results may be escaped or reformatted, so they are
@@ -97,10 +98,13 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
     """
     characters = cache(partial(without_spaces, text))
     position = 0  # the end of the last message found in `text`
-    names: dict[str, str] = {}  # marker -> name of the part that it replaces
+    # Maps each dummy text that is inserted into the chat to the name of the content that it
+    # replaces.
+    names: dict[str, str] = {}
 
     def is_written(content: str) -> bool:
-        # Start the search after the previous message, which keeps the time linear in their number.
+        # Each search starts where the previous message ended, so the total time is linear in the
+        # number of messages.
         nonlocal position
         content = content.strip()
         if (start := text.find(content, position)) >= 0:

@@ -17,11 +17,12 @@ from rlzoo.utils.rng import shuffled
 
 log = logging.getLogger(__name__)
 
-Weights = Mapping[str, float] | None  # source name -> weight; None weights each source by its size
+# Maps each data set's name to its weight in the mixture. None weights the data sets by their sizes.
+Weights = Mapping[str, float] | None
 
 
 def source_shares(sources: SourceIndex, weights: Weights) -> dict[str, float]:
-    """Returns the fraction of the training prompts that each source supplies. They sum to 1.
+    """Returns each data set's fraction of the training prompts. The fractions sum to 1.
 
     Raises:
         UserError: the weights do not name exactly the sources that have prompts.
@@ -46,7 +47,7 @@ def source_shares(sources: SourceIndex, weights: Weights) -> dict[str, float]:
 def describe_sources(
     sources: SourceIndex, shares: Mapping[str, float], val_prompts: Iterable[Prompt]
 ) -> str:
-    """Returns a log message with each source's share, its size and how often it is read."""
+    """Returns a log message with each data set's share, its size and how often it is read."""
     num_validated = Counter(prompt.source for prompt in val_prompts)
     total = len(sources.codes)
     lines = [f"Sources, and how often each is read while {total:,} prompts are trained on:"]
@@ -60,7 +61,7 @@ def describe_sources(
 
 
 def interleave(shares: Array, deficits: Array, count: int) -> tuple[list[int], Array]:
-    """Picks a source for each of the next `count` prompts: the one furthest behind its share.
+    """Picks a data set for each of the next `count` prompts: the one furthest behind its share.
 
     Args:
         shares: [S] the share of each source, summing to 1. A source with share 0 is never chosen.
@@ -81,7 +82,7 @@ def interleave(shares: Array, deficits: Array, count: int) -> tuple[list[int], A
 
 @dataclass(eq=False, kw_only=True)
 class SourceOrder(PromptOrder):
-    """The prompt order within one source, which is reshuffled independently of the others."""
+    """The prompt order within one data set of a mixture, which is reshuffled on its own."""
 
     name: str
     indices: Array  # the indices of this source's prompts among all training prompts
@@ -138,7 +139,8 @@ class MixedOrder(PromptOrder):
         if not self.orders:
             return super().advance(allocation_index, count, sampler)
         orders = [*self.orders.values()]
-        # A curriculum may leave a source without prompts; the others then take its share.
+        # A curriculum may leave a data set without prompts. The other data sets then take over its
+        # share.
         has_prompts = [len(self.select(order.indices)) > 0 for order in orders]
         shares = np.where(has_prompts, [*self.shares.values()], 0.0)
         if not shares.any():

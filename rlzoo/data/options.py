@@ -20,11 +20,12 @@ from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
-# The ways in which an answer can name an option. The last two can only be detected, not set: `mark`
-# flags the correct option, and with `first_option` the correct option always comes first.
+# The ways in which the data can identify the correct option. The last two are only detected and
+# cannot be configured. With `mark`, the correct option has a flag. With `first_option`, it always
+# comes first.
 CHOICE_FORMATS = ("letter", "index", "index_from_1", "option", "mark", "first_option")
-# The usual names of a column that lists all options. Columns with the first two names may also hold
-# a string such as "A) 1 B) 2".
+# The usual names of a column that lists all multiple-choice options. The first two names also allow
+# a single string such as "A) 1 B) 2".
 OPTION_LISTS = (
     "choices",
     "options",
@@ -161,8 +162,8 @@ def parse_options(cell: Any) -> Options:
         matches = [_LABEL.match(text) for text in texts]
         letters = [mark[1].upper() for mark in matches if mark]
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
-        # The letters are labels only if at most one is skipped. With more gaps they are initials,
-        # as in B. Franklin, C. Darwin, J. Adams.
+        # Leading letters count as option labels only if they skip at most one letter of the
+        # alphabet. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
         if has_all and max(letters, default="A") <= LETTERS[len(letters)]:
             pairs = zip(texts, matches, strict=True)
             labels = [mark[1] if mark else "" for mark in matches]
@@ -186,7 +187,8 @@ def option_fields(cell: Any) -> dict[str, list[Any]]:
 def read_marks(cell: Any) -> list[bool]:
     """Returns for each option whether the data flags it as correct; [] if there are no flags."""
     for name, column in option_fields(cell).items():
-        # The values [0, 1] may just number two options, so they do not count as flags.
+        # The values [0, 1] may just number two options, so they are not read as flags for the
+        # correct option.
         is_number = [*map(str, column)] == ["0", "1"]
         if _MARK.fullmatch(name) and not is_number and all(x in (None, 0, 1) for x in column):
             return [*map(bool, column)]
@@ -223,8 +225,9 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
     key = next(iter(filled_columns(CHOICE_ANSWERS, rows)), "")
     lists = [name for name in filled if _ANSWERS.fullmatch(name)]
     pairs = ((str(get_cell(row, key)), [get_cell(row, name) for name in lists]) for row in rows)
-    # Columns such as `answers` or `answer_1` may hold other spellings of the answer. They count as
-    # options only if every answer is a single letter or digit that they do not contain.
+    # Columns such as `answers` or `answer_1` may hold either multiple-choice options or other
+    # spellings of the answer. Treat them as options only if each row's answer is a single letter or
+    # digit that is not itself in those columns.
     if not key or key.lower() in ANSWERS:
         if not all(re.fullmatch("[A-J0-9]", x) and repr(x) not in repr(y) for x, y in pairs):
             filled = [name for name in filled if name not in lists]
@@ -266,7 +269,7 @@ def count_matches(rows: Sequence[Row], names: Sequence[str], answer: str, format
 
 
 def is_first_marked(cell: Any) -> bool:
-    """Returns whether a cell flags its first option as correct and has no letter labels.
+    """Returns whether a cell's options have no letter labels and the first is marked correct.
 
     Args:
         cell: the options with their flags, or just the list of flags.

@@ -21,9 +21,10 @@ Position = tuple[int, int]  # (pass over the data, index within that pass's shuf
 
 
 class ChosenPrompts(NamedTuple):
-    """The prompts of one allocation, the batch of prompts whose budgets are set together."""
+    """A batch of prompts among which the sampler distributes responses at one time."""
 
-    # Allocations are numbered from the start of the run. The index is -1 before the first.
+    # The number of this batch of prompts, counted from the start of the run. It is -1 before the
+    # first batch.
     allocation_index: int
     prompts: list[Prompt]
     indices: Array  # [P] the prompts' indices in the training set
@@ -67,7 +68,9 @@ class PromptOrder:
     def cut(
         self, count: int, sampler: Sampler, data_pass: int, start: int
     ) -> tuple[dict[int, Prompt], Position]:
-        """Returns `count` prompts from a position on, keyed by index, and the new position.
+        """Reads the next `count` prompts from `start` in the given pass over the data.
+
+        Returns the prompts, keyed by index, and the new position.
 
         If the rest of the pass has too few prompts, all are taken from the next pass. If the
         sampler accepts too few in a whole pass, prompts that it rejected fill the gap.
@@ -86,8 +89,8 @@ class PromptOrder:
                 chosen |= self.take(np.array(rejected[:missing], int))
                 break
             size = missing * sampler.pool  # the number of prompts offered to the sampler
-            # Split the rest of the pass into equal pools, so that the sampler never has to choose
-            # from a small remainder.
+            # The sampler picks from a pool of candidate prompts. Divide the remaining prompts of
+            # this pass into pools of equal size, so that the last pool is not a small remainder.
             if sampler.pool > 1:
                 size = math.ceil(left / max(1, round(left / size)))
             indices = order[position : position + size]
@@ -115,7 +118,7 @@ class PromptOrder:
         rollout_step: int,
         sampler: Sampler | None = None,
     ) -> list[Prompt]:
-        """Returns extra prompts whose ids are not in `used`, one for each entry of `sources`.
+        """Returns extra prompts, as many as `sources` has entries, skipping the ids in `used`.
 
         There are fewer if the data runs out. If a sampler is given, it chooses among the
         candidates.
@@ -144,7 +147,9 @@ class PromptOrder:
             )
 
     def check_available(self, expected: int, available: int) -> None:
-        """Raises a UserError if a whole pass has fewer prompts than an allocation needs."""
+        """Raises a UserError if the data has fewer usable prompts than the sampler takes at
+        once.
+        """
         if available >= expected:
             return
         total = len(self.prompts)
@@ -160,7 +165,10 @@ class PromptOrder:
         )
 
     def sizes_for(self, num_prompts: int) -> str:
-        """Returns the settings for an error message: epochs of one step with `num_prompts`."""
+        """Returns the settings to suggest in an error if only `num_prompts` prompts exist.
+
+        They make each epoch a single rollout step.
+        """
         return (
             f"datamodule.prompts_per_epoch={num_prompts} and"
             f" datamodule.responses_per_step={num_prompts * self.responses_per_prompt}"

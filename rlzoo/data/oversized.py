@@ -15,12 +15,12 @@ from rlzoo.data.formats import JSON, json_batch
 from rlzoo.data.json_text import json_excess, suspect_texts
 from rlzoo.utils.input_limits import ROW, Excess
 
-# The key in a batch's metadata under which the exceeded limit is stored.
+# The key in an Arrow batch's metadata that says which size limit the batch's row exceeded.
 EXCESS = b"rlzoo_excess"
 
 
 def screen(batch: pyarrow.RecordBatch) -> Iterator[tuple[pyarrow.RecordBatch, Excess | None]]:
-    """Splits a batch so as to isolate oversized rows, and yields (part, exceeded limit) pairs.
+    """Splits an Arrow batch to isolate oversized rows; yields (sub-batch, exceeded limit).
 
     Each oversized row is replaced by an empty row. For the other parts, the limit is None.
     """

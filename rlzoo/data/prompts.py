@@ -191,7 +191,7 @@ class FilePrompts:
         self.needs_row = environment is not None
         self._tables: dict[Any, tuple[Table, RowReader]] = {}  # keyed by (path, split name)
         self._scans: dict[Table, TableScan] = {}
-        # For each scanned table, the source of each of its valid rows.
+        # For each scanned table, the data set that each of its valid rows comes from.
         self._sources: dict[Table, SourceIndex | None] = {}
 
     def require(self, solution: bool = False, row: bool = False) -> None:
@@ -257,7 +257,7 @@ class FilePrompts:
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
     def find_sources(self, table: Table, is_first: bool) -> SourceIndex | None:
-        """Returns the source of each valid row of a table, or None if the data has only one.
+        """Returns the data set of each valid row of a table; None if there is only one.
 
         Args:
             is_first: whether this is the first table that is read, and so holds the training
@@ -277,7 +277,7 @@ class FilePrompts:
         return sources if has_several or self.source_weights else None
 
     def is_separate(self, split: str) -> bool:
-        """Returns whether a split has its own path or name, instead of being held out."""
+        """Returns whether a split has its own path or name, instead of being cut from train."""
         return self.paths[split] is not None or self.splits[split] is not None
 
     def split_indices(self, rows: TableScan, split: str) -> Array:
@@ -350,8 +350,9 @@ class FilePrompts:
             folders = self.image_folders(table)
             has_episodes = self.needs_row and not self.needs_solution
             layout = detect_layout(table, settings, not self._tables, folders, has_episodes)
-            # With `answer_format=any`, only reward functions read the answers. Each function may
-            # apply to only some rows, so other rows may lack an answer.
+            # Rows may lack an answer if the column is optional, or with `answer_format=any`. In
+            # that format only reward functions read the answers, and each function may apply to
+            # only some rows.
             is_optional = settings.answer == OPTIONAL or settings.answer_format == ANY
             needs_answer = not is_optional or self.on_bad_row == "skip"
             reader = RowReader(

@@ -55,30 +55,34 @@ REQUIRED = (
     "truncated",
     "policy_version",
 )
-# This column holds the trainer's log-prob minus the engine's for each token, where it was scored.
+# This column holds, for each token, the trainer's log-prob minus the inference engine's, if the
+# trainer computed it.
 GAP = "logprob_gap"
 # In a run with a teacher, this column holds the teacher's log-prob of each token.
 TEACHER = "teacher_logprobs"
 # In a run with tools, this column marks the tokens that the policy generated; see
 # `Rollouts.generated`.
 GENERATED = "generated"
-# The prefix of the columns for values that the hook `extend_rollouts` has attached.
+# The prefix of the columns that hold extra values from the algorithm's hook `extend_rollouts`.
 ATTACHED = "scores/"
-# In a file of pilot responses, this column says whether a response is also in a rollout step's
-# file.
+# This column exists in files of pilot responses, which are sampled to estimate a prompt's
+# difficulty. It says whether the response was reused for training, and so is also in a rollout
+# step's file.
 REUSED = "reused"
 # This column holds the prompt's data row as JSON. Files of earlier versions lack it.
 ROW = "row"
 # This column names the prompt's data set, if the data has several.
 SOURCE = "source"
-# This column holds `Prompt.media_hash`. It is written only if some prompt has one.
+# This column holds `Prompt.media_hash`, the hash of a prompt's images. It is written only if some
+# prompt has one.
 MEDIA = "media_hash"
 # This column lists the prompt's image files as JSON. It is written only if some prompt has images.
 IMAGES = "images"
-# This column holds the class name of `Prompt.grader`, if some prompt has one. Reading a file never
-# imports that class.
+# This column names the class that scores a generated task's answers (`Prompt.grader`), if some
+# prompt has one. Reading a file never imports that class.
 GRADER = "grader"
-# The key in a file's metadata that holds `Rollouts.training_record` as JSON.
+# The key in a file's metadata for the JSON data that a replay needs to repeat the step
+# (`Rollouts.training_record`).
 TRAINING_RECORD = b"training_record"
 # The order of the columns in a file. Columns that are not listed come last.
 ORDER = (
@@ -243,7 +247,10 @@ def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> d
 
 
 def verdict_names(rollouts: Rollouts) -> list[str | None]:
-    """Returns each response's verdict as text, or None where the reward is only a number."""
+    """Returns, as text, whether each response is right, wrong or unverifiable.
+
+    The entry is None where the reward is only a number and does not judge correctness.
+    """
     names = [Verdict(verdict).name.lower() for verdict in rollouts.verdicts.tolist()]
     pairs = zip(names, rollouts.judged.tolist(), strict=True)
     return [name if is_judged or name == "unverifiable" else None for name, is_judged in pairs]
@@ -360,7 +367,10 @@ def read_fields(table: pyarrow.Table) -> dict[str, Any]:
 
 
 def read_attached(table: pyarrow.Table, sizes: Sequence[int]) -> dict[str, Any]:
-    """Reads the values that `extend_rollouts` attached, by name; each is [N] or N x [L]."""
+    """Reads the extra values that the hook `extend_rollouts` saved, keyed by name.
+
+    Each is one number per response, [N], or one per token, N x [L].
+    """
     scores = {}
     for column in table.schema:
         if column.name.startswith(ATTACHED):
@@ -394,7 +404,10 @@ def to_tensor(cell: pyarrow.Scalar) -> Tensor | None:
 
 
 def read_verdict(row: Mapping[str, Any]) -> Verdict:
-    """Returns a stored response's verdict. If it has none, a reward of at least 1 is correct."""
+    """Returns whether a saved response was right, wrong or unverifiable.
+
+    If the file does not say, a reward of at least 1 counts as right.
+    """
     if row["verdict"]:
         return Verdict[row["verdict"].upper()]
     return Verdict.RIGHT if is_correct(torch.tensor(row["reward"])) else Verdict.WRONG

@@ -160,7 +160,9 @@ class RowReader:
     def split_row(
         self, row: Row, columns: Columns, system: str | None
     ) -> tuple[Row, Row, Turns | None, str, dict[str, Any]]:
-        """Reads a row's question and images, as the fields of `rlzoo.data.vision.rows.ImageRow`.
+        """Splits a data row into its question, its images and its other cells.
+
+        The result has the fields of `rlzoo.data.vision.rows.ImageRow`.
 
         A row without images gives the same fields.
         """
@@ -404,7 +406,8 @@ def scan(
     """
     path = table.name
     key: object = ("rows", PromptIndex._fields, table.stamp, len(table), reader)
-    # A cached scan is stale if the image files have changed. Retry with a new key until they match.
+    # A cached scan is stale if the image files have changed since. Retry with a new cache key until
+    # the scan agrees with the current files.
     while True:
         arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
         image_paths = arrays.pop("image_paths").tobytes()
@@ -500,7 +503,7 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     pool = ThreadPoolExecutor(2)
     indexed = pool.map(partial(index_columns, reader), table.batches)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
-        # Release the pages of the previous batches.
+        # Release the memory-mapped pages of the previous batches.
         table.free_memory()
         if index := next(indexed):
             valid.append(np.arange(start, start + len(batch)))
@@ -517,8 +520,8 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
                 long_rows.append(f"{table.location(i)}: {problem}")
             except InvalidRow as problem:
                 errors.append((i, str(problem)))
-                # An `InvalidImage` lists the files that caused it, so that fixing them invalidates
-                # the cache.
+                # Remember the files that caused an `InvalidImage`, so that fixing one of them
+                # invalidates the cached scan.
                 image_paths += getattr(problem, "paths", ())
         has_images |= any(prompt.images for prompt in prompts.values())
         valid.append(np.array([*prompts], int))

@@ -24,11 +24,11 @@ log = logging.getLogger(__name__)
 
 # This added column numbers the rows, so that identical rows count as separate prompts.
 REPEAT = "rlzoo_repeat"
-# Repeats count as separate prompts only if the data has at most this many distinct rows. More are
-# enough for training and validation.
+# Identical rows count as separate prompts only if the data has at most this many distinct rows.
+# Data with more distinct rows has enough prompts for training and validation without the repeats.
 MAX_REPEATED = 16
-# A column whose cells are nested deeper is stored as JSON, since Parquet readers refuse deep
-# schemas.
+# A column whose cells are nested deeper than this limit is stored as JSON, since Parquet readers
+# refuse deep schemas.
 ARROW_CELL = ROW._replace(depth=30)
 
 
@@ -188,7 +188,7 @@ def is_repeated(table: pyarrow.Table) -> bool:
 
 
 def warn_of_other_rows(path: Path) -> None:
-    """Warns if a run with checkpoints gets different rows, and names the file of the old ones."""
+    """Warns if a run with checkpoints is given different data, and names its earlier data file."""
     earlier = sorted(path.parent.glob("data-*.parquet"), key=os.path.getmtime)
     if earlier and not path.exists() and (path.parent.parent / "checkpoints").exists():
         log.warning(

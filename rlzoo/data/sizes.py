@@ -71,7 +71,7 @@ def measure_prompts(
 
 
 def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
-    """Returns for how many rollout steps a sampler sets budgets at once; None means an epoch.
+    """Returns the number of rollout steps that the sampler plans at once; None means an epoch.
 
     `sampler` may be an instance or a class.
     """

@@ -22,9 +22,9 @@ from rlzoo.utils.values import leaves
 
 log = logging.getLogger(__name__)
 
-# The number of sources is limited, since each source gets its own metrics.
+# A table may mix at most this many data sets, since each data set gets its own metrics.
 MAX_SOURCES = 64
-# Rows with an empty source cell are assigned to this source.
+# The data set name for rows whose source column is empty.
 UNKNOWN = "unknown"
 
 
@@ -80,11 +80,14 @@ def default_column(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def scan_column(table: Table, column: str) -> dict[str, Array]:
-    """Reads the `names` and `codes` of a `SourceIndex`; stops early if there are too many names."""
+    """Reads each row's data set name, as the `names` and `codes` of a `SourceIndex`.
+
+    Stops early if there are too many names.
+    """
     numbers: dict[str, int] = {}
     codes = [np.zeros(0, np.int16)]
     for batch in table.batches:
-        # Release the pages of the previous batch.
+        # Release the memory-mapped pages of the previous batch.
         table.free_memory()
         cells = [str(cell) if is_filled(cell) else UNKNOWN for cell in read_cells(batch, column)]
         names = {cell: " ".join(cell.split()) for cell in dict.fromkeys(cells)}

@@ -31,7 +31,8 @@ from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
 MISSING = object()
-# The dicts in these columns and fields differ in their keys, so Arrow's null padding is removed.
+# Arrow gives all dicts in a column the same keys, and fills the missing ones with null. In these
+# columns and fields the dicts really differ, so the added nulls are removed.
 SPARSE = ("tools", "tool_calls")
 # Columns are detected from this many rows at the start of each file.
 NUM_SAMPLED = 200
@@ -310,8 +311,8 @@ def write_stream(file: Path, content: Content, path: Path) -> None:
         with pyarrow.ipc.new_stream(str(path), batches.schema) as sink:
             for part, excess in (pair for batch in batches for pair in screen(batch)):
                 num_rows += len(part)
-                # In a CSV file an oversized row is always an error, since the CSV reader stops at
-                # most of them.
+                # In a CSV file an oversized row is always an error and is never dropped, since the
+                # CSV reader already fails on most such rows.
                 if excess and content.kind == "csv":
                     raise OverLimit.at(f"row {num_rows}", excess)
                 sink.write_batch(part, custom_metadata=to_metadata(excess))

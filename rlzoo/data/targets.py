@@ -30,10 +30,11 @@ EndOfTurn = Literal["template", "eos_token"]
 
 
 class TrainedText(NamedTuple):
-    """A rendered chat, with the spans that get a loss (targets). It ends with a target."""
+    """A rendered chat, and the spans of text that get a loss. The chat ends with such a span."""
 
     text: str
-    targets: list[tuple[int, int]]  # (start, stop) of each target, in characters
+    # The (start, stop) character offsets of each span that gets a loss.
+    targets: list[tuple[int, int]]
 
 
 class TargetEncoder:
@@ -155,7 +156,9 @@ class TargetEncoder:
         return text[:start], body + (self.eos if self.end_of_turn == "eos_token" else end)
 
     def render_whole(self, prompt: Prompt, chat: list[Message], opening: str) -> str:
-        """Renders a chat, or else appends its last message verbatim to the prompt `opening`.
+        """Renders a chat with its template, or appends the answer verbatim to the prompt.
+
+        `opening` is the rendered prompt, and the answer is the chat's last message.
 
         Appending keeps reasoning that the template would drop. It also presents a plain-text
         question exactly as reinforcement learning will.
@@ -165,8 +168,9 @@ class TargetEncoder:
         try:
             text = self.render(prompt, chat)
         except UserError:
-            # Mistral's template drops the system turn once an answer follows, which raises this
-            # error.
+            # Rendering can fail because Mistral's template drops the system turn once an answer
+            # follows. For real chats that is an error; a plain question falls back to appending the
+            # answer.
             if is_chat:
                 raise
             text = ""
@@ -186,7 +190,10 @@ class TargetEncoder:
         return opening + continue_prompt(opening, content) + ending
 
     def find_turn(self, prompt: Prompt, chat: list[Message], text: str) -> int:
-        """Finds where the last turn's content begins, if `text` does not extend the prompt."""
+        """Finds where the last turn's content begins in the rendered chat `text`.
+
+        This is needed if `text` does not start with the rendered prompt.
+        """
         marked = with_marker(chat, -2)
         opening = self.render(prompt, marked[:-1]).rpartition(MARKER)[2]
         turn = self.render(prompt, marked).rpartition(MARKER)[2]
@@ -233,7 +240,9 @@ class TargetEncoder:
         return stripped.removesuffix(token), token if self.end_of_turn == "template" else self.eos
 
     def next_header(self, prompt: Prompt, chat: list[Message], turn: str) -> re.Match[str] | None:
-        """Finds an end token that opens the message after `turn`, as in GLM's template.
+        """Finds the stop token if it opens the next message instead of closing `turn`.
+
+        GLM's template works this way.
 
         The groups of the match are the white space before the token, and the token.
         """
@@ -296,7 +305,7 @@ class TargetEncoder:
 
 
 def with_marker(chat: list[Message], index: int) -> list[Message]:
-    """Returns a copy of a chat in which the content of message `index` is replaced by MARKER."""
+    """Returns a copy of a chat with the dummy text `MARKER` as the content of message `index`."""
     marked = list(chat)
     marked[index] = chat[index] | {"content": MARKER}
     return marked

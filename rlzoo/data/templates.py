@@ -84,7 +84,8 @@ PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")
 ANY_LENGTH = 2**31
 # This many prompts are sampled to estimate how many tokens the template adds.
 NUM_PROBED = 64
-# A margin: a question may take up to this many more tokens inside the template than on its own.
+# A safety margin for length estimates: a question may take up to this many more tokens inside the
+# template than on its own.
 BOUNDARY_TOKENS = 8
 
 
@@ -350,7 +351,7 @@ class PromptTemplate:
         return self.render_chat(messages, prompt, tokenizer, options, add_generation_prompt)
 
     def messages(self, prompt: Prompt) -> list[Message]:
-        """Returns a prompt's messages, with the additions of this template and the environment."""
+        """Returns a prompt's chat messages, with the texts that template and environment add."""
         if self.chats_alone and prompt.turns is None:
             raise UserError(
                 f"Prompt {prompt.id!r} is no chat, and data.template.chats_alone=true. Set"
@@ -378,7 +379,7 @@ class PromptTemplate:
         options: Mapping[str, Any],
         add_generation_prompt: bool,
     ) -> str:
-        """Renders `messages`, which start with the prompt's, using its row's template arguments.
+        """Renders a chat that continues `prompt`, using the prompt's chat template arguments.
 
         Raises:
             UserError: the chat template fails, or leaves out a part of the messages or of the row.
@@ -552,8 +553,8 @@ class PromptTemplate:
         eos = tokenizer.eos_token_id
         limits = limits_of(tokenizer)
         ends = {*generation_eos_ids(limits.path)} if limits.vocabulary else set[int]()
-        # If generation_config.json does not list the tokenizer's EOS token, trust only the
-        # tokenizer.
+        # If generation_config.json does not list the tokenizer's EOS token, ignore that file's stop
+        # tokens and use only the EOS token.
         if eos not in ends:
             ends = {eos}
         if tokens and ends.isdisjoint(tokens):
@@ -566,7 +567,7 @@ class PromptTemplate:
 
 
 class PromptSource(Protocol):
-    """The interface of what `data=` selects: it loads prompts and has a template for them."""
+    """The interface of a data set that `data=` selects: it loads prompts and has a template."""
 
     template: PromptTemplate
 
@@ -653,7 +654,8 @@ def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizer
     """Returns the largest number of tokens that the template added to any of these prompts."""
     whole = [prompt for prompt in prompts if not isinstance(prompt.token_ids, LeadingTokens)]
     if not whole:
-        # Without an estimate, this huge bound makes the caller measure every prompt.
+        # No prompt was fully tokenized, so there is no estimate. This huge bound makes the caller
+        # measure every prompt.
         return ANY_LENGTH
     questions = tokenize([prompt.question for prompt in whole], tokenizer)
     return max(len(p.token_ids) - len(ids) for p, ids in zip(whole, questions, strict=True))

@@ -13,7 +13,10 @@ from rlzoo.utils.targets import build
 
 
 def build_policy_factory(cfg: Settings) -> Any:
-    """Builds the algorithm's `policy` argument, or returns None if `algo.policy` is not a node."""
+    """Builds the factory that creates the policy model, from the config `algo.policy`.
+
+    Returns None if `algo.policy` is not a config node with a `_target_`.
+    """
     node = cfg.algo.get("policy")
     return build(node) if isinstance(node, Settings) and "_target_" in node else None
 

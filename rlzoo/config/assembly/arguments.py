@@ -21,7 +21,7 @@ def attribute_parameters(data: Any, cls: type) -> dict[str, inspect.Parameter]:
 
 
 def take_dotted_arguments(data: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Sets the data module's arguments that were passed under their command-line names.
+    """Applies settings such as `datamodule.KEY` and `pipeline` to the data module's attributes.
 
     For example, `datamodule.temperature` sets `data.temperature`.
 
@@ -70,7 +70,7 @@ def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str
 
 
 def check_not_described(arguments: Mapping[str, Any]) -> None:
-    """Raises a UserError if an argument is a checkpoint's placeholder text for an object.
+    """Raises a UserError if an argument is only the text that a checkpoint saved for an object.
 
     A checkpoint cannot store objects, so it holds a text such as `<function my_reward>`.
     """

@@ -123,7 +123,9 @@ def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
 
 
 def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
-    """Raises a UserError if `plus_minus_one` meets sources that reward correct answers unequally.
+    """Checks `reward_scale=plus_minus_one` against the rewards of all data sets in a mixture.
+
+    Raises a UserError if the data sets give different rewards for a correct answer.
 
     That value of `algo.reward_scale` needs the same reward for a correct answer in every data
     source.
@@ -138,7 +140,9 @@ def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
 
 
 def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
-    """Raises a UserError if `pipeline=one_step` cannot generate while the previous step trains."""
+    """Raises a UserError if the run cannot overlap generation and training
+    (`pipeline=one_step`).
+    """
     name = type(algo).__name__
     problem = None
     engine = capabilities(data.engine)
@@ -174,7 +178,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
 
 
 def one_round_setting(sampler: Sampler) -> str | None:
-    """Returns the setting that lets the sampler fill a step in one engine call, or None."""
+    """Returns the setting that makes the sampler generate a whole batch in one call, or None."""
     if isinstance(sampler, Dynamic):
         return "sampler.oversample=true, which fills a step in one round"
     return None
@@ -219,7 +223,10 @@ def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
 
 
 def usual_segment_tokens(max_response_tokens: int) -> int:
-    """Returns the `partial_rollout_tokens` to suggest: any response then ends within four steps."""
+    """Suggests a value for `partial_rollout_tokens`: a quarter of the response limit.
+
+    With this value, any response ends within four rollout steps.
+    """
     return math.ceil(max_response_tokens / 4)
 
 
@@ -270,7 +277,10 @@ def check_partial_rollouts(
 
 
 def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None:
-    """Raises a UserError if an adaptive sampler's bounds force equal budgets for all prompts."""
+    """Raises a UserError if an adaptive sampler must give each prompt equally many responses.
+
+    That happens if its bounds on the number of responses leave it no choice.
+    """
     if mean not in (least, most) or isinstance(allocator, Uniform):
         return
     key, change = (allocator.least_key, "Lower") if mean == least else ("n_max", "Raise")
@@ -287,12 +297,14 @@ def check_groups(algo: Algorithm, data: AssembledData) -> None:
     total = data.responses_per_allocation
     least, most = data.sampler.bounds(prompts, total)
     if data.replay is not None:
-        # A replay trains on recorded groups, so the sampler does not set their sizes.
+        # `replay=` trains on saved rollouts, whose group sizes do not depend on the sampler. So
+        # there is nothing more to check.
         return
     if prompts > 1:
         check_choice(data.sampler, least, most, total / prompts)
     if algo.extends_rollouts:
-        # The algorithm may add responses to groups that are too small.
+        # Skip the remaining checks, because the algorithm may add responses to groups that are too
+        # small.
         return
     least = algo.smallest_group
     if most < least:

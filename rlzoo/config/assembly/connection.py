@@ -7,7 +7,9 @@ from rlzoo.errors import UserError
 
 @honors_override("connect")
 def connect(algo: Algorithm, data: AssembledData) -> None:
-    """Copies the reward, tokenizer, sampling and memory values of a run onto its algorithm.
+    """Gives the algorithm the values that it needs from the data module, such as the pad token.
+
+    These are values of the reward, the tokenizer, sampling and memory use.
 
     Raises:
         UserError: the algorithm's temperature or length limit differs from the data module's.

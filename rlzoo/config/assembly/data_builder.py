@@ -127,7 +127,10 @@ class DataBuilder:
         return plain_arguments(data, self.owner, self.arguments)
 
     def use_given_prompts(self, data: DataToBuild) -> None:
-        """Gives `data` the user's prompts and tokenizer, so `setup` needs no algorithm."""
+        """Stores the user's prompts and tokenizer on the data module.
+
+        Its `setup` then needs no algorithm.
+        """
         data.source = self.choices.data
         data.tokenizer = self.tokenizer
         data.on_too_long = data.on_too_long or "error"

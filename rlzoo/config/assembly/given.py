@@ -1,4 +1,4 @@
-"""The inputs, besides settings, from which a run is assembled: user objects and assumptions."""
+"""Inputs for building a run besides its settings: the user's objects, and assumed hardware."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -40,7 +40,7 @@ SETTINGS_ONLY = Given()
 
 
 class Assumptions(NamedTuple):
-    """The facts about machine, model and data that the memory forecast needs.
+    """The facts about machine, model and data that are needed to estimate memory use.
 
     A real run measures them, while `plan=true` works with assumed values.
     """

@@ -35,7 +35,9 @@ def resolve_image_columns(
     given: Given = SETTINGS_ONLY,
     resumed: Mapping[str, Any] | None = None,
 ) -> None:
-    """Changes `image_column=auto` to `any` if the policy can take images.
+    """Turns on the search for image columns of any name if the model accepts images.
+
+    It does so by changing `image_column=auto` to `any`.
 
     This applies to the training data and the evaluation suites, and must happen before they are
     read. Unlike `auto`, `any` also finds image columns with unusual names.

@@ -1,4 +1,4 @@
-"""Computes digests of a run's initial and teacher weights, and decides which a resume needs."""
+"""Hashes a run's initial and teacher weights, and decides whether a resume must load them."""
 
 from typing import Any
 
@@ -52,7 +52,10 @@ def why_init_from_is_needed(algo: Algorithm) -> str | None:
 
 
 def is_init_from_replaced(algo: Algorithm, resumed: Record) -> bool:
-    """Returns whether a resume has the run's original `init_from` and does not need its weights."""
+    """Returns whether a resumed run can skip loading the weights that `init_from` names.
+
+    It can if `init_from` is unchanged and the run no longer needs its initial weights.
+    """
     init_from = algo.policy_source.options.get("init_from")
     is_repeated = init_from == value_at(resumed.settings, "model.init_from")
     return init_from is not None and is_repeated and why_init_from_is_needed(algo) is None

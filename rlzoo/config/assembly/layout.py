@@ -37,14 +37,14 @@ AUTO_STRATEGY = "rlzoo.strategies.auto"
 
 
 class Choice(NamedTuple):
-    """A GPU layout, and the reasons why `auto` chose it."""
+    """A GPU layout (sharding and tensor parallelism), and the reasons why `auto` chose it."""
 
     layout: Layout
     reasons: Sequence[str]
 
 
 class LayoutSearch:
-    """Estimates a run's memory and speed in each possible GPU layout, and chooses one.
+    """Estimates memory and speed for each way to shard a run over GPUs, and picks one.
 
     Args:
         model: the policy model, on the meta device.
@@ -94,7 +94,7 @@ class LayoutSearch:
         return exceeding_phase(forecast) is None and offloaded <= self.machine.host_bytes
 
     def fitting(self, shardings: Iterable[Sharding], size: int | None) -> list[Forecast]:
-        """Returns the forecasts of the layouts that fit into memory.
+        """Returns the memory estimates of those GPU layouts that fit into memory.
 
         FSDP first loads the whole model in every process. It is skipped if that would exhaust host
         memory, unless nothing else fits.
@@ -112,7 +112,10 @@ class LayoutSearch:
         return [sharding for sharding in shardings if sharding not in self.obstacles]
 
     def all_layouts(self) -> list[Forecast]:
-        """Returns the forecasts of all allowed layouts that fit, ignoring the configured one."""
+        """Returns a memory estimate for each allowed GPU layout that fits.
+
+        The layout in the settings is ignored.
+        """
         return self.fitting(self.allowed(layouts.SHARDINGS), None)
 
     @property
@@ -127,7 +130,10 @@ class LayoutSearch:
         return self.fits(forecast_memory(inputs))
 
     def choose(self, has_auto_strategy: bool) -> Choice:
-        """Chooses values for the `auto` settings. Keeps the configured layout if none fits."""
+        """Chooses the strategy and tensor parallelism where they are set to `auto`.
+
+        If no choice fits into memory, the configured values are kept.
+        """
         engine = self.inputs.engine
         size = None if engine.is_parallel_auto else engine.parallel
         shards = has_auto_strategy and not self.ddp_fits
@@ -144,7 +150,7 @@ class LayoutSearch:
         return Choice(chosen.layout, reasons)
 
     def keep(self, resumed: Mapping[str, Any]) -> Choice:
-        """Returns the layout for a resumed run, whose strategy is already set.
+        """Returns the GPU layout of a resumed run, which keeps its saved strategy.
 
         The number of GPUs per engine changes only if `auto` cannot use the recorded number.
         """
@@ -166,7 +172,10 @@ class LayoutSearch:
         return workload._replace(generation=generation)
 
     def timed(self, forecasts: Iterable[Forecast]) -> list[Candidate]:
-        """Estimates each layout's seconds per rollout step, for half-length responses."""
+        """Estimates the seconds per rollout step in each GPU layout.
+
+        Responses are assumed to reach half of the length limit.
+        """
         data = self.cfg.datamodule
         step = StepSize(
             responses=data.get("responses_per_step") or data.get("batch_size") or 1,
@@ -221,7 +230,10 @@ class LayoutSearch:
         return "tensor parallelism would gain too little"
 
     def why_nothing_fits(self, size: int) -> str:
-        """Explains how much memory the best sharding would need with `size` GPUs per engine."""
+        """Returns a message with the memory per GPU that the leanest sharding would need.
+
+        `size` is the number of GPUs per inference engine.
+        """
         forecasts = [self.forecast(sharding, size) for sharding in self.allowed(SHARDED)]
         if not forecasts:
             return self.obstacles["fsdp"]
@@ -240,7 +252,7 @@ def with_sharding(workload: Workload, sharding: Sharding) -> Workload:
 
 
 def has_run(forecast: Forecast) -> bool:
-    """Returns whether this kind of layout has ever been run.
+    """Returns whether this mix of sharding and tensor parallelism has ever been tried out.
 
     Tensor parallelism has not been run with ZeRO-1, or with a trainer offloaded to host memory.
     """
@@ -306,7 +318,7 @@ def recorded_parallel(resumed: Mapping[str, Any]) -> int:
 
 
 def keeps_layout(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
-    """Returns whether a resumed run keeps its GPU layout.
+    """Returns whether a resumed run keeps its sharding strategy and tensor parallelism.
 
     It does, unless `resume=weights` moves it to a different number of GPUs.
     """

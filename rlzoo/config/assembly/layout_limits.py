@@ -59,7 +59,8 @@ def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> di
 
 def averages_weights(cfg: Node) -> bool:
     targets = (target_of(node) for node in (cfg.get("callbacks") or {}).values() if is_node(node))
-    # If the user passed a callback as an object, the node's target holds it in `instance`.
+    # If the user passed a callback object, the `_target_` is a wrapper that holds the object in its
+    # attribute `instance`.
     callbacks = (getattr(target, "instance", target) for target in targets)
     return any(is_kind(x, WeightAveraging) or isinstance(x, WeightAveraging) for x in callbacks)
 
@@ -67,7 +68,7 @@ def averages_weights(cfg: Node) -> bool:
 def engine_features(
     cfg: Node, workload: Workload, inputs: MemoryInputs, has_environment: bool
 ) -> list[str]:
-    """Returns the features of a run that change what vLLM holds, or how ranks call it."""
+    """Returns the run's features, such as LoRA, that affect vLLM's contents or its use by ranks."""
     generation = workload.generation
     assert generation is not None
     setting = inputs.setting

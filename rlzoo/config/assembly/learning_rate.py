@@ -1,4 +1,7 @@
-"""Resolves `${default_lr:...}` in conf/model, using `rlzoo.models.defaults.default_lr`."""
+"""Chooses the default learning rate, which conf/model writes as `${default_lr:...}`.
+
+The value comes from `rlzoo.models.defaults.default_lr`.
+"""
 
 from transformers import PretrainedConfig
 
@@ -21,8 +24,9 @@ def resolve_lr(
         algo: the algorithm, already constructed from the current settings.
     """
     readers = keys_reading_lr(cfg)
-    # The default may be "auto", so it is used only if `lr` goes straight to the optimizer. Other
-    # uses need a number, such as `critic_lr=${lr}` or a subclass that changes the optimizer.
+    # Check that `lr` reaches the optimizer unchanged. Only then is the default learning rate
+    # applied, because that default may be the string "auto". Other uses of `lr` need a number, such
+    # as `critic_lr=${lr}` or a subclass that changes the optimizer.
     is_passed_on = algo.lr_choice.configured == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on
     is_for_class = not readers and algo.lr_choice.is_default
@@ -33,7 +37,8 @@ def resolve_lr(
     elif algo.lr_choice.is_default and "lr" in cfg:
         algo.lr_choice.fix(cfg.lr)
     elif not (readers or cfg.algo.get("optimizer")):
-        # Nothing uses `lr`. Remove it, so that the run records the rate that the class sets itself.
+        # Remove the unused top-level `lr`, so that the run records the learning rate that the
+        # algorithm class sets itself.
         remove_setting(cfg, "lr")
 
 

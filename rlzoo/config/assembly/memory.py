@@ -52,8 +52,8 @@ from rlzoo.utils.values import value_at
 
 log = logging.getLogger(__name__)
 
-# Trainers may use this share of a machine's RAM for offloading that only saves time and is not
-# needed to fit.
+# The trainer processes may fill this fraction of a machine's RAM by optional offloading, which
+# speeds up a run that would also fit without it.
 SPARE_HOST_SHARE = 0.5
 
 
@@ -93,9 +93,9 @@ def fit_memory(
 
     forecast = forecast_for(size)
     if resumed and size and workload.has_suites and not has_microbatches_of(resumed, forecast):
-        # With evaluation suites, earlier rlzoo versions sized the microbatches for
-        # `max_prompt_tokens`, not for the longest prompt. A run that started that way keeps its
-        # size.
+        # Estimate memory as earlier rlzoo versions did, so that a run they started keeps its
+        # microbatch size. In runs with evaluation benchmarks, they sized microbatches for
+        # `max_prompt_tokens` instead of the longest prompt.
         released = forecast_for(size._replace(longest=None))
         forecast = released if has_microbatches_of(resumed, released) else forecast
     check_host_memory(forecast, workload.hardware)
@@ -158,7 +158,7 @@ def resolve_layout(
     machine: Assumptions,
     resumed: Mapping[str, Any] | None = None,
 ) -> tuple[Workload, str]:
-    """Chooses the run's GPU layout, and replaces `strategy=auto` if that layout is sharded.
+    """Chooses sharding and tensor parallelism, and replaces `strategy=auto` if the run shards.
 
     Returns:
         The workload with the chosen layout, and a log line that explains the choice. The line is
@@ -227,7 +227,8 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
             return released
     if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
         return forecast._replace(tokens=tokens)
-    # Earlier versions did not count the memory of a loss over whole next-token distributions.
+    # Earlier rlzoo versions ignored the memory of a loss over the whole vocabulary. If the saved
+    # microbatch size differs from the new estimate, estimate again in the old way.
     if inputs.setting.distributions and tokens != forecast.tokens:
         uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
         released = forecast_resumed(uncounted, resumed)
@@ -236,7 +237,10 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
 
 
 def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
-    """Estimates a run's memory, inferring `offload_trainer` from the engine's recorded share."""
+    """Estimates a resumed run's memory, using the saved `gpu_memory_share` of its engine.
+
+    The saved share shows whether the run offloaded the trainer (`offload_trainer`).
+    """
     share = value_at(resumed, f"{inputs.engine.key}.gpu_memory_share")
     resident = forecast_phases(inputs, offloads=False)
     if not isinstance(share, float) or resident.share is None:
@@ -261,7 +265,10 @@ def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Memory
 
 
 def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
-    """Returns `inputs` for an earlier rlzoo version, whose unfused norm layers used more memory."""
+    """Adapts the memory estimate's inputs to an earlier rlzoo version with unfused norm layers.
+
+    Unfused norm layers used more memory.
+    """
     return inputs._replace(layers=replace(inputs.layers, fuses_bfloat16_norms=False))
 
 
@@ -278,7 +285,7 @@ def released_tokens(inputs: MemoryInputs) -> int:
 
 
 def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> None:
-    """Applies the forecast's values to the "auto" arguments of the algorithm and data module."""
+    """Fills in the "auto" arguments of algorithm and data module from the memory estimate."""
     data.forecast = forecast
     data.tokens_per_microbatch = forecast.tokens
     data.needs_offload = forecast.offloaded > 0
@@ -301,7 +308,10 @@ def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Fo
 
 
 def estimate_layouts(cfg: Settings, given: Given, assumptions: Assumptions) -> list[Forecast]:
-    """Returns a memory forecast for each GPU layout that `auto` could use and that fits."""
+    """Returns a memory estimate for each sharding and tensor parallelism that fits.
+
+    Only the combinations that `auto` could choose are included.
+    """
     workload = with_gpu(describe_workload(cfg, given), assumptions.gpu)
     if not has_layouts(workload, assumptions):
         return []
@@ -337,7 +347,7 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
 
 
 def val_response_tokens(cfg: Settings) -> int:
-    """Returns the largest response limit set specifically for validation or a suite, or 0."""
+    """Returns the largest response token limit set for validation or a benchmark, or 0."""
     suites = (value_at(cfg, "eval") or {}).values()
     limits = [suite.get("max_response_tokens") for suite in suites if suite]
     limits.append(cfg.datamodule.get("val_max_response_tokens"))

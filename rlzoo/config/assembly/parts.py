@@ -36,7 +36,7 @@ class Parts(NamedTuple):
 def build_parts(
     cfg: Settings, given: Given = SETTINGS_ONLY, other_sources: Sequence[PromptSource] = ()
 ) -> Parts:
-    """Builds a run's components from its resolved settings, reusing those in `given`.
+    """Builds a run's components from its settings, except those that the user passed as objects.
 
     Args:
         other_sources: the prompt sources of the `eval=` benchmarks, whose prompts also need the
@@ -78,7 +78,7 @@ def build_environment(
     tokenizer: PreTrainedTokenizerBase,
     stop_ids: Sequence[int],
 ) -> Environment | None:
-    """Builds the environment and adds its tool descriptions to the prompts of `sources`.
+    """Builds the environment, and adds its tool descriptions to every data set's prompts.
 
     The first source must be the training data.
     """

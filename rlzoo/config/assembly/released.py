@@ -42,7 +42,9 @@ from rlzoo.utils.values import value_at
 
 
 def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:
-    """Restores the old default of each key that the user has not set and whose default changed.
+    """Gives a resumed run the defaults of the older rlzoo version that started it.
+
+    This affects each key whose default has changed and that the user has not set.
 
     Afterwards, the run is resolved and compared with its checkpoint like any other.
 
@@ -61,7 +63,9 @@ def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: boo
 def keep_trainer_defaults(
     cfg: Settings, resumed: Mapping[str, Any], data_state: Mapping[str, Any]
 ) -> None:
-    """Restores old defaults like `keep_released_settings`, for a checkpoint of a user's Trainer.
+    """Restores an older rlzoo version's defaults when resuming in a user's own Trainer.
+
+    It is the counterpart of `keep_released_settings`.
 
     It restores only the defaults that a Trainer also keeps when it resumes. Such a checkpoint omits
     many settings, so a missing setting does not reveal which rlzoo version wrote it.
@@ -87,7 +91,9 @@ def restore_layout(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 def keep_released_arguments(
     algo: Algorithm, saved: Record | None, config: Mapping[str, Any] | None = None
 ) -> None:
-    """Applies the old defaults from `released_arguments` to the algorithm of a resumed run.
+    """Gives a resumed algorithm the argument defaults of the rlzoo version that started it.
+
+    The values come from `released_arguments`.
 
     It changes the object, because a user's program or subclass may have constructed it without
     going through the settings.
@@ -134,7 +140,7 @@ def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 
 
 def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Makes a user's algorithm class receive the arguments that its checkpoint records.
+    """Passes a user's algorithm class the same arguments on resume as in the original run.
 
     Some earlier rlzoo versions passed such a class the defaults of its parent class. Others did not
     pass a value from a config file if it equaled the parent's default.
@@ -153,14 +159,15 @@ def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
             remove_setting(cfg.algo, key)
     for key, value in resumed.items():
         if (key, value) == ("tokens_per_microbatch", "auto"):
-            # This is the class's own default. As a setting, "auto" would be resolved to a number.
+            # Do not copy tokens_per_microbatch="auto" into the settings, where it would be resolved
+            # to a number. The class already has "auto" as its default.
             continue
         if key in parameters and key not in cfg.algo and not isinstance(value, Mapping):
             add_settings(cfg.algo, {key: value})
 
 
 def restore_sampler_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Restores GVM's old defaults for the sampler settings that the user has not set.
+    """Restores the old defaults of the GVM sampler for the settings that the user has not set.
 
     Args:
         resumed: the `sampler` node of the checkpoint's configuration.
@@ -171,7 +178,10 @@ def restore_sampler_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 
 
 def restore_discount(cfg: Settings) -> None:
-    """Restores the old default discount of `Auto` or its subclass, unless the user set one."""
+    """Restores the old default `discount` of the sampler `Auto`, unless the user set one.
+
+    Subclasses of `Auto` are included.
+    """
     if not cfg.get("sampler"):
         return
     path = cfg.sampler._target_
@@ -187,7 +197,7 @@ def restore_discount(cfg: Settings) -> None:
 
 
 def set_released_discount(sampler: Auto) -> None:
-    """Sets the old default discount on a built sampler, and in its recorded arguments."""
+    """Sets a sampler object's `discount` to the old default, also in its saved arguments."""
     sampler.memory.discount = RELEASED_DISCOUNT
     vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
 

@@ -46,7 +46,7 @@ class Resolved(NamedTuple):
 
     # The read-only settings, from which `rlzoo.config.assembly.parts` builds the components.
     settings: Settings
-    # The settings as plain values, for config.yaml and the checkpoint's record.
+    # The settings as plain values, which are saved in config.yaml and in checkpoints.
     config: dict[str, Any]
     # A copy of the settings that still has its `${...}` references to other settings.
     with_references: Settings

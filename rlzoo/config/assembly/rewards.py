@@ -34,7 +34,9 @@ def as_reward(reward: Any) -> WeightedReward:
 def reward_by_source(
     default: WeightedReward, nodes: Mapping[str, Settings | None]
 ) -> WeightedReward:
-    """Builds a reward that scores each data source with its own node, or `default` for None.
+    """Builds a reward that scores each data set of a mixture with its own configured reward.
+
+    A data set whose config node is None uses the reward `default`.
 
     Sources with equal nodes share one reward object, including its models and worker processes.
     """

@@ -27,7 +27,7 @@ OF_DATA_MODULE = ("temperature", "max_response_tokens")
 
 
 def make_config(cfg: Settings, algo: Algorithm) -> dict[str, Any]:
-    """Returns the resolved settings as plain values, adding the algorithm arguments they omit."""
+    """Returns the content of config.yaml: all settings, plus the algorithm's other arguments."""
     config = to_container(cfg, resolve=True)
     # With a user's Trainer, the algorithm is an object and the settings have no `algo` node.
     if "algo" in config:
@@ -48,7 +48,7 @@ def class_name(node: Mapping[str, Any]) -> str:
 
 
 def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorithm) -> None:
-    """Adds to `config` the algorithm's arguments that come from its class and not from `node`.
+    """Adds to `config` the algorithm arguments that the class sets and the `algo` settings omit.
 
     Arguments that the constructor does not accept, or passes to its parent itself, go under
     `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm.
@@ -56,11 +56,11 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
     arguments = plain_items(algorithm_arguments(algo))
     unlisted = {name: value for name, value in arguments.items() if name not in node}
     if node.get("optimizer") is not None:
-        # An `lr` key under `algo` would override the optimizer's learning rate.
+        # Leave out `lr`, because `algo.lr` would override the optimizer's learning rate.
         unlisted.pop("lr", None)
     for name in ("lora", "quantization"):
         if unlisted.get(name) is None:
-            # This setting is stored in the `model` group.
+            # `lora` and `quantization` are stored in the `model` group, not under `algo`.
             unlisted.pop(name, None)
     if "lr" in unlisted:
         config.setdefault("lr", unlisted["lr"])
@@ -76,7 +76,7 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
 
 
 def open_arguments(algo: Algorithm) -> set[str]:
-    """Returns the arguments that can be passed to the algorithm's class without a conflict.
+    """Returns the argument names that the algorithm's constructor can safely be given.
 
     These are the arguments that its constructor names, and the inherited ones that it leaves at
     their defaults. Any other would reach the parent class twice.
@@ -88,7 +88,7 @@ def open_arguments(algo: Algorithm) -> set[str]:
 
 def algorithm_arguments(algo: Algorithm) -> dict[str, Any]:
     """Returns the algorithm's arguments that count as settings, including inherited ones."""
-    # The record includes arguments that only an ancestor's constructor accepts.
+    # These are the saved constructor arguments, including those that only a parent class accepts.
     recorded = vars(algo)[RECORD]
     arguments = {name: value for name, value in recorded.items() if name not in NOT_SETTINGS}
     if arguments["lr"] is None:

@@ -1,4 +1,4 @@
-"""Builds the record of a run's settings that its checkpoints store and a resume compares.
+"""Builds the snapshot of a run's settings that checkpoints store, to detect changes on resume.
 
 The record has the same structure for `rlzoo run`, `rlzoo.train` and a Trainer.
 """
@@ -28,12 +28,13 @@ from rlzoo.models.policy import load_policy
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.utils.introspection import constructor_arguments
 
-# These algorithm arguments are not copied as they are. The record stores them under another node,
-# or in the final form that training uses.
+# These algorithm arguments are not saved unchanged under `algo`. Each is saved in another config
+# group, or in the final form that training uses.
 OF_OTHER_NODES = ("policy", "lora", "quantization", "lr", "optimizer", "scheduler")
 # These data module arguments are recorded under other groups or keys than `datamodule`.
 COMPONENTS = (*Choices._fields, "source", "tokenizer", "model", "trust_remote_code", "prefetch")
-# The consequence that the warning states when a resume allows a difference with this effect.
+# A resume allows some settings to change, with a warning. This maps the kind of change to the
+# consequence that the warning states.
 RESULTS = {
     Effect.ROUNDING: "results are the same up to rounding",
     Effect.CODE: "if that changes results, the run differs from an uninterrupted one",
@@ -43,7 +44,9 @@ RESULTS = {
 def command_record(
     config: dict[str, Any], algo: Algorithm, resumed: Record | None = None
 ) -> Record:
-    """Returns the record of a run that was built from settings, not from a user's Trainer.
+    """Returns the settings snapshot for the checkpoints of a run that rlzoo built itself.
+
+    For a user's own Trainer, see `trainer_record`.
 
     Args:
         resumed: the record in the checkpoint that the run resumes from.
@@ -61,7 +64,10 @@ def command_record(
 
 
 def trainer_record(trainer: Trainer) -> Record:
-    """Returns the record of a run whose algorithm and data module the user constructed."""
+    """Returns the settings snapshot for the checkpoints of a run in a user's own Trainer.
+
+    In such a run, the user constructed the algorithm and the data module.
+    """
     algo = cast(Algorithm, trainer.lightning_module)
     data = vars(trainer)["datamodule"]
     source = algo.policy_source
@@ -79,8 +85,8 @@ def trainer_record(trainer: Trainer) -> Record:
         },
         "pipeline": "one_step" if getattr(data, "prefetch", False) else "none",
     }
-    # A user's program can build these in many equivalent ways, so they do not count as explicit
-    # settings.
+    # The model and the data module's class do not count as explicit settings, because a user's
+    # program can build them in many equivalent ways.
     implied = ["model", "datamodule._target_"]
     if hasattr(data, "sampler") and getattr(data, "resolved", None) is None:
         implied += ["sampler", "datamodule"]
@@ -92,7 +98,7 @@ def trainer_record(trainer: Trainer) -> Record:
 
 
 def algorithm_node(algo: Algorithm) -> dict[str, Any]:
-    """Returns the algorithm's node for the record, with the optimizer and schedule in use."""
+    """Describes the algorithm as a config node, with the optimizer and schedule in use."""
     arguments = algorithm_arguments(algo)
     node = {name: x for name, x in plain_items(arguments).items() if name not in OF_OTHER_NODES}
     # None stands for the model's default rate, so record the rate that is really used.
@@ -101,11 +107,13 @@ def algorithm_node(algo: Algorithm) -> dict[str, Any]:
     optimizer = node_of(algo.optimizer_factory)
     if algo.lr_choice.configured == "auto":
         optimizer["lr"] = "auto"
-    # An `lr` that differs from the optimizer's is meant for a subclass's `configure_optimizers`.
+    # Save `lr` separately if it differs from the optimizer's rate. A subclass's
+    # `configure_optimizers` is then meant to read it.
     if arguments["lr"] != optimizer.get("lr"):
         node |= plain_items({"lr": arguments["lr"]})
     scheduler = algo.scheduler_factory
-    # A plain function may build any schedule, so its name cannot be compared with a node.
+    # A scheduler that is a plain function is saved under a separate key. It may build any schedule,
+    # so it cannot be compared with a scheduler from a config file.
     is_opaque = scheduler is not None and not isinstance(scheduler, partial)
     node["scheduler_function" if is_opaque else "scheduler"] = scheduler
     return {"_target_": type(algo), **node, "optimizer": optimizer}
@@ -123,7 +131,7 @@ def with_adapters(model: Mapping[str, Any], algo: Algorithm) -> dict[str, Any]:
 
 
 def data_module_node(data: Any) -> dict[str, Any]:
-    """Returns a data module's node for the record, with the sizes that it chose automatically."""
+    """Describes a data module as a config node, including its automatically chosen sizes."""
     arguments = constructor_arguments(data)
     # Without an explicit seed, a resumed run keeps the seed of its checkpoint.
     if arguments.get("seed") is None:
@@ -134,7 +142,7 @@ def data_module_node(data: Any) -> dict[str, Any]:
 
 
 def component_nodes(data: Any) -> dict[str, Any]:
-    """Returns a node for each component of a data module.
+    """Describes each component of a data module, such as its reward, as a config node.
 
     This is the node that the component was built from, or else a description of the user's object.
     """

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> DataSize | None:
-    """Measures the data as far as the run's settings require, or returns None if they do not."""
+    """Counts or measures the prompts if a setting depends on them; otherwise returns None."""
     if is_supervised(cfg):
         return None
     if automatic_sizes(cfg) or automatic_passes(cfg):
@@ -135,7 +135,9 @@ def resolve_sizes(
 
 
 def limit_own_responses(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
-    """Turns an automatic `limits.max_responses` into `limits.max_own_responses`.
+    """Makes the default response limit of a run ignore responses that the algorithm adds.
+
+    An automatic `limits.max_responses` is turned into `limits.max_own_responses`.
 
     The latter does not count responses that `extend_rollouts` adds. So an algorithm with that hook
     runs as many rollout steps as one without.
@@ -162,12 +164,13 @@ def find_sampler(cfg: Settings, given: Given) -> object:
     if given.sampler is not None or not cfg.get("sampler"):
         return given.sampler
     target = target_of(cfg.sampler)
-    # If the user passed an object, `rlzoo.config.local.node` has stored it in `instance`.
+    # If the user passed a sampler object, the `_target_` is a wrapper from
+    # `rlzoo.config.local.node`, which holds the object in `instance`.
     return getattr(target, "instance", target)
 
 
 def resolve_num_validated(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
-    """Replaces `${num_validated:...}` with the number of validation prompts, and logs a reduction.
+    """Sets the number of validation prompts (`${num_validated:...}`), and logs if it shrank.
 
     Args:
         resumed: the configuration in the checkpoint. A resumed run keeps its number even if its
@@ -186,8 +189,8 @@ def resolve_validated(data: Settings, before: Mapping[Any, Any], label: str) -> 
     for key, default in placeholder_arguments(data, "num_validated").items():
         value = before.get(key, data[key])
         data[key] = value
-        # `val_prompts` is not logged here, because it matters only for files with more prompts than
-        # that. FilePrompts logs it in that case.
+        # Log a reduction only for `num_val`. A reduced `val_prompts` matters only if the file has
+        # more prompts than that, and `FilePrompts` logs that case itself.
         if key == "num_val" and value < int(default) and is_first():
             reason = f"because the run is short. Set data.{key}={default} for all."
             log.info(

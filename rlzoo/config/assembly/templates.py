@@ -1,4 +1,4 @@
-"""Resolves `data/template=auto` once, for the training data and the evaluation suites.
+"""Chooses the prompt template (`data/template=auto`) for training data and benchmarks.
 
 conf/data/template/auto.yaml sets its keys to `${unless_trained:VALUE}`. Unless the user overrides
 such a key, it gets the value that the policy was trained with, or VALUE if that is unknown.
@@ -40,7 +40,7 @@ DEFAULT_CLASS = "rlzoo.data.templates.PromptTemplate"
 def choose_template(
     cfg: Settings, resumed: Mapping[str, Any] | None, trained: Template | None = None
 ) -> None:
-    """Resolves the prompt template of every data source and every evaluation suite.
+    """Resolves the prompt template of every training data set and evaluation benchmark.
 
     Args:
         resumed: the configuration in the checkpoint that the run resumes.
@@ -51,7 +51,8 @@ def choose_template(
     if known := before or trained:
         trained = prompt_keys(known)
     else:
-        # Saved rollouts contain their prompts, so they determine the template.
+        # A run that trains on saved rollouts takes its prompt template from them, because they
+        # already contain rendered prompts.
         rollouts = cfg.get("replay") or cfg.datamodule.get("rollouts")
         trained = trained_template(rollouts, cfg.init_from, cfg.model.path)
     nodes = data_nodes(cfg)
@@ -65,7 +66,8 @@ def choose_template(
                 log.warning(f"The prompt template of {owner} has {change}.")
     if template := next(iter(nodes.values())).get("template"):
         trained = to_container(template, resolve=True)
-        # The first source's template is stored as the mixture's, and is saved with the policy.
+        # For a mixture of data sets, use the first data set's template as the run's template, which
+        # is saved with the policy.
         if is_mixture(cfg.data):
             add_settings(cfg.data, {"template": trained})
     choose_suite_templates(cfg.get("eval") or {}, trained, (resumed or {}).get("eval") or {})
@@ -90,7 +92,7 @@ def choose_data_template(
 def choose_suite_templates(
     suites: Mapping[Any, Any], trained: Template | None, resumed: Mapping[str, Any]
 ) -> None:
-    """Gives the evaluation suites of `eval=` the prompt template that is used for training.
+    """Gives the benchmarks of `eval=` the prompt template that is used for training.
 
     The suites of a resumed run keep their templates, so that their scores stay comparable.
     """

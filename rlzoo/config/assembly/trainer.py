@@ -82,9 +82,10 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
         "datamodule": datamodule,
         "sizes": sizes,
         "pipeline": "one_step" if arguments["prefetch"] else "none",
-        # This limit caps the default number of validation responses. Lightning validates after each
-        # epoch, so the cap is the responses of one epoch. The epoch's size is taken before it
-        # shrinks for small data, because the shrunk size would change what a resume validates.
+        # This limit only serves to cap the default number of validation responses. Lightning
+        # validates after each epoch, so the cap is one epoch's responses. Use the epoch size from
+        # before it is reduced for small data; otherwise a resumed run would validate on different
+        # prompts.
         "limits": {"max_responses": prompts_per_epoch * arguments["responses_per_prompt"]},
         # The inference engine writes its log to this directory.
         "run_dir": trainer.default_root_dir,
@@ -107,7 +108,7 @@ def tokenizer_path(tokenizer: Any, folder: Path) -> str | None:
 
 
 def resolve_again(resolved: Resolved, given: Given) -> Resolved:
-    """Repeats the memory forecast when a built data module meets a new algorithm or Trainer."""
+    """Estimates memory again when a data module is reused with a new algorithm or Trainer."""
     cfg = editable_copy(resolved.settings)
     forecast = fit_memory(cfg, given, resolved.data_size)
     return resolved._replace(forecast=forecast, algo=cast(Algorithm, given.algo))

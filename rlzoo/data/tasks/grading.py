@@ -34,7 +34,7 @@ from rlzoo.types import Prompt
 ENTRY = "reasoning_gym"
 # The placeholder reference answer for tasks that provide none.
 ANY_ANSWER = "any correct answer"
-# The CPU time limit for generating the questions of one request.
+# The CPU time limit for a worker to generate one batch of questions.
 GENERATION_SECONDS = 3600.0
 
 
@@ -216,7 +216,7 @@ def contains(answer: str, reference_answer: str | None) -> bool:
 
 @lru_cache
 def load_scorer(task: str, settings: str, level: int | None) -> tuple[Any, bool]:
-    """Returns a data set that scores answers, and whether it may evaluate them as Python."""
+    """Returns the task's data set, which scores answers, and whether it may `eval` an answer."""
     # Pause the CPU time limit, since some data sets take a second to load.
     limit = signal.setitimer(signal.ITIMER_PROF, 0)
     dataset = create_dataset(task, json.loads(settings), level)

@@ -45,7 +45,7 @@ class Problem:
 
     @property
     def spelled(self) -> str:
-        """The word with hyphens, which make each letter a token."""
+        """The word with hyphens between its letters, so that each letter is one token."""
         return "-".join(self.word)
 
     @property

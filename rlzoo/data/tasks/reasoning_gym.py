@@ -23,7 +23,8 @@ log = logging.getLogger(__name__)
 # them. numpy requires seeds below 2**32.
 FIRST_SEEDS = {"test": 2**31, "val": 2**30, "train": 0}
 SEEDS_PER_SET = 2**20
-# A request has at most this many questions, so that several workers can share a slow task.
+# A worker generates at most this many questions at a time, so that several workers can share a slow
+# task.
 MAX_SIZE = 256
 
 USUAL = (

@@ -71,7 +71,9 @@ def server_fields(request: Request) -> dict[str, Any]:
 
 
 def check_server_tokens(request: Request, token_ids: Sequence[int]) -> None:
-    """Checks a vLLM server's expanded tokens against the trainer's, with advice for servers.
+    """Checks that a vLLM server expands image placeholders to the same tokens as the trainer.
+
+    The error gives advice that is specific to servers.
 
     A server's processor takes no arguments from a request, so they must be set at its start.
     """

@@ -317,8 +317,8 @@ def scaled_size(file: ImageFile, max_pixels: int | None) -> tuple[int, int]:
     short, long = sorted((file.width, file.height))
     new_short = max(1, math.isqrt(max_pixels * short // long))
     new_long = math.isqrt(max_pixels * long // short)
-    # Rounding the short side makes the image thinner, so cap the long side to stay within the
-    # limits.
+    # Rounding the short side down makes the image thinner. Cap the long side, so that the aspect
+    # ratio and the pixel count stay within their limits.
     new_long = min(new_long, MAX_ASPECT_RATIO * new_short, max_pixels)
     return (new_long, new_short) if file.width > file.height else (new_short, new_long)
 

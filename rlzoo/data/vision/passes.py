@@ -43,7 +43,9 @@ class ImagePass:
 
     @classmethod
     def of(cls, model: PreTrainedModel, input_ids: Tensor, images: Sequence[Images | None]) -> Self:
-        """Builds the pass from [B, S] tokens, padded on either side, and each row's images.
+        """Builds an `ImagePass` from a batch of tokens and each row's images.
+
+        The tokens have shape [B, S], and may be padded on either side.
 
         The first placeholder tokens of a row belong to its images. Any later ones were sampled by
         the policy, and are ordinary tokens.
@@ -69,7 +71,9 @@ class ImagePass:
         return cls(model, features, rows, is_image, *rotary_offsets(model, is_image, by_row))
 
     def packed(self, indices: Tensor) -> Self:
-        """Returns this pass for one packed row, made of the flattened tokens at [N] `indices`.
+        """Returns a copy for sequence packing, where all tokens form a single row.
+
+        `indices`, of shape [N], selects that row's tokens from the flattened batch.
 
         If a row's prompt is shared with another row and computed there, none of its tokens is in
         `indices`, so its images are dropped.
@@ -93,9 +97,9 @@ class ImagePass:
             assert "cu_seq_lens_q" not in arguments, "packed attention has no such mask"
             arguments[token_types_name(self.model)] = self.is_image.long()
 
-        # The model would treat a placeholder token that the policy sampled as an image. So it gets
-        # a pad token there instead. A hook restores the placeholder at the embedding layer, which
-        # then embeds it as in a pass without images.
+        # Find the image placeholder tokens that the policy itself sampled. The model would treat
+        # them as images, so they are replaced by pad tokens. A hook puts them back at the embedding
+        # layer, so they are embedded as ordinary tokens.
         is_sampled = (input_ids == config.image_token_id) & ~self.is_image
 
         def restore(_: nn.Module, inputs: tuple[Tensor]) -> Tensor:
@@ -131,7 +135,9 @@ def join_features(features: Sequence[Features], device: torch.device) -> Any:
 def rotary_offsets(
     model: PreTrainedModel, is_image: Tensor, by_row: Sequence[Sequence[Features]]
 ) -> tuple[Tensor, Tensor]:
-    """Computes `ImagePass.offsets` and `ImagePass.shifts` with the model's `get_rope_index`.
+    """Computes how images shift the rotary positions, with the model's `get_rope_index`.
+
+    The results are `ImagePass.offsets` and `ImagePass.shifts`.
 
     That method loops over tokens in Python, so it gets each row only up to the end of its last
     image.

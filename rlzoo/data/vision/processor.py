@@ -210,7 +210,10 @@ class ImagePrompt:
         return first + "".join(map(str.__add__, self.expansions(), pieces))
 
     def encoded(self, text: str, num_tokens: int) -> Images:
-        """Returns `Prompt.images` for a text from `expand` that is `num_tokens` tokens long."""
+        """Returns `Prompt.images`, completed with the prompt's unexpanded token ids.
+
+        `text` is a result of `expand`, and is `num_tokens` tokens long.
+        """
         pieces = []
         for expansion in self.expansions():
             before, _, text = text.partition(expansion)

@@ -37,7 +37,8 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import IMAGE, ImageFile, Images
 
-# Matches the short text that replaces an embedded image in a row. It has the `ImageFile.digest`.
+# Matches the short text that replaces an embedded image in a row. That text contains the image's
+# hash, `ImageFile.digest`.
 REFERENCE = re.compile("<(bytes|base64) of image [0-9a-f]{32}>")
 
 
@@ -91,7 +92,8 @@ class ImageRow(NamedTuple):
     """A data row with images, split into the pieces from which its prompt is built."""
 
     texts: Row  # the row without its images; see `without_images`
-    stored: Row  # the row with references for embedded images; see `with_references`
+    # The row with each embedded image replaced by a short reference; see `with_references`.
+    stored: Row
     turns: Turns | None
     question: str
     fields: dict[str, Any]  # the prompt's `images` and `media_hash`; see `prompt_fields`

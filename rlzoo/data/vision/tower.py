@@ -38,9 +38,11 @@ ENCODED = "mm_encoder_outputs"
 class Features(NamedTuple):
     """The vision tower's output for one image, which the language model reads. It is on the CPU."""
 
-    # The tower's `pooler_output`, [..., D]. Its structure depends on the model family.
+    # The vision tower's `pooler_output`, with the hidden size as last dimension. Its structure
+    # depends on the model family.
     embeddings: Tensor | tuple[Tensor, ...]
-    # The DeepStack features, [n, D] each, which Qwen3-VL adds after its first layers.
+    # Qwen3-VL's extra (DeepStack) features, which it adds after its first layers. Each has shape
+    # [image tokens, hidden size].
     layers: tuple[Tensor, ...]
     # [1, 3] the number of patches along time, height and width, for Qwen's rotary positions.
     grid: Tensor | None

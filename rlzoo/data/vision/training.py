@@ -27,8 +27,8 @@ log = logging.getLogger(__name__)
 Precision = Callable[[], AbstractContextManager[None]]
 
 PROBE_SIZE = (168, 112)  # the width and height of the test images, in pixels
-# In the test batch, the text before an image, the text after it, and each response have this many
-# tokens.
+# The lengths in the batch that tests sequence packing. The text before an image, the text after it,
+# and each response have this many tokens.
 PROBE_TOKENS = 6
 
 
@@ -39,7 +39,9 @@ def prepare_models(
     precision: Precision,
     path: str,
 ) -> None:
-    """Attaches a vision tower to each model, and checks its packing. All ranks must call it.
+    """Attaches a vision tower to each model, and tests sequence packing with images.
+
+    All ranks must call this function.
 
     A model falls back to padded rows if packing gives wrong log-probs with images. Models whose
     vision weights equal the policy's share the policy's tower, and so its cache.
@@ -114,7 +116,7 @@ def probe_batch(policy: PreTrainedModel, path: str) -> RolloutBatch:
 
 @torch.no_grad()
 def choose_packing(model: PreTrainedModel, batch: RolloutBatch, precision: Precision) -> None:
-    """Selects the most efficient packing whose log-probs match those of padded rows.
+    """Selects the fastest kind of sequence packing that gives the same log-probs as padding.
 
     It tries packing with shared prompts, then plain packing, and falls back to padding.
     """
