@@ -109,9 +109,7 @@ def upgrade_epoch_count(state: dict[str, Any], progress: dict[str, Any]) -> None
 
 
 def order_state(data_pass: int, position: int) -> dict[str, Any]:
-    """Returns a `PromptOrder` state at the given position in the data, with no prompts drawn
-    yet.
-    """
+    """Returns a `PromptOrder` state at a position in the data, with no prompts drawn yet."""
     import torch
 
     places = torch.zeros(0, dtype=torch.long)

@@ -261,9 +261,7 @@ def rewrote_curated_rows(conditions: Mapping[str, Any]) -> bool:
 
 
 def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """Pops an old evaluation's reward keys from `conditions`, and returns them in today's
-    format.
-    """
+    """Pops an old evaluation's reward keys from `conditions`, and returns them upgraded."""
     text = conditions.pop("judge", None)
     truncated = conditions.pop("truncated", None)
     if fingerprint := conditions.pop("reward_fingerprint", None):

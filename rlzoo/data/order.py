@@ -147,9 +147,7 @@ class PromptOrder:
             )
 
     def check_available(self, expected: int, available: int) -> None:
-        """Raises a UserError if the data has fewer usable prompts than the sampler takes at
-        once.
-        """
+        """Raises a UserError if there are fewer prompts than the sampler takes at once."""
         if available >= expected:
             return
         total = len(self.prompts)

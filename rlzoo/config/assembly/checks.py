@@ -140,9 +140,7 @@ def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
 
 
 def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
-    """Raises a UserError if the run cannot overlap generation and training
-    (`pipeline=one_step`).
-    """
+    """Raises a UserError if `pipeline=one_step` cannot overlap generation and training."""
     name = type(algo).__name__
     problem = None
     engine = capabilities(data.engine)

@@ -116,7 +116,7 @@ def probe_batch(policy: PreTrainedModel, path: str) -> RolloutBatch:
 
 @torch.no_grad()
 def choose_packing(model: PreTrainedModel, batch: RolloutBatch, precision: Precision) -> None:
-    """Selects the fastest kind of sequence packing that gives the same log-probs as padding.
+    """Selects the most efficient sequence packing that gives the same log-probs as padding.
 
     It tries packing with shared prompts, then plain packing, and falls back to padding.
     """
