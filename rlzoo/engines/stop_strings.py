@@ -29,7 +29,8 @@ log = logging.getLogger(__name__)
 BYTE_TOKEN = re.compile(r"<0x([0-9A-F]{2})>")
 # A token that holds only a part of a character is decoded to this replacement character.
 REPLACEMENT = "\ufffd"
-# Matches a literal backslash and "n", unless they begin a LaTeX command such as `neq`.
+# Matches a literal backslash and "n". It does not match if a lowercase letter follows, since that
+# may be a LaTeX command, such as the one for "not equal".
 ESCAPED_LINE_BREAK = re.compile(r"\\n(?![a-z])")
 
 
@@ -72,7 +73,7 @@ class StopSearch:
         self.tail = b""
 
     def add(self, token_ids: Sequence[int]) -> int | None:
-        """Appends tokens; if they complete a stop string, returns how many of them that took.
+        """Appends tokens, and returns how many of them it takes to complete a stop string.
 
         The result is None if they complete no stop string.
         """

@@ -230,7 +230,7 @@ class ToolFormat:
             if not isinstance(value, str) or takes_text(schema, text):
                 arguments[key] = value
             elif text.strip():
-                # A blank value is no error: it means that the argument is omitted.
+                # Text of the wrong type is an error. A blank value is not: it omits the argument.
                 return wrong_type(key, text, schema)
         return self._checked(name, arguments)
 

@@ -55,7 +55,7 @@ class Conversation:
             record.count(seconds=time.perf_counter() - started)
 
     def _results(self, response: Response) -> list[ToolResult]:
-        """Runs the tools that an answer calls. An empty result ends the episode."""
+        """Runs the tools that an answer calls; returns an empty list if the episode ends."""
         text = self.format.tokenizer.decode(response.token_ids, clean_up_tokenization_spaces=False)
         text = f"<think>{text}" if self.prompt.opens_think else str(text)
         calls = [] if response.truncated else self.format.parse(text)

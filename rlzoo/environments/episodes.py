@@ -18,8 +18,8 @@ from rlzoo.environments.record import EpisodeRecord, write_records
 from rlzoo.environments.tools import ToolRunner
 from rlzoo.types import Prompt, Rollouts
 
-# When a run stops, it waits this many seconds for an environment's `reset` to return, so that it
-# can close that environment.
+# When a run stops, it waits up to this many seconds for an environment's `reset` to return, so that
+# it can close that environment.
 RESET_SECONDS = 5.0
 
 

@@ -144,7 +144,10 @@ def find_cause(
 def tested_cause(
     module: TrainedModule, rollouts: Rollouts | None, mean: float, probe: Probe | None
 ) -> str:
-    """Tests possible causes of a log-prob mismatch on a few responses; returns this rank's best."""
+    """Returns the likely cause of a log-prob mismatch, as this rank's tests find it.
+
+    The tests score a few responses again under each possible cause.
+    """
     cause = "unknown: check the engine's own sampling settings and the prompt's tokens"
     test = rollout_test(module, rollouts, probe)
     if test is not None:
@@ -160,9 +163,10 @@ def tested_cause(
 def rollout_test(
     module: TrainedModule, rollouts: Rollouts | None, probe: Probe | None
 ) -> "HypothesisTest | None":
-    """Sets up the search for a mismatch's cause, on a few responses from the current weights.
+    """Builds a `HypothesisTest`, which finds out why engine and trainer log-probs differ.
 
-    Returns None if there are no such responses. All ranks must call it.
+    The test uses a few of the responses in `rollouts` that the engine sampled with the current
+    weights. The result is None if there are no such responses. All ranks must call this function.
     """
     if rollouts is None:
         return None
@@ -182,7 +186,7 @@ def spread(responses: Sequence[T]) -> Sequence[T]:
 def rows_test(
     module: TrainedModule, rows: Sequence[BatchRow], probe: Probe | None
 ) -> "HypothesisTest":
-    """Sets up the search for a log-prob mismatch's cause, on responses that the engine sampled.
+    """Builds a `HypothesisTest` for the log-prob mismatch on `rows`, which the engine sampled.
 
     All ranks must call it.
     """
@@ -329,8 +333,8 @@ def compare_rows(
     # All ranks must take the same branch, since both branches contain collective operations.
     if all(all_gather(test.mismatch <= limit)):
         is_exact = all(all_gather(test.mismatch <= OTHER_KERNELS))
-        # With LoRA, a 16-bit engine matches the trainer only at the start, while the adapters are
-        # 0. Later it receives the adapters merged into 16-bit weights, which rounds them.
+        # With LoRA, a 16-bit engine gets the adapters merged into its weights, which rounds them.
+        # So it agrees with the trainer only at the start, while the adapters are still 0.
         rounds_adapters = lora_of(module.policy) is not None and "16" in formats.engine
         in_process = (
             is_exact and not rounds_adapters and not capabilities(engine).runs_in_own_process

@@ -53,7 +53,7 @@ class MismatchMonitor:
     is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
-        # The difference that rounding explains, in nats per token. It is measured only once a step
+        # The difference that rounding explains, in nats per token. It is not measured until a step
         # exceeds the limit.
         self.rounding = 0.0
         self.has_warned = False
@@ -106,8 +106,8 @@ class MismatchMonitor:
         """Compares the engine's log-probs with those of a microbatch's training pass.
 
         This applies only to the first update, since later updates no longer have the weights that
-        sampled. It is skipped if `compare_scores` has already compared enough tokens in this step.
-        The limit is checked at the last microbatch of the update's last part.
+        sampled. It is skipped if `compare_scores` has run in this step, since the tokens compared
+        there are enough. The limit is checked at the last microbatch of the update's last part.
         """
         if update.index > 0 or self.has_scores:
             return
@@ -170,10 +170,11 @@ class MismatchMonitor:
     def allows_deviation(
         self, module: TrainedModule, rows: Sequence[BatchRow], deviation: float
     ) -> bool:
-        """Returns whether it is acceptable that the engine samples `deviation` off the policy.
+        """Returns whether a measured bias of the engine's sampling is acceptable.
 
-        It may if older weights or rounding explain the deviation, or if the user's limit allows it.
-        `deviation` is in nats per token of `rows`. All ranks must call this method.
+        It is acceptable if older weights or rounding explain it, or if it is within the user's
+        limit. `deviation` is the size of the bias, in nats per token of `rows`. All ranks must call
+        this method.
         """
         if not self.comparable or (self.limit != "auto" and deviation <= self.limit):
             return True

@@ -1,6 +1,7 @@
 """Runs one server, and kills all its processes when the server or the parent process ends.
 
-The owner is the process that started this script. This works even if the owner gets SIGKILL.
+The parent process, which started this script, is called the owner. The server is killed even if the
+owner dies from SIGKILL.
 
     python supervisor.py OWNER_PID PATTERN COMMAND...
 

@@ -177,8 +177,8 @@ class VLLMServerEngine(VLLMBase):
     def reserve_context(self, tokens: int) -> None:
         """Increases `max_model_len` to `tokens`, if it is lower.
 
-        The run's own servers are started with this value, and external servers must have at least
-        it.
+        The run's own servers are started with this length, and external servers must allow at least
+        this length.
         """
         if tokens <= self.max_model_len:
             return

@@ -26,7 +26,10 @@ def has_transposed_layout(key: Tensor, value: Tensor) -> bool:
 def summed_attention(
     query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scaling: float | None
 ) -> Tensor:
-    """Returns the attention output, [R, 1, heads, dim]. The scores are computed in float32.
+    """Computes attention for one new token per sequence, as weighted sums over the KV cache.
+
+    The attention scores are computed in float32. The output is [R, 1, heads, dim], for R sequences
+    with S cached tokens and `groups` key-value heads.
 
     Args:
         query: [R, heads, 1, dim].
@@ -62,7 +65,7 @@ def weighted_sums(weights: Tensor, tables: Tensor) -> Tensor:
     )
 
 
-# The cache holds one result for the keys and one for the values, which all layers share.
+# Memoizes two results, one for the keys and one for the values, which all layers share.
 @lru_cache(maxsize=2)
 def bags(tables: int, sums: int, terms: int, table_rows: int) -> tuple[Tensor, Tensor]:
     """Returns the indices and offsets with which `embedding_bag` computes the weighted sums.

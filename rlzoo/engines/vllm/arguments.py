@@ -91,7 +91,10 @@ def cpu_compilation_config() -> dict[str, Any]:
 def check_tensor_parallel(
     config: PretrainedConfig, size: int, processes: int | None = None
 ) -> None:
-    """Raises a UserError unless `size` evenly divides the model and the ranks of a machine."""
+    """Raises a UserError unless the model can be split evenly among `size` GPUs.
+
+    `size` must also divide `processes`, the number of ranks on a machine, if that is given.
+    """
     heads = getattr(config.get_text_config(), "num_attention_heads", None)
     if (processes or 0) % size or (heads or 0) % size:
         devices = "" if processes is None else f"trainer.devices={processes} and "

@@ -28,9 +28,8 @@ from rlzoo.utils.ranks import rank_status
 
 Key = tuple[int, int]  # identifies a response: (request index, response index)
 
-# The engine waits for every agent's next request, so that batches are reproducible. It gives up
-# after this many seconds without any event, since an agent may hang or wait for another agent's
-# lock.
+# An engine whose batches are reproducible waits for every agent's next request. It gives up after
+# this many seconds without any event, since an agent may hang or wait for another agent's lock.
 PATIENCE_SECONDS = 2.0
 # The time between two checks for episodes that have exceeded their time limit.
 CHECK_SECONDS = 0.1
