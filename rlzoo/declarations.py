@@ -30,8 +30,8 @@ class Effect(Declaration, Enum):
     ROUNDING = "rounding"
     # Changing the setting changes training from that point on.
     TRAINING = "training"
-    # Changing the setting changes training, and the optimizer's saved state still holds the old
-    # value.
+    # The setting configures the optimizer or its schedule, as `lr` does. An exact resume cannot
+    # change it, since the optimizer's saved state holds the old value.
     OPTIMIZER = "optimizer"
     # Changing the setting changes training, and makes earlier rewards incomparable with later ones.
     REWARDS = "rewards"

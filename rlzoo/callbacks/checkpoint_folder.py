@@ -27,10 +27,9 @@ def is_own_name(name: str) -> bool:
 def find_trunk(checkpoint: Path, folder: Path) -> Path | None:
     """Returns the folder of the run that this run branches off from, or None.
 
-    That is the checkpoint's folder, if it belongs to another run than the one in `folder`.
-
-    That other run is the trunk from which this run branches off. A single copied checkpoint, or a
-    file of ModelCheckpoint, gives None, since it may come from the run in `folder`.
+    That is the checkpoint's folder, if it belongs to another run than the one in `folder`. A single
+    copied checkpoint, or a file of ModelCheckpoint, gives None, since it may come from the run in
+    `folder`.
     """
     source = checkpoint.resolve().parent
     if source == folder.resolve() or not list_files(source, SAVED):

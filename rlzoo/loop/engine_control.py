@@ -38,7 +38,7 @@ class EngineControl:
         self.is_synced = False
 
     def start_early(self, trainer: Trainer) -> None:
-        """Starts the engine's processes, if it runs in any. All ranks must call it."""
+        """Starts the engine early if it runs in separate processes. All ranks must call it."""
         loop = self.loop
         start_early = capabilities(loop.data.engine).start_early
         if start_early is None:
@@ -95,7 +95,10 @@ class EngineControl:
             self.is_synced = False
 
     def clear_gpu(self) -> int:
-        """Frees the engine's GPU memory unless it generates during updates; returns the bytes."""
+        """Puts the engine to sleep, and returns the bytes of GPU memory that this freed.
+
+        An engine that generates during updates stays awake.
+        """
         loop = self.loop
         if loop.run.generates_during_updates:
             return 0

@@ -107,7 +107,10 @@ class ErrorExit:
 
     @property
     def may_be_preempted(self) -> bool:
-        """Whether no training is unsaved, so the run may exit as preempted, not as failed."""
+        """Whether the run may exit as preempted after a signal, and not as failed.
+
+        It may if all its updates are saved, or if it has no `Checkpoint` callback.
+        """
         return self.is_saved or self.loop.checkpoint is None
 
     def mark_updating(self) -> None:

@@ -198,6 +198,8 @@ class MemoryGuard:
     ) -> T:
         """Runs `work`; on an out-of-memory error, applies a memory-saving setting and retries.
 
+        The error is raised instead if no such setting is left, or under a distributed strategy.
+
         Args:
             name: describes the work in messages, such as "an update".
             work: must read `algo.tokens_per_microbatch` at each call, since a retry may lower it.

@@ -1,6 +1,4 @@
-"""Generates pilots, the responses from which samplers like GVM estimate difficulty.
-
-It also computes their gradient norms.
+"""Generates pilot responses, and computes gradient norms, for samplers such as GVM.
 
 A pilot is a response that a sampler uses to estimate how many responses its prompt should get.
 """

@@ -43,8 +43,8 @@ MAX_POSITIONS = 512
 TOKENS_PER_MEASURED = 32
 # The policy's change is measured at least once in this many rollout steps.
 MAX_INTERVAL = 16
-# With `lr="auto"`, the policy's change is measured at least this many times between step n and step
-# 2n.
+# With `lr="auto"`, the policy's change is measured about this many times, or more often, between
+# step n and step 2n.
 MEASUREMENTS_PER_DOUBLING = 4
 # The output head's weight is converted to float32 in chunks of this many rows.
 HEAD_ROWS = 8192

@@ -41,7 +41,7 @@ class Recording:
     def start(self, trainer: Trainer, stage: str) -> None:
         """Records the settings of the Trainer's objects, before the run can change them.
 
-        This also comes before any later edit of their code.
+        The user's code is recorded now too, since its files may be edited during the run.
         """
         if not self.is_given and (stage == "fit" or not self.record):
             self.record.update(trainer_record(trainer).to_dict())

@@ -77,10 +77,8 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
 def check_engine_fits(guard: MemoryGuard, needed_bytes: int) -> None:
     """Raises a UserError if any rank's GPU has less than `needed_bytes` for the engine.
 
-    All ranks raise it.
-
     The test is lenient: it has no safety margin, and counts the gaps between tensors as usable. All
-    ranks must call it.
+    ranks must call it, and all raise the error.
     """
     gaps = torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
     missing_bytes = max(all_gather(needed_bytes - free_bytes() - gaps))

@@ -105,8 +105,9 @@ def collect_responses(
 ) -> tuple[Rollouts, list[int], Tensor]:
     """Returns the responses to compute advantages from, their indices, and the raw rewards.
 
-    Responses and indices are those of `filter_rollouts`, with the algorithm's stored responses
-    appended. The rewards are a copy of `rollouts.rewards`, since hooks may change those in place.
+    The responses are those of `filter_rollouts`, followed by the algorithm's stored responses. The
+    indices are those of `filter_rollouts`, and so cover only the new responses. The rewards are a
+    copy of `rollouts.rewards`, since hooks may change those in place.
     """
     batch, indices = filter_rollouts(rollouts, algo, sampler)
     rewards = rollouts.rewards.clone()
@@ -336,7 +337,8 @@ def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:
     if any(map(len, teacher)) and all(map(torch.equal, policy, teacher)):
         return "the teacher's log-probs are those of the policy"
     is_degenerate = group_stats(rollouts.rewards, rollouts.group_ids).degenerate.all()
-    # If advantages also depend on per-token scores, equal rewards do not explain why they are 0.
+    # Blame equal rewards only if the advantages come from rewards alone. `credit_scores` lists
+    # further inputs of the advantages, such as log-probs.
     if is_degenerate and not algo.credit_scores:
         return "all responses of each prompt have the same reward"
     return "no response has an advantage"

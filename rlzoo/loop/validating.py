@@ -37,7 +37,7 @@ class RolloutBoundary(Boundary):
     validated: Collection[str] = ()
 
     def validate_if_due(self) -> None:
-        """Collects finished background generation, then runs the validations that are due.
+        """Collects the responses of background generation, then runs the due validations.
 
         Their scores are added to the step's metrics row.
         """
@@ -55,7 +55,7 @@ class RolloutBoundary(Boundary):
             self.loop.requirement_checks.warn_of_missing(requirements, rollouts)
 
     def validate_if_ended(self) -> None:
-        """Runs the remaining benchmarks if a callback has just ended the run."""
+        """Validates on the suites that this step still lacks, if a callback ended the run."""
         if self.loop.run.ended_by is None or self.errors.first is not None:
             return
         with self.errors.catch():

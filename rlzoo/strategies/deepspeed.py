@@ -82,8 +82,8 @@ class DeepSpeed(DeepSpeedStrategy):
             "gradient_clipping": 0.0,
             "steps_per_print": None,
         }
-        # Accumulate gradients in float32. In stage 1 this option would select an optimizer class
-        # that `group_updates` cannot patch.
+        # Stages 2 and 3 accumulate gradients in float32. Stage 1 does not get this option, since it
+        # would select an optimizer class that `group_updates` cannot patch.
         if stage > 1:
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         self.timeout = timedelta(seconds=timeout)

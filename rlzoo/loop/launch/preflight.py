@@ -64,7 +64,10 @@ def check_supervised_replay(cfg: DictConfig) -> None:
 
 
 def warn_of_replaced_passes(cfg: DictConfig) -> None:
-    """Warns if another limit overrides the passes over the data in `sizes.max_responses`."""
+    """Warns if `sizes.max_responses` is set in passes over the data, but has no effect.
+
+    That setting is only a default, which any other limit replaces.
+    """
     passes = written_passes(cfg.sizes)
     if passes and is_first():
         log.warning(
