@@ -109,9 +109,7 @@ def count_early_ends(
 ) -> EarlyEnds | None:
     """Summarizes the episodes without a result, given each one's failure and abort cause.
 
-    The result is like that of `early_ends`.
-
-    A rollout file stores these in the columns `environment_error` and `aborted_by`.
+    A rollout file stores these causes in the columns `environment_error` and `aborted_by`.
     """
     counts: Counter[tuple[Kind, str]] = Counter()
     examples: dict[tuple[Kind, str], str] = {}

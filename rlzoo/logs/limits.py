@@ -86,7 +86,7 @@ class Spent(NamedTuple):
 def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
     """Returns whether responses sampled to estimate difficulty (pilots) are also trained on.
 
-    This resolves `sampler.reuse=auto`.
+    This resolves `sampler.reuse=auto`. The value "first_step" is returned unchanged.
 
     `sampler` and `data` may be the sampler and the data module, or their settings.
     """

@@ -89,8 +89,8 @@ def status_by_results(run_dir: Path) -> RunStatus:
 def is_alive(saved: dict[str, Any], renewed: float) -> bool:
     """Returns whether the process that wrote a status is still alive.
 
-    `renewed` is the status file's modification time, which decides if the process is on another
-    machine.
+    `renewed` is the status file's modification time. It is only used for a process that cannot be
+    checked directly, such as one on another machine.
     """
     machine = machine_id()
     if machine is not None and saved.get("machine") == machine:

@@ -1,6 +1,6 @@
 """Records the warnings of a run or an evaluation in `warnings.jsonl`.
 
-A study, which compares several runs, shows them.
+The report of a study, which compares several runs, shows these warnings.
 
 The file holds the warnings that rlzoo and the user's code log, but not those of other libraries.
 Each rank writes its own file, as with `log.txt`.

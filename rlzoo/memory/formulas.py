@@ -208,8 +208,9 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
     """Returns the bytes that computing a microbatch's log-probs in the output head needs.
 
     These are the tiles of logits, the hidden states with their float32 gradient, and the new
-    gradient of the head. If there are few logits, they are also stored. They are freed before the
-    layers' backward pass, so only their excess over that pass's memory counts.
+    gradient of the head. If the head trains and there are few logits, all logits are also stored.
+    The stored logits are freed before the layers' backward pass, so only their excess over that
+    pass's memory counts.
     """
     hidden = tokens * shape.width * (4 + setting.linear_bytes)
     weight = 2 if setting.compute_dtype == "half" else 4

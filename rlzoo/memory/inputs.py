@@ -107,10 +107,10 @@ class EngineMemory(NamedTuple):
     def auto_share(self, available: float, total: float) -> float:
         """Returns the fraction of the GPU that vLLM gets with `gpu_memory_share=auto`.
 
-        It is all the memory that is available and useful.
+        vLLM gets the available memory, up to `MAX_ENGINE_SHARE` of the GPU.
 
-        The share is capped at what responses can fill, because vLLM keeps an object for each block
-        of its cache, and a tiny policy would get millions of blocks.
+        The share is also capped at what responses can fill, because vLLM keeps an object for each
+        block of its cache, and a tiny policy would get millions of blocks.
 
         Args:
             available: bytes that the engine may use.
@@ -231,7 +231,8 @@ def memory_inputs(
 def longest_validated(workload: Workload, longest_prompt: int, config: PretrainedConfig) -> int:
     """Returns the tokens in the longest sequence of a validation.
 
-    Evaluation suites are read later, so their questions count as `max_prompt_tokens` long.
+    The benchmarks in the setting `eval` are not loaded yet, so their questions are assumed to have
+    `max_prompt_tokens` tokens.
 
     Args:
         longest_prompt: tokens in the longest prompt of the data.
@@ -249,12 +250,17 @@ def with_generation(
     vllm: bool,
     size: DataSize | None,
 ) -> MemoryInputs:
-    """Adds the engine, the reward model and the sizes of a rollout step to the inputs."""
+    """Extends the inputs of the memory estimate for a run that generates responses.
+
+    It adds the memory of the inference engine and of the reward model, the numbers of responses and
+    tokens in a rollout step, and whether the trainer can be offloaded.
+    """
     hardware = workload.hardware
     ranks = inputs.setting.ranks
     trained = generation.responses_per_step
-    # With partial rollouts, a response is generated over several rollout steps. So the responses of
-    # that many steps may be in progress together, and may all finish in the same step.
+    # With partial rollouts, one response can take several rollout steps. In the worst case, the
+    # responses that began in all of these steps are in progress together and finish in the same
+    # step.
     if generation.partial_rollout_tokens:
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     generated = trained * generation.max_oversampling

@@ -132,7 +132,7 @@ class Offload(NoOffload):
 
     @contextmanager
     def trainer_on_device(self) -> Iterator[None]:
-        """Brings the trainer back to the GPU inside the context, while the engine is in use.
+        """Interrupts generation so that the trainer can run on the GPU inside the context.
 
         The engine sleeps meanwhile. On exit it wakes up and gets its weights again.
         """
@@ -146,12 +146,12 @@ class Offload(NoOffload):
     def release(self) -> None:
         """Moves the trainer's tensors to the CPU and stops tracking them as offloaded.
 
-        This is done before and after the Lightning strategy uses the tensors.
+        This method is called both before and after the Lightning strategy uses the tensors.
 
-        It is called before, because transformers loads a model into one block of GPU memory. That
-        block cannot be freed once it holds a tensor that stays on the GPU, such as a DDP bucket. It
-        is called after, because vLLM needs GPU memory to shut down, and after an error the engine
-        may still fill the GPU.
+        The first call is needed because transformers loads a model into one block of GPU memory.
+        That block cannot be freed once it holds a tensor that stays on the GPU, such as a DDP
+        bucket. The second call is needed because vLLM needs GPU memory to shut down, and after an
+        error the engine may still fill the GPU.
         """
         try:
             with self.algo.ledger.phase("offload"):

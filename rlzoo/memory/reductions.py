@@ -91,7 +91,7 @@ class Leeway(NamedTuple):
     def shortened(self, longest: int) -> "Leeway":
         """Returns a copy whose token counts are scaled down to a smaller `longest` length.
 
-        If `longest` is not smaller, nothing changes.
+        Nothing changes if `longest` is not smaller, or if the run has an agent.
         """
         if self.longest is None or longest >= self.longest or self.has_agent:
             return self

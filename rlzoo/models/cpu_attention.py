@@ -56,7 +56,7 @@ def attention_blocks(query: Tensor, key: Tensor, scale: float, window: int) -> I
 
 
 class BlockAttention(torch.autograd.Function):
-    """Causal attention within one sequence, where only its last tokens need be queries.
+    """Causal attention within one sequence, whose last Q tokens are the queries.
 
     The output is [Q, heads, value size].
 

@@ -150,12 +150,13 @@ def plain_scores(
 class Scored(torch.autograd.Function):
     """Computes each token's log-prob and entropy, [M] float32, one tile of logits at a time.
 
-    The backward pass recomputes each tile of logits, which takes four matrix products instead of
-    the three that full logits need. The forward pass stores the tiles if there are at most
-    `MAX_STORED_LOGITS` logits in total. With a frozen head (LoRA), the gradient of each log-prob
-    with respect to its hidden state does not depend on the loss. The forward pass then computes
-    that gradient, which takes two products, as with full logits. Gradients are summed in float32,
-    and the head's gradient is then rounded once to its weight's dtype.
+    The backward pass recomputes each tile of logits, so the two passes take four matrix products in
+    total, instead of the three that full logits need. The forward pass stores the tiles instead if
+    there are at most `MAX_STORED_LOGITS` logits in total. With a frozen head (LoRA) and no entropy
+    gradient, the gradient of each log-prob with respect to its hidden state does not depend on the
+    loss. The forward pass then computes that gradient, which makes two products in total, as with
+    full logits. Gradients are summed in float32, and the head's gradient is then rounded once to
+    its weight's dtype.
     """
 
     @staticmethod

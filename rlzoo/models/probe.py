@@ -201,9 +201,8 @@ class Probe:
 def token_errors(actual: Tensor, expected: Tensor) -> Tensor:
     """Returns one error per token: absolute for scores, and relative for gradients.
 
-    Scores are [n]. A gradient's error is divided by the mean norm of the expected gradients.
-
-    The [n, D] values are gradients.
+    Scores have the shape [n], and gradients [n, D]. A gradient's error is divided by the mean norm
+    of the expected gradients.
     """
     if expected.ndim == 1:
         return (actual - expected).abs()

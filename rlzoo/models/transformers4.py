@@ -70,7 +70,7 @@ def missing_keys(
 ) -> Iterator[tuple[str | None, Json]]:
     """Yields (section of config.json, the transformers 4 keys that this section lacks).
 
-    Keys that only make sense together come in one pair.
+    Keys that only make sense together, such as those of RoPE, are yielded in one dictionary.
     """
     missing = {k: v for k, v in original.items() if k not in new and k not in NOT_COPIED}
     rope = {key: missing.pop(key) for key in [*missing] if key.startswith(ROPE)}

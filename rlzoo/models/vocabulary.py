@@ -118,7 +118,7 @@ def has_float32_output(head: nn.Module) -> bool:
 class Tile(NamedTuple):
     """A [positions, vocabulary slice] block of logits, divided by the temperature.
 
-    The logits are `values * scale`. Its shape is written [m, v].
+    The logits are `values * scale`. The comments in this module write a tile's shape as [m, v].
 
     Memory bandwidth limits every pass over logits. So the values stay as the head returns them,
     which may be in half precision, until one kernel casts, scales and shifts them.
@@ -269,7 +269,8 @@ def full_precision(like: Tensor) -> torch.autocast:
 def takes_onednn(one: Tensor, other: Tensor) -> bool:
     """Returns whether oneDNN is the faster CPU library for this product in the output head.
 
-    `other` is a part of the head's weight, or hidden states.
+    `other` is a part of the head's weight, or hidden states. Only a model with a large hidden size
+    gains from oneDNN.
     """
     return min(other.shape) >= MIN_WIDTH and prefers_onednn(one, other)
 

@@ -69,12 +69,12 @@ def base_difference(
     weights: Iterable[tuple[str, Tensor]],
     generation: GenerationConfig,
 ) -> str | None:
-    """Describes how the model on disk or hub `name` differs from a LoRA policy's base model.
+    """Describes how the stored model `name` differs from a LoRA policy's base model.
 
     Returns None if it does not differ.
 
-    The stored model is the one that peft would load as the adapters' base. A model keeps its name
-    when a program merges, resizes or edits it, so the contents are compared. transformers
+    `name` is the directory or hub name from which peft would load the adapters' base. A model keeps
+    its name when a program merges, resizes or edits it, so the contents are compared. transformers
     memory-maps the files, and nothing is downloaded.
 
     Args:

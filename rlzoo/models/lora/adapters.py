@@ -454,8 +454,9 @@ class PolicyWeights:
     def engine_weight(self, name: str, dtype: torch.dtype | None) -> Tensor:
         """Returns a merged weight for an inference engine that computes in `dtype`.
 
-        `dtype` is None if it is unknown. In half precision the weight is rounded stochastically, so
-        that the adapter's small change is not lost.
+        `dtype` is None if it is unknown. In half precision, a weight that has an adapter is rounded
+        stochastically, so that the adapter's small change is not lost. 4-bit weights and the
+        weights of experts are exceptions.
         """
         adapter = self.adapter(name)
         if adapter is None:

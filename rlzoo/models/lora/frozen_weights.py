@@ -38,7 +38,8 @@ class OmittedTensor(NamedTuple):
 class BaseLocation(NamedTuple):
     """The location of the base model, which has the frozen weights."""
 
-    # The name of a model included in rlzoo, OWNER/NAME@COMMIT on the hub, or an absolute directory.
+    # One of: the name of a model that comes with rlzoo, OWNER/NAME@COMMIT for a hub model, or an
+    # absolute directory.
     name: str
     folder: Path  # the model's folder on this machine
     is_immutable: bool
