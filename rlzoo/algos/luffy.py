@@ -160,8 +160,8 @@ def shaped_loss(logprobs: Tensor, advantages: Tensor, weights: Tensor, gamma: fl
 
     See arXiv:2504.14945 Eq. 6.
 
-    A is the advantage and p the policy's probability of the token. As in the paper, the author of a
-    solution is assumed to have probability 1, so the importance ratio is p itself.
+    As in the paper, the author of a solution is assumed to have probability 1, so the importance
+    ratio is p itself.
 
     Args:
         logprobs, advantages, weights: [B, T], as in `clipped_surrogate_loss`.

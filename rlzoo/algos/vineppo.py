@@ -151,8 +151,8 @@ class VinePPO(PolicyAlgorithm):
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
         """Returns N x [L] advantages: each token gets the advantage of its reasoning step."""
-        # Rollouts replayed from another algorithm's run have no value estimates, so the estimates
-        # default to 0.
+        # Rollouts replayed from another algorithm's run have no value estimates. Each response then
+        # counts as one step, whose starting value is its group's mean reward.
         zeros = [torch.zeros(size) for size in rollouts.sizes]
         values = rollouts.scores.get(VALUES, zeros)
         has_value = rollouts.scores.get(HAS_VALUE, zeros)

@@ -264,9 +264,9 @@ def engine_old_logprobs(
 ) -> Tensor:
     """Returns [B, T] old log-probs for a loss whose ratio is policy / inference engine.
 
-    They are the engine's log-probs, or logprobs - log(cap) where pi_theta / pi_sampler exceeds
-    `cap`, and have no gradient. The ratio of the loss is then `cap` and still has the gradient of
-    log pi_theta.
+    They are the engine's log-probs, and have no gradient. Where pi_theta / pi_sampler exceeds
+    `cap`, they are logprobs - log(cap) instead. There the ratio of the loss is `cap`, and still has
+    the gradient of log pi_theta.
 
     Args:
         logprobs, engine_logprobs: [B, T] nats, from the policy being trained and from the engine.

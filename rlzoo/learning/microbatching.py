@@ -15,9 +15,9 @@ from rlzoo.utils.rng import derive_seed
 
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
-# Responses to the same prompt are bundled into one microbatch, to share the prompt's computation. A
-# bundle holds at most 1/32 of a rank's tokens in an update, so that the ranks can still be
-# balanced.
+# Responses to the same prompt are bundled into one microbatch, to share the prompt's computation.
+# With several ranks, a bundle holds at most 1/32 of a rank's tokens in an update, so that the ranks
+# can still be balanced.
 PARTS_OF_RANK = 32
 # The default number of tokens per microbatch. The estimate of the run's memory use may choose
 # another.
@@ -68,8 +68,8 @@ def split_updates(
     """Shuffles the rollouts, or preference pairs, and splits them evenly over optimizer steps.
 
     Args:
-        prompts: the prompt of each group. Groups with the same prompt stay adjacent, so that a
-            prompt is seldom split over several updates.
+        prompts: the prompt of each rollout or pair. Those with the same prompt stay adjacent, so
+            that a prompt is seldom split over several updates.
     """
     order = np.random.Generator(np.random.Philox(key=seed)).permutation(num_groups)
     if prompts is not None:

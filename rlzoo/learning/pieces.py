@@ -27,15 +27,19 @@ class Cuts(NamedTuple):
     may_split: bool = True
 
     def is_oversized(self, rollout: int, budget: int, padded: bool) -> bool:
-        """Returns whether a rollout has several sequences that together exceed `budget` tokens."""
+        """Returns whether a rollout has several sequences that together exceed `budget` tokens.
+
+        If `padded` is True, the padding counts too.
+        """
         tokens = [piece.tokens for piece in self.pieces.get(rollout, ())]
         return bool(tokens) and (len(tokens) * max(tokens) if padded else sum(tokens)) > budget
 
     def split(self, units: Iterable[Sequence[int]], budget: int, padded: bool) -> list[list[Entry]]:
-        """Splits each episode that exceeds `budget` tokens into its separate training sequences.
+        """Splits episodes that exceed `budget` tokens into their separate training sequences.
 
-        A unit is a list of rollouts that stay in one microbatch. Only units of a single episode are
-        split, into one unit per sequence.
+        Each item of `units` lists rollouts that must stay in one microbatch. If it holds a single
+        episode that is too long, and `may_split` is True, the result has one list for each of the
+        episode's sequences. All other items are unchanged.
         """
         split: list[list[Entry]] = []
         for unit in units:

@@ -1,6 +1,6 @@
-"""Declares the inputs that an algorithm or sampler needs, such as correctness labels.
+"""Declares the inputs that an algorithm or a sampler needs.
 
-Worked solutions are another example.
+Examples are a reward that judges correctness, and worked solutions in the data.
 
 `rlzoo.loop.requirement_checks` warns if a run lacks such an input.
 """
@@ -29,7 +29,7 @@ class Requirement(NamedTuple):
 
 
 class Declaration(NamedTuple):
-    """The arguments of `learns_from`."""
+    """The inputs that a hook needs, as its `@learns_from(...)` decorator lists them."""
 
     names: tuple[RequirementName, ...]
     if_set: tuple[str, ...]
@@ -97,9 +97,8 @@ def record_requirements() -> Iterator[list[Requirement]]:
 def declared_requirements(owner: object) -> set[RequirementName]:
     """Returns the inputs that an algorithm or a sampler declares with `@learns_from`.
 
-    Its hooks are not run.
-
-    It misses the declarations that an override only reaches through `super()`.
+    The hooks are not run, so a declaration that an override reaches only through `super()` is
+    missed.
     """
     hooks = inspect.getmembers_static(type(owner), inspect.isfunction)
     declarations = [x for _, hook in hooks for x in getattr(hook, "learns_from", ())]

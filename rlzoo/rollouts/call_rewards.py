@@ -23,7 +23,8 @@ class OpenReward:
     def kind(self) -> tuple[str, ...]:
         """The names of the reward's classes and functions.
 
-        A new reward with the same names replaces this one in the cache.
+        A rollout step that uses a new reward with the same names, instead of this one, replaces it
+        in the cache.
         """
         return tuple(part.name for part in self.reward.parts.values())
 
@@ -42,7 +43,8 @@ class CallRewards:
     the hook creates anew in every step do not accumulate.
 
     Args:
-        run_reward: the run's main reward. Its parts are never closed here, even if calls use them.
+        run_reward: the run's main reward. The run closes its parts, so they are never closed here,
+            even if calls use them.
     """
 
     def __init__(self, run_reward: WeightedReward) -> None:

@@ -12,8 +12,8 @@ from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Prompt
 
-# The first this many training prompts have their token ids checked at startup. The others are
-# checked when they are used.
+# The number of training prompts whose token ids are checked at startup. The others are checked when
+# they are used.
 NUM_CHECKED = 1024
 
 
@@ -49,15 +49,16 @@ class BudgetPosition:
         """Returns the prompts for which the sampler sets budgets together, in generation order."""
         if self.order.chosen.allocation_index != self.allocation_index:
             self.order.advance(self.allocation_index, self.prompts_per_allocation, self.sampler)
-            # If the data set is smaller, `setup` has already checked all its prompts.
+            # With at most `NUM_CHECKED` training prompts, `setup` has already checked them all.
             if self.num_train > NUM_CHECKED:
                 check_prompts(limits_of(self.tokenizer), self.order.chosen.prompts)
         return self.order.chosen.prompts
 
     def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
-        """Returns an unused prompt from each data set named in `sources`, where there is one.
+        """Returns one unused prompt for each entry of `sources`, from the data set it names.
 
-        `used` holds the ids of the prompts to avoid.
+        `used` holds the ids of the prompts to avoid. The result is shorter if too few prompts are
+        left.
         """
         return self.order.others(used, sources, self.rollout_step)
 
@@ -117,11 +118,9 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """The index, from the run's start, of the sampler's plan that covers the upcoming step.
+        """The index of the upcoming step's allocation, counted from the start of the run.
 
-        Such a plan, or allocation, sets the number of responses for each prompt.
-
-        This is the index of the upcoming step's allocation, counted from the start of the run.
+        An allocation is the set of response counts that the sampler chooses at one time.
         """
         return self.upcoming_step // self.steps_per_allocation
 

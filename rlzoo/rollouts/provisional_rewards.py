@@ -41,9 +41,8 @@ def markers_of(positions: Tensor) -> Tensor:
 class ProvisionalRewards(Tensor):
     """A reward tensor that tracks which of its elements a hook has overwritten.
 
-    Each element has a unique tag, its marker, which is passed on to views and copies.
-
-    All other operations return plain tensors.
+    Each element has a unique tag, its marker, which is passed on to views and copies. All other
+    operations return plain tensors.
 
     Attributes:
         plain: a plain tensor that shares this tensor's memory.

@@ -63,7 +63,9 @@ class QueuedStep:
     # The prompt ids of the finished responses whose reference answer could not be parsed.
     unparsed_references: list[str] = field(default_factory=list)
     state: StepState = StepState.WAITING
-    stream: str = AHEAD  # the name under which the step's costs are counted
+    # The name under which the step's responses and tokens are counted: "train" if the step is
+    # generated only when training needs it, and otherwise "ahead".
+    stream: str = AHEAD
     # The (responses, tokens) that have been added to the run's cost counters for this step while it
     # is incomplete.
     counted: tuple[int, int] = (0, 0)

@@ -237,7 +237,7 @@ class RunningCalls:
     def take(self, wait_for: Literal["no", "any", "all"]) -> list[Request]:
         """Returns the next requests for the engine; see `FollowUps`.
 
-        It only blocks if no response is running, so generation never waits for tools.
+        It only blocks if no response is running, so running responses never wait for tools.
         """
         shared = self.shared
         self.was_asked = True
@@ -298,6 +298,6 @@ class RunningCalls:
 def shared_prompt(call: OpenResponse) -> object:
     """Returns a key that is equal for responses that can share one engine request.
 
-    These are the calls of the same request that have no tokens yet.
+    These are the responses of the same request that have no tokens yet.
     """
     return call.client, call.key if call.partial.length else call.key[0]

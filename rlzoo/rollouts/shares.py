@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from rlzoo.learning.microbatching import balance
 
-# The responses to a prompt are split into slices until each rank can get at least this many. More
-# slices balance the ranks better, but each slice prefills its prompt again.
+# Large groups are split so that each rank gets about this many slices, or more. More slices balance
+# the ranks better, but each slice prefills its prompt again.
 RESPONSE_SLICES = 16
 # If a slice of a group generates at least this many tokens per prompt token, prefilling the prompt
 # again for that slice costs comparatively little.

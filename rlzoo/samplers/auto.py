@@ -222,7 +222,7 @@ class Difficulty:
         return np.asarray(np.maximum(variances, MIN_SHARE * variances.mean()))
 
     def observe(self, observation: Observation) -> None:
-        """Updates the regressions for accuracy and length with newly scored responses."""
+        """Updates the regressions with newly scored responses."""
         num_correct = observation.num_correct
         num_responses = observation.num_responses
         x = self.features(observation.prompts)

@@ -51,7 +51,7 @@ class PODS(Uniform):
 def max_variance_subset(rewards: Tensor, size: int) -> Tensor:
     """Returns the indices of the subset of `size` rewards that has the largest variance.
 
-    If there are fewer rewards, it returns all indices.
+    `rewards` is [n], and the result [size]. If n is smaller than `size`, all indices are returned.
 
     The best subset consists of some of the lowest and some of the highest rewards (PODS Theorem 1).
     Ties go to the most even split between the two ends.

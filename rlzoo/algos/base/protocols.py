@@ -57,7 +57,10 @@ class LoopData(Protocol):
 
 
 class ScoringAlgorithm(TrainedModule, Described, Protocol):
-    """The members of `PolicyAlgorithm` that the forward passes without gradient use."""
+    """The attributes and methods of `PolicyAlgorithm` that `LogprobPasses` needs.
+
+    That class computes per-token values, such as old log-probs, before the updates.
+    """
 
     uses_advantages: bool
     splits_groups: bool

@@ -8,8 +8,6 @@ from rlzoo.types import Rollouts
 class SDPO(OPSD):
     """Self-distillation policy optimization (arXiv:2601.20802).
 
-    The hint in the teacher's prompt is another response.
-
     The teacher is the policy itself, shown another, correct response to the same prompt as a hint.
     Prompts without a correct response do not train.
 
