@@ -27,9 +27,10 @@ def accepted_answers(reference: str) -> list[str]:
 
 
 def texts_last(argv: Sequence[str]) -> list[str]:
-    """Moves the positional arguments behind `--`, so that argparse takes -1/2 for an answer.
+    """Rewrites the command line so that argparse accepts answers such as -1/2.
 
-    Otherwise an answer that begins with a minus sign would be parsed as an option.
+    argparse treats an argument that begins with a minus sign as an option, unless it comes after
+    `--`. So the result has the options first, then `--`, then the positional arguments.
     """
     options = []
     texts: list[str] = []

@@ -249,9 +249,9 @@ class Trial(Callback):
         sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
         whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
         saved = (whole - partial) * result.counts["responses/train"]
-        # Partial rollouts would cost this run an extra forward pass for the tokens from older
-        # weights, so its time is subtracted from the saving. Without them, the run can use the
-        # engine's log-probs.
+        # This run can use the engine's log-probs as they are. With partial rollouts, the tokens
+        # from older weights would need an extra forward pass, whose time is subtracted from the
+        # saving.
         if algo.logprob_passes.engine_is_exact:
             saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
         return Gain(tokens, longest, step, saved)
@@ -260,8 +260,8 @@ class Trial(Callback):
 def start_reward(generator: RolloutGenerator) -> None:
     """Checks the reward and starts its verifier processes. All ranks must call it.
 
-    A run does so within its first rollout step. That may be the only step of a trial, whose time
-    then stands for every step.
+    A run does this during its first rollout step. A trial does it beforehand, since it may have
+    only one step, from whose duration it estimates all steps of the run.
     """
     with sharing_errors():
         generator.check_reward()

@@ -128,7 +128,8 @@ class Sources(NamedTuple):
     # For each reward function, the number of trained prompts whose responses got different scores
     # from that function.
     parts: Mapping[str, int] = {}
-    # True if rewards differ within some group, but no group has both correct and wrong responses.
+    # True if responses are graded for correctness and rewards differ within some group, but no
+    # group has both correct and wrong responses.
     ignores_correctness: bool = False
     # The mean lengths of the responses with an above-average reward, and of the other responses.
     # None unless reward and length are strongly correlated.

@@ -32,9 +32,8 @@ def sampled_share(trial: TrialResult) -> float:
 def added_responses(trial: TrialResult) -> AddedResponses:
     """Returns the number and length of the responses that `extend_rollouts` generated.
 
-    Both are relative to the ordinary training responses.
-
-    Responses that the hook generated but did not return are included.
+    Both are relative to the ordinary training responses. Responses that the hook generated but did
+    not return are included.
     """
     counts = trial.counts
     if not counts["responses/added"]:

@@ -222,9 +222,7 @@ def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
 def describe_default_lr(cfg: DictConfig) -> float | str:
     """Returns the default learning rate, or a text if that depends on the model's size.
 
-    The text gives both possible rates.
-
-    The size is not looked up, because that is slow.
+    The text gives both possible rates, since looking up the model's size is slow.
     """
     declared = declared_lr(cfg, declared_defaults(model_path(cfg)))
     has_lora = cfg.model.get("lora") is not None

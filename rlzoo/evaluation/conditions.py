@@ -83,9 +83,8 @@ def stored_values(evaluation: Path, key: str) -> list[Any]:
 def has_shared_limit(evaluation: Path) -> bool:
     """Returns whether a stored evaluation used one response length limit for all questions.
 
-    This is its setting `shared_limit`.
-
-    It is true if the evaluation is from an rlzoo version without that setting.
+    This is the evaluation's setting `shared_limit`. The result is also true for an evaluation from
+    an rlzoo version without that setting.
     """
     file = evaluation / "config.yaml"
     return file.exists() and value_at(read_settings(file), "shared_limit") is not False

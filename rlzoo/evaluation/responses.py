@@ -62,10 +62,11 @@ from rlzoo.utils.ranks import all_gather, world
 
 log = logging.getLogger(__name__)
 
-# A file holds about this many responses per rank. A killed process loses at most one file.
+# A file holds about this many responses per rank. If the process is killed, the responses whose
+# file is not yet written are lost.
 PER_FILE = 1024
-# Sampling seeds are derived under the label "val", as in validation, so they differ from all seeds
-# used to sample during training.
+# Sampling seeds are derived under the label "val", as in validation, so they differ from the seeds
+# of training responses and of a sampler's pilot responses.
 STREAM = "val"
 
 T = TypeVar("T")

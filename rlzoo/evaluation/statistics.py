@@ -208,9 +208,7 @@ def holm(p_values: Sequence[float]) -> list[float]:
 def student_quantile(count: int) -> float:
     """Returns Student's t quantile for the 95% interval of a mean of `count` values.
 
-    This is the interval's half-width in standard errors.
-
-    It is 0 for fewer than two values.
+    This is the interval's half-width in standard errors. It is 0 for fewer than two values.
     """
     return float(stdtrit(count - 1, QUANTILE)) if count > 1 else 0.0
 

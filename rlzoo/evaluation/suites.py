@@ -46,7 +46,7 @@ SMALL = 100
 # (arXiv:2504.07086) asks for 30 seeds on AIME.
 MANY = 32
 FEW = 4  # the default number of responses per question in a larger benchmark
-# The sampling settings that the paper SOBER recommends (arXiv:2504.07086).
+# The default sampling settings, which follow the paper SOBER (arXiv:2504.07086).
 SOBER = SamplingParams(temperature=0.8, max_response_tokens=32768, top_p=0.9)
 
 

@@ -489,10 +489,9 @@ class EvaluationIndex:
         )  # each has one entry per evaluation question
 
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
-        """Returns 0/1 matrices [questions, vocabulary] of the n-grams, numbers and words.
+        """Returns a 0/1 matrix [questions, features] for the n-grams, numbers and words each.
 
-        The V columns are the features that occur in an evaluation question; all others are left
-        out.
+        A matrix has a column only for the features that occur in an evaluation question.
         """
         return [
             incidence([question[kind] for question in questions], vocabulary)

@@ -112,8 +112,9 @@ def shared_phrases(questions: Iterable[Sequence[str]], answers: Iterable[str]) -
 def shared_parts(entries: Sequence[int], num_questions: int, least: int) -> SharedParts:
     """Finds the parts (sentences or phrases) that occur in several different questions.
 
-    A part does not count if only a small share of the questions have it and these all have the same
-    answer, since they may be versions of one question.
+    A part counts if `least` questions have it and their answers are not all equal. Questions with
+    one and the same answer may be versions of one question. Their common part counts only if there
+    are at least `MANY` of them, or if they are at least `FEW` and over half of all questions.
 
     Args:
         entries: for each part of each question, the part's hash followed by the hash of the

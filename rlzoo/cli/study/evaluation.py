@@ -58,10 +58,8 @@ class Evaluation(NamedTuple):
     def with_stored_folder(self, runs: Path) -> "Evaluation":
         """Returns a copy that uses an older rlzoo version's folder name, if that exists.
 
-        The folder is looked for in the run directories under `runs`.
-
-        The names differ between versions if a setting names local weights, such as those of a
-        reward model.
+        It looks for that folder in the run directories under `runs`. The name differs between
+        versions if a setting names local weights, such as those of a reward model.
         """
         for num_parts in NUM_PARTS:
             released = self._replace(files=tuple(released_part(x, num_parts) for x in self.files))

@@ -179,9 +179,10 @@ def group_means(group: Sequence[Row]) -> dict[str, float | None]:
 
 
 def part_baselines(group: Sequence[Row]) -> dict[str, float]:
-    """Returns the unweighted mean of each reward function over a group's scored responses.
+    """Returns each reward function's mean score over a group's scored responses.
 
-    The keys are column names. A part counts as 0 for responses to which it does not apply.
+    The functions' weights are not applied. The keys are column names. A function counts as 0 for
+    responses to which it does not apply.
     """
     is_unverifiable = np.array([row["verdict"] == "unverifiable" for row in group])
     columns = {
@@ -247,8 +248,9 @@ def episode_calls(
 
     A turn is one call of the policy.
 
-    `read` holds only the new input of a call. A call that continues another one has first read all
-    that the other read and wrote. The first call that follows the prompt has first read the prompt.
+    `read` holds only the new input of a call. Before that input, the policy saw the prompt if
+    `reads_prompt` is true. If the call continues an earlier call, the policy saw everything that
+    the earlier call read and wrote.
     """
     calls = {}
     # Turns with the same `context` continue one token sequence. For each sequence, this holds its

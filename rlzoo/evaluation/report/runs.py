@@ -137,7 +137,11 @@ class Run(NamedTuple):
 
     @property
     def title_names(self) -> dict[str, str]:
-        """Like `choices`, but with the model's and data file's names instead of `hf` and `file`."""
+        """The names of the run's algorithm, sampler, model and data, for the report's title.
+
+        The settings `model=hf` and `data=file` stand for any model or file, so their names are
+        taken from the paths. The other names are those of `choices`.
+        """
         summary = dict(item for item in self.summary.items() if item not in NAMED_BY_PATH)
         return self._replace(summary=summary).choices
 
@@ -167,7 +171,8 @@ class Run(NamedTuple):
     def score(self) -> str:
         """Returns the name of the column that holds the validation score.
 
-        The score is avg@k in [0, 1], or the mean reward if the reward marks no response as correct.
+        The score is avg@k in [0, 1], or the mean reward if the reward does not grade responses as
+        correct or wrong.
         """
         return f"{AVG}{self.k}" if self.has_verdicts else VAL_REWARD
 
