@@ -24,6 +24,8 @@ Weights = Mapping[str, float] | None
 def source_shares(sources: SourceIndex, weights: Weights) -> dict[str, float]:
     """Returns each data set's fraction of the training prompts. The fractions sum to 1.
 
+    A data set without prompts is left out.
+
     Raises:
         UserError: the weights do not name exactly the sources that have prompts.
     """

@@ -225,9 +225,10 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
     key = next(iter(filled_columns(CHOICE_ANSWERS, rows)), "")
     lists = [name for name in filled if _ANSWERS.fullmatch(name)]
     pairs = ((str(get_cell(row, key)), [get_cell(row, name) for name in lists]) for row in rows)
-    # Columns such as `answers` or `answer_1` may hold either multiple-choice options or other
-    # spellings of the answer. Treat them as options only if each row's answer is a single letter or
-    # digit that is not itself in those columns.
+    # Columns such as `answers` or `answer_1` may hold multiple-choice options, or other spellings
+    # of the answer. An answer column with a name such as `label` or `answerkey` means multiple
+    # choice. Otherwise they are options only if each row's answer is a single letter or digit that
+    # is not itself in those columns.
     if not key or key.lower() in ANSWERS:
         if not all(re.fullmatch("[A-J0-9]", x) and repr(x) not in repr(y) for x, y in pairs):
             filled = [name for name in filled if name not in lists]

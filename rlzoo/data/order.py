@@ -118,10 +118,10 @@ class PromptOrder:
         rollout_step: int,
         sampler: Sampler | None = None,
     ) -> list[Prompt]:
-        """Returns extra prompts, as many as `sources` has entries, skipping the ids in `used`.
+        """Returns one extra prompt for each entry of `sources`, skipping the ids in `used`.
 
-        There are fewer if the data runs out. If a sampler is given, it chooses among the
-        candidates.
+        In a mixture, each prompt comes from the data set that its entry names. There are fewer if
+        the data runs out. If a sampler is given, it chooses among the candidates.
         """
         count = len(sources)
         order = self.permutation("others", rollout_step)

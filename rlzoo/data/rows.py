@@ -162,9 +162,8 @@ class RowReader:
     ) -> tuple[Row, Row, Turns | None, str, dict[str, Any]]:
         """Splits a data row into its question, its images and its other cells.
 
-        The result has the fields of `rlzoo.data.vision.rows.ImageRow`.
-
-        A row without images gives the same fields.
+        The result has the fields of `rlzoo.data.vision.rows.ImageRow`, even for a row without
+        images.
         """
         read = partial(read_prompt_question, columns=columns, system=system)
         if not columns.image and not has_image_parts(get_cell(row, columns.chat)):

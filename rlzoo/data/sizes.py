@@ -43,7 +43,7 @@ def measure_prompts(
     max_prompt_tokens: int,
     drop_overlap: bool,
 ) -> DataSize:
-    """Counts the prompts within the length limit, and measures the longest of them.
+    """Counts the training prompts within the length limit, and measures the longest prompt.
 
     Args:
         drop_overlap: whether to leave out training prompts that are also in validation.

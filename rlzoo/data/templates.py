@@ -581,7 +581,10 @@ def has_answers(prompts: Sequence[Prompt]) -> bool:
 
 
 def with_observation(prompt: Prompt, observation: str | None) -> Prompt:
-    """Adds an environment's observation to a prompt; raises a UserError if both are empty."""
+    """Adds an environment's observation to a prompt.
+
+    Raises a UserError if both the question and the observation are empty.
+    """
     if not (prompt.question or observation):
         raise UserError(
             f"Prompt {prompt.id!r} has no question, and reset of the environment returns no text."

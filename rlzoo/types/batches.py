@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 # The name of a [4, Q] tensor that locates a microbatch's Q training sequences; see `Sequences`. It
-# exists only if some row does not hold exactly one sequence.
+# exists only if some row is not simply a prompt followed by its response.
 CUTS = "cuts"
 
 
@@ -206,7 +206,7 @@ class RolloutBatch:
 
     @property
     def has_cuts(self) -> bool:
-        """Whether some row of `input_ids` holds several training sequences, or none."""
+        """Whether some row of `input_ids` is not simply a prompt followed by its response."""
         return CUTS in vars(self)
 
     def read_sequences(self) -> Sequences:

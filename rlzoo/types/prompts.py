@@ -109,8 +109,9 @@ class Prompt:
         is_text: whether the data has the chat as plain text, so that reward functions get strings
             and not messages.
         observation: text that an environment adds to the question, if any.
-        row_hash: a hash of `row` if an environment reads the row, since prompts with the same
-            question may then differ; else 0.
+        row_hash: tells apart prompts with the same question. It is a hash of the whole row if an
+            environment reads the row or repeated rows count separately. Otherwise it is a hash of
+            the row's system prompt and chat template arguments, or 0 without them.
         ground_truth: the reference answer if it is an object or a list; `answer` is its JSON.
         grader: the class that scores answers to a generated task, such as
             `rlzoo.data.tasks.grading.TaskPool`; None: the reward compares them with `answer`.

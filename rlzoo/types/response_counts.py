@@ -7,9 +7,8 @@ from typing import NamedTuple
 class ResponseCounts(NamedTuple):
     """One response's contribution to the diagnostic counters of `Rollouts`.
 
-    It is kept for pilots, the trial responses that estimate a prompt's difficulty.
-
-    These are `num_near_ties`, `num_unparsed_references` and `failed`.
+    The counters are `num_near_ties`, `num_unparsed_references` and `failed`. The contribution is
+    kept for pilots, the trial responses that estimate a prompt's difficulty.
     """
 
     near_ties: int = 0

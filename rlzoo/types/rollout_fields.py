@@ -132,7 +132,7 @@ class RolloutFields:
     # `prepare_updates`.
     with_stored: Annotated[Self | None, PerStep(temporary=True)] = None
     # [N] the turns of each episode, in order, one for each time that the policy answered. None for
-    # a single-turn response.
+    # a plain response, which is not an episode.
     turns: Annotated[Sequence[tuple[Turn, ...] | None], TuplePerResponse(Turn)] = ()
     # [N] the data needed to score each response again when its group changes. None if no reward
     # function compares responses.
@@ -140,8 +140,8 @@ class RolloutFields:
         Sequence[ScoreRecord | None],
         ObjectPerResponse(ScoreRecord, key="score_record", column=None),
     ] = ()
-    # [N] True on responses that have no grade because a judge gave no score or a reward service was
-    # down. None if there are none.
+    # [N] True on responses that count as unverifiable because a judge gave no score or a reward
+    # service was down. None if there are none.
     ungraded_mask: Annotated[
         Tensor | None, PerResponse("bool", key="ungraded", column="ungraded")
     ] = None

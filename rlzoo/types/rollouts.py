@@ -30,9 +30,9 @@ UNVERIFIABLE = 2
 @renamed_arguments(sampler_logprobs="engine_logprobs")
 @dataclass
 class Rollouts(RolloutFields):
-    """The responses generated together, such as those of one rollout step or one validation.
+    """The responses of one rollout step, one validation or one round of pilots.
 
-    A round of pilots, the trial responses that estimate each prompt's difficulty, is also one.
+    Pilots are the trial responses that estimate each prompt's difficulty.
 
     The responses to one prompt are its group; groups may differ in size. After generation every
     rank holds the same Rollouts in the same order, so that all ranks make the same decisions.
@@ -169,7 +169,10 @@ class Rollouts(RolloutFields):
         return self.at((~self.excluded).nonzero()[:, 0].tolist()) if self.excluded.any() else self
 
     def without_added(self) -> Rollouts:
-        """Returns the rollouts without the responses that `extend_rollouts` has added."""
+        """Returns the responses that the sampler asked for, as before `extend_rollouts`.
+
+        Responses that this hook added are left out, and those that it removed are included.
+        """
         if self.before_extension is not None:
             return self.before_extension
         if not self.is_added.any():

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 class ScoreRecord(NamedTuple):
     """A response's text, with its scores from the reward functions that score it alone.
 
-    A group can then be scored again when it grows, without calling those parts again. It has only
-    types that a checkpoint can hold.
+    A group can then be scored again when it grows, without calling those functions again. The
+    record has only types that a checkpoint can hold.
     """
 
     text: str = ""
