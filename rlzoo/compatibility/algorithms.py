@@ -16,8 +16,8 @@ def update_algorithm(algorithm: type) -> None:
     members = dict(vars(algorithm))
     scores = getattr(algorithm, "scores", ())
     changes: dict[str, Any] = {}
-    # `policy_scores` was renamed to `piece_scores`. A subclass that overrides either gets both
-    # names, so that `super().piece_scores` finds the override.
+    # `piece_scores` is the old name of `policy_scores`. A subclass that overrides either gets both
+    # names, so that its own subclasses still reach the override with `super().piece_scores`.
     if "policy_scores" in members:
         changes["piece_scores"] = members["policy_scores"]
     elif "piece_scores" in members:

@@ -51,7 +51,7 @@ def released_digests(digests: dict[str, str] | list[str]) -> set[str]:
 
 
 def model_files_digest(folder: Path) -> str:
-    """Returns the digest of a model directory that the checkpoints of older releases have."""
+    """Hashes a model directory's weight files as older releases did for their checkpoints."""
     files = sorted(file for file in folder.iterdir() if file.suffix in (".safetensors", ".bin"))
     ends = "".join(ends_digest(file) for file in files if file.is_file())
     return hashlib.blake2b(ends.encode(), digest_size=16).hexdigest()
@@ -68,7 +68,10 @@ def ends_digest(file: Path) -> str:
 
 
 def has_block_digest(file: Path, stored: str) -> bool:
-    """Returns whether a weight file has the digest `stored`, which an older release computed."""
+    """Returns whether a weight file still matches the hash that an older release saved.
+
+    That hash, `stored`, covers the file's size and evenly spaced blocks of its bytes.
+    """
     has_weights = file.suffix in (*WEIGHT_FILES, ".ckpt") and file.is_file()
     return has_weights and block_digest(file).hex() == stored
 

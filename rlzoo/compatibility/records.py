@@ -39,11 +39,10 @@ NOT_IN_RESPONSES = ("seconds", "threads", "max_episodes", "max_failures")
 
 
 def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
-    """Reads the old-style declarations of which arguments may change, such as `free_on_resume`.
+    """Returns the `Effect` of each argument that a function or class lists in the old style.
 
-    Returns the `Effect` of each argument that the function or class lists there.
-
-    The old way is an attribute with one of the names in `LISTS`.
+    The old style is an attribute, such as `free_on_resume`, that lists the arguments which may
+    change. `LISTS` has the names of these attributes.
     """
     effects: dict[str, Effect] = {}
     for attribute, effect in LISTS.items():

@@ -63,8 +63,8 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
     for old in OLD_KEYS:
         path, _, name = old.rpartition(".")
         node = node_at(config, path)
-        # Tests a list of the keys, because OmegaConf's `in` is false for a key whose reference
-        # cannot be resolved.
+        # Search a list of the keys, because OmegaConf's `in` is false for a key whose `${...}`
+        # reference cannot be resolved.
         if node is None or name not in [*node]:
             continue
         if old in UNUSED:
@@ -74,8 +74,8 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
         value = node[name]
         new, for_true = SWITCHES.get(old, (SETTINGS.get(old, ""), None))
         target = node_at(config, new.rpartition(".")[0])
-        # Leave the old key in place if the new key's parent node does not exist. The old key is
-        # then an argument of a user's own class.
+        # The config has no node that could take the new key. For example, a user's own reward class
+        # has no `reward.parts.accuracy`, and may itself take `num_workers`. So the old key stays.
         if target is None:
             continue
         del node[name]

@@ -1,8 +1,7 @@
 """Lets a `--config` file refer to data files and Python modules in its own folder.
 
-The working directory takes precedence.
-
-They are looked for beside that file, so a project also runs from outside its folder.
+A name is looked up in the working directory first, and then beside the config file. So a project
+also runs from outside its folder.
 """
 
 import glob

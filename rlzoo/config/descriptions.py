@@ -177,7 +177,7 @@ def default_arguments(target: Target) -> dict[str, Any]:
 def recorded_arguments(target: Target, arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments that can be recorded: functions and plain values.
 
-    If the target is not from one of `LIBRARIES`, values other than numbers are replaced by digests.
+    If the target is not from one of `LIBRARIES`, its values pass through `numbers_or_digest`.
     """
     functions = {name: value for name, value in arguments.items() if is_functions(value)}
     values = plain_items(arguments)
@@ -193,9 +193,10 @@ def plain_items(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def numbers_or_digest(value: Any) -> Any:
-    """Returns a number unchanged, and hashes any other argument of user code before saving.
+    """Returns an argument of user code in a form that is safe to save.
 
-    A string may be an API key, and a mapping may be a large table.
+    Numbers, None and short lists of them stay unchanged. Anything else is hashed, because a string
+    may be an API key, and a mapping may be a large table.
     """
     items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]
     if all(isinstance(item, int | float | None) for item in items):

@@ -1,6 +1,6 @@
 """Classifies what changing each setting affects, and when such a change is allowed.
 
-Resumes and studies react to a change according to its class.
+Resumes, studies and evaluations allow, warn of or refuse a change according to its effect.
 
 A setting's effect is declared in the signature that takes it (`rlzoo.declarations.Effect`). `TABLE`
 covers the settings that no rlzoo signature takes, and gives the default effect for each group's

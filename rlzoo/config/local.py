@@ -54,7 +54,7 @@ class Entry:
             reference = make_reference(self.thing)
         except TypeError:
             # An object with `__slots__` cannot be weakly referenced. Reference this entry instead,
-            # which lives as long as the run that registered it.
+            # which lives as long as the run or data module that registered it.
             return weakref.ref(self)
         is_instance = self.is_instance
 

@@ -31,9 +31,9 @@ def expand_source_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def source_lines(override: str) -> list[str]:
-    """Splits an override that lists several data sets into one override per setting.
+    """Splits an override that describes data sets of a mixture into one per setting.
 
-    Keeps any other as is.
+    Any other override is kept unchanged.
     """
     match = SOURCES.fullmatch(override)
     value = match and parsed_value(override)

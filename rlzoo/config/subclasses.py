@@ -29,8 +29,8 @@ from rlzoo.utils.targets import target_of
 
 # The run always passes these arguments to an algorithm that accepts them.
 RUN_VALUES = ("temperature", "max_response_tokens", "seed")
-# These two keys are kept or dropped together, because an algorithm that is given an optimizer does
-# not use its default schedule.
+# A user's class gets its own default scheduler only together with its own default optimizer,
+# because an algorithm that is given an optimizer does not use its default schedule.
 OPTIMIZATION = ("optimizer", "scheduler")
 
 
@@ -61,7 +61,7 @@ def keep_only_set_arguments(cfg: DictConfig) -> None:
 def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
     """Returns whether to drop a key of `algo`, so that the user's class applies its own default.
 
-    The key's value equals the default that is inherited from the parent class.
+    `key` must be a key whose value equals the default of the parent class.
 
     A config file may repeat that default, as recipes do for every algorithm. The class receives
     such a value only if its constructor names the argument. Otherwise it may not accept the

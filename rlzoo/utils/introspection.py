@@ -57,9 +57,9 @@ def constructors(cls: type) -> Iterator[list[Parameter]]:
 
 
 def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
-    """Merges the parameters of a constructor with those of the parent that gets its `**kwargs`.
+    """Merges a constructor's parameters with those of its parent's constructor.
 
-    The same applies to `*args`.
+    The constructor is assumed to pass its `*args` and `**kwargs` on to the parent.
     """
     kinds = {parameter.kind for parameter in own}
     passes_args = Parameter.VAR_POSITIONAL in kinds
@@ -121,10 +121,8 @@ def readable(signature: Signature) -> Signature:
 class ClassSignature:
     """A `__signature__` descriptor that makes `help` show a class's inherited arguments.
 
-    It returns `constructor_signature` for the class and its subclasses, also to
-    `inspect.signature`.
-
-    It returns `constructor_signature` for the class and for each of its subclasses.
+    It returns `constructor_signature` for the class and for each of its subclasses, so
+    `inspect.signature` shows these arguments too.
     """
 
     def __get__(self, instance: object, owner: type) -> Signature | None:

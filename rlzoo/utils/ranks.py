@@ -179,7 +179,10 @@ def require_same_call(call: str, arguments: Iterable[object]) -> None:
 
 
 class Barrier:
-    """A non-blocking barrier: a rank may keep working until all other ranks have arrived."""
+    """A non-blocking barrier: a rank may keep working until all other ranks have arrived.
+
+    All ranks must enter it.
+    """
 
     def __init__(self) -> None:
         self._work: Any = None

@@ -29,7 +29,7 @@ def response_seed(
         stream: one of STREAMS, so that pilots, training and validation never share noise.
         rollout_step: the step's index, counted from the start of the run. Pilot responses use the
             step that follows them.
-        round_: the index of the engine call within the rollout step.
+        round_: the index of the generation round within the rollout step.
         prompt_id, index: the prompt, and the index of the response in its group.
     """
     if stream not in STREAMS:

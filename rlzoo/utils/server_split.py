@@ -25,7 +25,7 @@ class ServerSplit(NamedTuple):
         return self.num_servers * self.tensor_parallel
 
     def check(self, trainer_gpus: int, num_nodes: int = 1) -> None:
-        """Raises a UserError if there are too few GPUs for the servers and the trainer."""
+        """Raises a UserError if the servers do not fit on one machine beside the trainer."""
         check_one_machine(self, num_nodes)
         num_visible = len(visible_gpus())
         if 0 < num_visible < trainer_gpus + self.num_gpus:

@@ -125,10 +125,8 @@ def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
 def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
     """Checks `reward_scale=plus_minus_one` against the rewards of all data sets in a mixture.
 
-    Raises a UserError if the data sets give different rewards for a correct answer.
-
-    That value of `algo.reward_scale` needs the same reward for a correct answer in every data
-    source.
+    That setting needs the same reward for a correct answer in every data set, so a UserError is
+    raised if they differ.
     """
     weights = sorted({reward.parts[reward.verdict].weight for reward in rewards})
     if algo.reward_scale == "plus_minus_one" and len(weights) > 1:
@@ -176,7 +174,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
 
 
 def one_round_setting(sampler: Sampler) -> str | None:
-    """Returns the setting that makes the sampler generate a whole batch in one call, or None."""
+    """Returns the setting with which the sampler needs only one generation round, or None."""
     if isinstance(sampler, Dynamic):
         return "sampler.oversample=true, which fills a step in one round"
     return None

@@ -286,7 +286,7 @@ def layout_line(layout: Layout, reasons: Sequence[str]) -> str:
 def has_auto_strategy(cfg: Settings) -> bool:
     """Returns whether `strategy=auto` is set.
 
-    The settings for a user's Trainer have no strategy.
+    The result is False with a user's own Trainer, whose settings have no strategy.
     """
     return bool(value_at(cfg, "strategy._target_") == AUTO_STRATEGY)
 

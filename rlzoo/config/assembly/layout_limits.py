@@ -68,7 +68,10 @@ def averages_weights(cfg: Node) -> bool:
 def engine_features(
     cfg: Node, workload: Workload, inputs: MemoryInputs, has_environment: bool
 ) -> list[str]:
-    """Returns the run's features, such as LoRA, that affect vLLM's contents or its use by ranks."""
+    """Returns the features of the run, such as LoRA, that matter for tensor parallelism.
+
+    These features change what vLLM holds in memory, or how the ranks call it.
+    """
     generation = workload.generation
     assert generation is not None
     setting = inputs.setting

@@ -24,9 +24,9 @@ def resolve_lr(
         algo: the algorithm, already constructed from the current settings.
     """
     readers = keys_reading_lr(cfg)
-    # Check that `lr` reaches the optimizer unchanged. Only then is the default learning rate
-    # applied, because that default may be the string "auto". Other uses of `lr` need a number, such
-    # as `critic_lr=${lr}` or a subclass that changes the optimizer.
+    # The default learning rate may be the string "auto", so check that `lr` reaches the optimizer
+    # unchanged and that nothing else reads it. Other uses of `lr` need a number, such as
+    # `critic_lr=${lr}` or a subclass that changes the optimizer.
     is_passed_on = algo.lr_choice.configured == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on
     is_for_class = not readers and algo.lr_choice.is_default

@@ -95,8 +95,8 @@ def keep_released_arguments(
 
     The values come from `released_arguments`.
 
-    It changes the object, because a user's program or subclass may have constructed it without
-    going through the settings.
+    The algorithm object is changed directly, because a user's program or subclass may have
+    constructed it without going through the settings.
 
     Args:
         saved: the record in the checkpoint; None for a new run.

@@ -60,7 +60,7 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
         unlisted.pop("lr", None)
     for name in ("lora", "quantization"):
         if unlisted.get(name) is None:
-            # `lora` and `quantization` are stored in the `model` group, not under `algo`.
+            # If the algorithm was not given this argument, the `model` group holds the setting.
             unlisted.pop(name, None)
     if "lr" in unlisted:
         config.setdefault("lr", unlisted["lr"])

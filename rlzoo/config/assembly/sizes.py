@@ -35,7 +35,11 @@ log = logging.getLogger(__name__)
 
 
 def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> DataSize | None:
-    """Counts or measures the prompts if a setting depends on them; otherwise returns None."""
+    """Returns as much of the data's size as the run needs, or None if it needs none.
+
+    The prompts are measured if an automatic size or limit depends on them. Otherwise, they are only
+    counted, and only if some come from files.
+    """
     if is_supervised(cfg):
         return None
     if automatic_sizes(cfg) or automatic_passes(cfg):
