@@ -231,7 +231,7 @@ def score_texts(
 
 
 def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a verl function scores correct answers no higher than an empty response.
+    """Warns if a verl function gives correct answers the same low score as an empty response.
 
     The reference answer is tried in the usual formats. Such a function may expect the prompt before
     the response.

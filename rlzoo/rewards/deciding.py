@@ -41,8 +41,9 @@ def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> l
 def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
     """Returns whether rlzoo had to guess which reward function decides correctness.
 
-    It is no guess if the first part sets `gives_verdicts`, is the only verifier, or is the only
-    part that reads a data column and names that column as a parameter.
+    It is a guess if the choice rests on the functions' names, code or order. It is no guess if the
+    first part sets `gives_verdicts`, is the only verifier, or is the only part that reads a data
+    column and names that column as a parameter.
     """
     verifiers = [name for name in deciding if is_verifier(rewards[name])]
     # Collect the reward functions that could have been chosen to decide correctness. A verifier

@@ -209,7 +209,7 @@ def check_script(script: str) -> None:
 
 @by_response
 def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
-    """Gives 1 if the number after the last `#### ` is spelled like the reference answer.
+    """Gives 1 if the number in the last `#### NUMBER` is spelled like the reference answer.
 
     Other responses get 0. This equals the score of verl's GSM8K examples
     (verl/utils/reward_score/gsm8k.py). Commas do not matter, but `#### $18`, `####18`, `#### 18.`

@@ -38,8 +38,8 @@ from rlzoo.utils.warn_once import WarnOnce
 UNNAMED = ""  # the name of the only part, if a reward is a single function
 # Responses without a reward can stop a run only if there are at least this many of them.
 MIN_COUNT = 10
-# If a reward call fails within this many seconds, its responses are split into two halves, and each
-# half is retried.
+# If a part that scores each response independently fails within this many seconds, the responses of
+# that call are split into two halves, and each half is retried.
 RETRY_SECONDS = 1.0
 Progress = Callable[[int], None]
 
@@ -311,7 +311,7 @@ class WeightedReward:
         self.write(table, indices, name, scores)
 
     def transcript(self, table: ScoreTable, i: int) -> str | None:
-        """Returns the longer text that a verl function scores for response `i`, if any.
+        """Returns the text that a verl function gets in place of response `i`, or None.
 
         With `whole_text`, that is the prompt and the response. With tools, it is the conversation.
         """
@@ -323,7 +323,11 @@ class WeightedReward:
         return f"{text}{table.transcripts[i] or table.texts[i]}"
 
     def write(self, table: ScoreTable, indices: Sequence[int], name: str, scores: Scores) -> None:
-        """Stores a reward part's scores, and its verdicts if that part decides correctness."""
+        """Writes one reward function's scores for the responses at `indices` into the table.
+
+        If the function is among those that decide correctness (`self.deciding`), this also records
+        which responses are correct. A function that comes earlier in that list takes precedence.
+        """
         rows = torch.tensor(indices, dtype=torch.long)
         table.column(name)[rows] = scores.rewards.float()
         for inner, values in scores.parts.items():
@@ -413,8 +417,8 @@ class WeightedReward:
             self.warn_of_low_rewards(table)
         parts = {name: values for name, values in table.values.items() if name != UNNAMED}
         is_by_agent = bool((table.deciders == BY_AGENT).all())
-        # Report no separate scores if the whole reward comes from a single reward function, or from
-        # the agent.
+        # Report no separate scores if there is only one column, which repeats the total reward, or
+        # if all rewards come from the agent.
         if len(table.values) == 1 or is_by_agent:
             parts = {}
         return Scores(rewards, table.verdicts, table.answers, parts)
@@ -429,12 +433,11 @@ class WeightedReward:
         return rewards
 
     def recount_failures(self, rollouts: Rollouts) -> None:
-        """Recomputes the rewards where a reward part failed, using its worst score overall.
+        """Recomputes the rewards of the responses on which a reward part failed.
 
-        The worst score is taken over all `rollouts`.
-
-        This is needed because a group may have been scored in pieces, on several ranks or in
-        several rounds of generation.
+        A failure counts as the part's worst score among all `rollouts`. It must be recomputed
+        because a group may have been scored in pieces, on several ranks or in several rounds of
+        generation.
         """
         names = [name for name in map(failure_column, self.parts) if name in rollouts.parts]
         if not names:
@@ -448,7 +451,7 @@ class WeightedReward:
     def warn_of_unused_parts(self, table: ScoreTable) -> None:
         """Warns if the user's reward is never called because the agent gives its own.
 
-        There is no warning for the default verifier.
+        Parts that enforce their own time limit, such as the default verifier, cause no warning.
         """
         chosen = [x.name for x in self.parts.values() if not x.declaration.limits_itself]
         if chosen and (table.deciders == BY_AGENT).all() and table.column(AGENT).any():
@@ -461,9 +464,8 @@ class WeightedReward:
     def announce_guesses(self, table: ScoreTable) -> None:
         """Logs whether rlzoo reads a reward part's scores as correct/wrong, if it had to guess.
 
-        The guess of `gives_verdicts` is logged only if the part's first scores are not 1, 0 or -1.
-
-        This concerns only deciding parts that do not declare the attribute.
+        This concerns only parts that decide correctness and do not declare `gives_verdicts`.
+        Nothing is logged if the part's first scores are all 1, 0 or -1.
         """
         self.has_totals = True
         for name in sorted(self.compared):

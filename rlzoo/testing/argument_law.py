@@ -1,8 +1,6 @@
 """Checks that each constructor argument that a user's algorithm adds has an effect.
 
-This is the law `arguments`.
-
-Breaking this law only causes a warning.
+This is the law `arguments`. Breaking it only causes a warning.
 
 For most arguments, repeating one rollout step with another value (a probe) shows the effect. The
 others may act in a hook that probes do not repeat, such as `optimizer_step`, so they are tested in

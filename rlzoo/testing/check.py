@@ -162,9 +162,10 @@ def check_laws(
 def train_and_probe(
     subject: Subject, folder: Path, findings: Findings, arguments: argument_law.ArgumentCheck
 ) -> CheckedLoop | None:
-    """Trains the class, and tests its last step. Returns the run, or None if the run fails.
+    """Trains the algorithm in a tiny run, and checks it at the start of the last rollout step.
 
-    Later runs are compared with this one.
+    Returns the run's loop, which holds the weights that later runs are compared with. Returns None
+    if training raised an error. All problems are recorded in `findings`.
     """
     algo = subject.build()
     # Non-finite updates must not stop the run, since the check named `finite` reports them.

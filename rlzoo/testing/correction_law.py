@@ -1,8 +1,6 @@
 """Checks that the loss applies the importance weights that `tis_cap` puts on the advantages.
 
-This is the law `correction`.
-
-A run gets these weights if its inference engine uses half precision.
+This is the law `correction`. A run gets these weights if its inference engine uses half precision.
 """
 
 import math

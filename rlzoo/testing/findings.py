@@ -59,7 +59,7 @@ class Findings:
         self.unchecked: dict[str, str] = {}
         # The messages of failed checks that only warn; see `ADVISORY`.
         self.warnings: dict[str, list[str]] = {}
-        # the first exception that the class under test raised
+        # The first exception that the class under test raised.
         self.first_error: Exception | None = None
 
     def add(self, law: str, message: str) -> None:

@@ -1,4 +1,8 @@
-"""The tiny runs of `check_algorithm`: a real Trainer, engine and loop, with unequal groups."""
+"""Trains the algorithm under test in the tiny runs that `check_algorithm` examines.
+
+The runs use a real Lightning Trainer, inference engine and rollout loop. Their prompts get
+different numbers of responses, to expose code that assumes groups of equal size.
+"""
 
 import logging
 import warnings

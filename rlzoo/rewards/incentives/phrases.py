@@ -183,7 +183,7 @@ class PhraseTable:
 
 
 class Phrases:
-    """Counts the phrases of up to MAX_WORDS words, numbers and characters in some responses.
+    """Counts all numbers, characters and phrases of up to MAX_WORDS words in some responses.
 
     Attributes:
         num_tried: the number of these behaviours that vary within a group, and so are tested.

@@ -181,7 +181,8 @@ def branch_command(
 ) -> str:
     """Returns a command that repeats the run with the weight of one reward part set to 0.
 
-    The new run branches from a checkpoint before the part's behaviour became common.
+    If possible, the new run starts from a checkpoint that was saved before the behaviour became
+    common. Otherwise it starts where the original run did.
     """
     config = [run_dir / "config.yaml", *resume_files(run_dir)][-1]
     branch = f"{run_dir.resolve() if run_dir.name in ('', '..') else run_dir}_no_{incentive.part}"

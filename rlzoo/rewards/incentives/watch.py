@@ -65,7 +65,11 @@ class IncentiveWatch:
         self.warn_once = WarnOnce(log)  # warns once for each reward part
 
     def add(self, rollouts: Rollouts) -> None:
-        """Stores some of a step's groups, unless the reward only reflects correctness."""
+        """Stores a sample of a step's groups, if reward and correctness can disagree in them.
+
+        They cannot if no response is called correct or wrong, or if the reward has no separate
+        parts and at most two different values.
+        """
         if rollouts.judged.any() and (rollouts.parts or len(rollouts.rewards.unique()) > 2):
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
 

@@ -59,7 +59,7 @@ BRACKETED = re.compile(r"\(([\d\s>=,]+)\)")
 @checked
 @dataclass(eq=False)
 class RankingJudge(Judge):
-    """Rewards a response by the share of its group that a judge ranks below it.
+    """Rewards a response by the share of the others in its group that a judge ranks below it.
 
     A tie counts half.
 

@@ -149,7 +149,10 @@ def stated_choice(text: str, question: Question) -> str | None:
 
 
 def discusses_options(line: str, options: Options) -> bool:
-    """Returns whether the last number in a line belongs to a remark on a multiple-choice option."""
+    """Returns whether the last number in a line belongs to a remark on a multiple-choice option.
+
+    Such a number is not the response's result.
+    """
     text = _without_markup(line)
     for mention in _find_mentions(text, options):
         is_last = not re.search(r"\d", mention.after[len(mention.rest) :])
@@ -198,7 +201,8 @@ def _adds_to_answer(mention: Mention, claim: Claim) -> bool:
 def _for_false_statement(claims: Sequence[tuple[Mention, Claim]]) -> list[tuple[Mention, Claim]]:
     """Adjusts each option's support for a question that asks which option is incorrect.
 
-    If exactly one option is called incorrect, that option is the choice.
+    If exactly one option is called incorrect, that option is the choice, unless the text explicitly
+    chooses an option, as in "I choose B".
     """
     incorrect = {mention.letters for mention, claim in claims if claim is Claim.INCORRECT}
     if len(incorrect) != 1 or any(claim is Claim.CHOSEN for _, claim in claims):
@@ -300,7 +304,10 @@ def _completes_statement(mention: Mention, clause: str) -> bool:
 
 
 def _sentence_before(mention: Mention) -> str:
-    """Returns the words before a letter in its sentence, which continues past a final colon."""
+    """Returns the words of a letter's sentence that come before the letter.
+
+    If a line ends in a colon, its sentence continues on the next line.
+    """
     text = re.sub(r":[-•\s]+\Z", ":", mention.before)
     return _SENTENCE_END.split(text)[-1].rstrip(", ")
 

@@ -297,7 +297,10 @@ def encode_answer(answer: str) -> bytes:
 
 
 def shorten(response: str) -> str:
-    """Returns the part of a response that is graded: its last boxes, or its final section."""
+    """Returns the part of a response that is graded, which is its last boxes.
+
+    For a response without a box, it is the result of `final_section`.
+    """
     response = final_section(response)
     readings = final_answers(response)
     if not readings:

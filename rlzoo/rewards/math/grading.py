@@ -505,7 +505,7 @@ def _options_with_value(value: str, options: Options, compare: CompareExpression
 
 
 def _is_value_of(letter: str, value: str, options: Options, compare: CompareExpressions) -> bool:
-    """Returns whether a value equals option `letter`, and equals no option that differs from it."""
+    """Returns whether a value equals option `letter`, and no option with a different text."""
     if _grade_value(options[letter], value, compare) is not Verdict.RIGHT:
         return False  # Returning early avoids most of the comparisons below.
     return {options[x] for x in _options_with_value(value, options, compare)} == {options[letter]}

@@ -37,7 +37,7 @@ RATIOS = (0.5, 0.9, 1, 1.1, 2, 8)
 ENGINE_RATIOS = (0.25, 0.8, 1, 1.5, 4, 8)
 DISTANCES = (-20, -1, 0, 1, 5, 20)  # values of log(reference / policy) for the table, in nats
 PLOTTED_RATIOS = (0.05, *(2 ** (x / 4) for x in range(-10, 13)))
-# values of log(reference / policy) for the figure, in nats
+# The values of log(reference / policy) that the figure plots, in nats.
 PLOTTED_DISTANCES = tuple(x / 2 for x in range(-4, 5))
 # To locate a clipping threshold, the search splits an interval of ratios into `SEARCH_PARTS` parts,
 # and repeats that `SEARCH_ROUNDS` times.
