@@ -222,8 +222,9 @@ def run_probes(
     for law, check in checks:
         if law in findings.skip:
             continue
-        # Any warning that the algorithm logs would fail `check_algorithm`. So during a check that
-        # should only warn, the algorithm's warnings are discarded.
+        # If rlzoo warns of a `Mistake` in the algorithm, `check_algorithm` reports that mistake as
+        # a failure. The checks in `ADVISORY` must only warn, so any such warning that they trigger
+        # is discarded.
         undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
         with findings.judging(law), undo_warnings:
             check()

@@ -73,8 +73,9 @@ class Findings:
         try:
             yield
         except Undecided as reason:
-            # Checks that only warn are never listed as inconclusive, since users' tests compare
-            # that list with a fixed set.
+            # `check_algorithm` returns `self.unchecked`, the checks that could not decide. The
+            # checks in `ADVISORY` are left out of it, so that users' tests that assert its exact
+            # keys keep passing.
             if law not in ADVISORY:
                 self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
         except BrokenLaw as message:
