@@ -89,9 +89,9 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
 
 
 def node_at(config: MutableMapping[str, Any], path: str) -> MutableMapping[str, Any] | None:
-    """Returns the mapping at a dotted key, or None if there is none."""
+    """Returns the mapping at a dotted key, or None if there is none. "" is the whole config."""
     node: Any = config
-    for name in path.split("."):
+    for name in path.split(".") if path else ():
         node = node.get(name) if isinstance(node, MutableMapping) else None
     return node if isinstance(node, MutableMapping) else None
 

@@ -326,6 +326,7 @@ OLD_SETTINGS = (  # given together: each with today's keys and their values
         "sampler.callback.pilots=2": {"sampler.pilots": 2, "sampler.alpha": 1e-3},
         "trainer.accumulate_grad_batches=16": {},
         "algo.graded_rewards=true": {},
+        "doctor=true": {"trial": True},
     },
     {
         "algo.overlong_filter=false": {"reward.truncated": "score"},
