@@ -75,7 +75,7 @@ def test_every_choice_says_what_it_is():
         ("model=hf max_responses=?", ["limits.max_responses='${passes:3}'\n", "model/hf.yaml)"]),
         ("model.lora=?", ["model.lora=null\n", "LoRA: {r: 16"]),
         ("tis_cap=2.0 tis_cap=?", ["algo.tis_cap=2.0\n"]),
-        ("pad_token_id=?", ["algo.pad_token_id=null\n  pads microbatches"]),
+        ("pad_token_id=?", ["algo.pad_token_id=null\n  the token that pads microbatches"]),
         ("algo=sft betas=?", ["algo.optimizer.betas=[0.9, 0.95]\n", "algorithms.yaml)"]),
         ("trainer.min_steps=?", ["trainer.min_steps=null\n  (no file sets it)"]),
         (
