@@ -179,9 +179,9 @@ def beside_error(beside: Subject, error: Exception) -> UserError:
     The message says how to give it arguments.
     """
     return UserError(
-        f"explain_algorithm cannot use beside={describe_call(beside)}: {error}\n"
+        f"explain_algorithm(..., beside={describe_call(beside)}) failed: {error}\n"
         "Keyword arguments go only to the first class. Set those of the second with"
-        f" beside=functools.partial({beside.cls.__name__}, NAME=VALUE)."
+        f" explain_algorithm(..., beside=functools.partial({beside.cls.__name__}, NAME=VALUE))."
     )
 
 
