@@ -1,6 +1,7 @@
 """The slow tests that `make test-changed` selects."""
 
 import subprocess
+import sys
 
 import pytest
 
@@ -67,7 +68,7 @@ def test_declared_dependents_exist():
 
 
 @pytest.mark.slow
-def test_quick_tests_and_those_of_the_change_run(pytester):
+def test_quick_tests_and_those_of_the_change_run(pytester, monkeypatch):
     def git(*arguments):
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
         subprocess.run(["git", *identity, *arguments], cwd=pytester.path, check=True)
@@ -78,6 +79,9 @@ def test_quick_tests_and_those_of_the_change_run(pytester):
         items = hooks.getcall("pytest_collection_finish").session.items
         return {item.nodeid.rpartition("/test_")[2] for item in items}
 
+    # pytest would collect a real test module that is already imported in place of its namesake.
+    for name in FILES:
+        monkeypatch.delitem(sys.modules, name.removesuffix(".py").replace("/", "."), raising=False)
     write_files(pytester.path)
     (pytester.path / ".gitignore").write_text("__pycache__")
     git("init", "--quiet")
