@@ -59,7 +59,8 @@ class Guess(NamedTuple):
     # A sort key for choosing which of several rewards judges correctness. Each flag is one clue in
     # favor of this reward, and the strongest clue comes first.
     precedence: tuple[bool, ...] = ()
-    words: frozenset[str] = frozenset()  # the strings and attribute names in its code
+    # The string constants and attribute names in the reward's bytecode.
+    words: frozenset[str] = frozenset()
     is_for_swift: bool = False
 
 
@@ -96,15 +97,16 @@ def guess_reward(
     is_about_form = bool(name & OTHER_SUBJECTS) and name.isdisjoint({*EXACT, "answer"})
     divides = any(step.argrepr == "/" for code in codes for step in dis.get_instructions(code))
     precedence = (
-        # The strongest clue is that the name does not suggest a reward for form, such as length. It
-        # outranks reading the answer, because a length reward may read the answer too.
+        # The strongest clue is a name without words such as "length", which suggest that the reward
+        # scores the response's form. Reading the reference answer is a weaker clue, because a
+        # length reward may read it too.
         not is_about_form,
         reads_answer or any(map(TESTS.fullmatch, columns)),
         not is_loose,
         reads_answer,
         bool(name & EXACT),
-        # A division in the code suggests partial credit for a near answer, so it counts against the
-        # function.
+        # A function that divides probably gives partial credit for a nearly correct answer, so it
+        # ranks lower as the judge of correctness.
         not divides,
     )
     texts = {value for code in codes for value in code.co_consts if isinstance(value, str)}

@@ -16,7 +16,7 @@ from rlzoo.compatibility.old_names import (
     UNUSED,
 )
 
-# The path under which saved configurations name `with_attributes`.
+# The import path of the function `with_attributes`, as written in saved configurations.
 WITH_ATTRIBUTES = "rlzoo.compatibility.with_attributes"
 
 
@@ -74,8 +74,8 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
         value = node[name]
         new, for_true = SWITCHES.get(old, (SETTINGS.get(old, ""), None))
         target = node_at(config, new.rpartition(".")[0])
-        # The config has no node that could take the new key. For example, a user's own reward class
-        # has no `reward.parts.accuracy`, and may itself take `num_workers`. So the old key stays.
+        # Keep the old key if the config has no node for the new key. For example, a user's own
+        # reward class has no `reward.parts.accuracy`, and may accept `num_workers` itself.
         if target is None:
             continue
         del node[name]
@@ -146,7 +146,7 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     merged = {name: x for name, x in nodes.items() if name not in ("allocator", "callback")}
     merged |= allocator
     if merged.get("_target_", "").rpartition(".")[2] in RATE_SAMPLERS:
-        # These were the defaults of these samplers in older releases.
+        # In older releases, the samplers in `RATE_SAMPLERS` had these two defaults.
         merged = {"n_max": None, "pilots": 0} | merged
     if is_gvm(allocator):
         merged = RELEASED_GVM | merged

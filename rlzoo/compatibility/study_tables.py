@@ -1,4 +1,4 @@
-"""Helper functions that old releases' study scripts import. They give the same results as then.
+"""Helper functions for the study scripts of old releases. Their results are unchanged.
 
 `cost_ratios` counts a run that misses the target with its whole cost. Use `rlzoo.compare` instead.
 """
@@ -36,7 +36,7 @@ def curves_by_variant(
 def cost_ratios(
     baseline: Mapping[str, Curve], variant: Mapping[str, Curve]
 ) -> tuple[list[float], int]:
-    """Returns the cost ratio of baseline to variant for each seed that both have.
+    """Returns the baseline's cost divided by the variant's cost, for each shared seed.
 
     The cost is what a run needs to reach the baseline's final score. The second result is the
     number of the variant's runs that reach that score.

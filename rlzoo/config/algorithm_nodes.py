@@ -56,7 +56,10 @@ def derived_file() -> Path:
 
 @cache
 def derived_arguments() -> dict[str, dict[str, Any]]:
-    """Returns the arguments in conf/algorithms.yaml, keyed by class name."""
+    """Reads conf/algorithms.yaml, which lists the arguments that rlzoo builds or derives.
+
+    The result is keyed by the name of the algorithm class.
+    """
     arguments: dict[str, dict[str, Any]] = yaml.safe_load(derived_file().read_text("utf-8"))
     return arguments
 

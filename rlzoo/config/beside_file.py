@@ -18,8 +18,8 @@ from rlzoo.config.composition import IMPORT_PATH
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 
-# Matches the names of the settings whose value may be a path to read, both as full dotted keys and
-# as short names.
+# Matches the settings whose value may be an input path. Both full dotted keys and short names
+# match.
 INPUT_KEY = re.compile(
     r"(.*\.)?(data|eval|model|reward|tokenizer|init_from|replay|rollouts|image_folder"
     r"|(val_|test_)?path|teacher(\.[^.]+)?)"
@@ -96,7 +96,7 @@ def is_importable(name: str) -> bool:
 
 
 def export_module_folders() -> None:
-    """Adds to PYTHONPATH the folders of config files from which modules were imported.
+    """Adds config file folders to PYTHONPATH if the run imports modules from them.
 
     `locate_modules` finds these folders. The ranks and jobs that a run starts cannot find them,
     because they get the settings without the name of the config file.

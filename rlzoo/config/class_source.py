@@ -78,7 +78,10 @@ def find_class(module: str, name: str) -> ClassSource | None:
 
 
 def lineage(path: str) -> Iterator[ClassSource]:
-    """Yields the class at an import path, and then its chain of first base classes within rlzoo."""
+    """Yields the class at an import path, followed by its ancestors within rlzoo.
+
+    Only the first base of each class is followed.
+    """
     module, _, name = path.rpartition(".")
     cls = find_class(module, name)
     while cls is not None:
@@ -105,7 +108,10 @@ def source_arguments(path: str) -> dict[str, ast.expr | None]:
 
 
 def own_arguments(signature: ast.arguments) -> dict[str, ast.expr | None]:
-    """Maps a method's named arguments, except `self`, to their defaults, or to None if required."""
+    """Maps each named argument of a method to its default, or to None if it is required.
+
+    `self` is left out.
+    """
     positional = signature.args[1:]
     required = [None] * (len(positional) - len(signature.defaults))
     defaults = [*required, *signature.defaults, *signature.kw_defaults]

@@ -41,8 +41,8 @@ MISSING = object()
 NUM_NAMED = 8
 # Values in messages are cut to this many characters.
 MAX_CHARS = 80
-# These kinds of change stop a resume even if only one of the two runs set the value explicitly.
-# Other kinds stop it only if both runs did.
+# A resume normally refuses a changed setting only if both runs set it explicitly. For these kinds
+# of change, it is enough that one of the two runs did.
 GUARDED = (Effect.OPTIMIZER, Effect.REWARDS, Effect.SCORES)
 
 
@@ -59,7 +59,9 @@ class Difference(NamedTuple):
     is_digest: bool = False
 
     def action(self, caller: Caller) -> Action:
-        """Returns whether `caller`, such as a resume, allows, warns of or refuses the change.
+        """Returns whether to allow this change, warn about it or refuse it.
+
+        The answer depends on `caller`, the operation that compares the runs, such as a resume.
 
         A value that the user did not set explicitly, such as a default or an object's argument, may
         differ for harmless reasons. So it gives a warning instead of an error.
@@ -274,7 +276,7 @@ def summary(differences: Sequence[Difference]) -> str:
 def without_followers(
     differences: Sequence[Difference], written: Mapping[str, Any]
 ) -> list[Difference]:
-    """Drops the differences that merely follow from another one through a `${...}` reference.
+    """Drops the differences in settings that only copy another changed setting via `${...}`.
 
     Args:
         written: the unresolved settings, which still have their `${...}` references.

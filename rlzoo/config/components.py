@@ -41,7 +41,8 @@ LOADING = "Pass it with the algorithm's model: GRPO(partial(load_policy, MODEL, 
 RUN = "It is a setting of rlzoo.train and rlzoo run."
 # These groups of `rlzoo run` have no keys until one of their options is chosen.
 RUN_GROUPS = ("eval", "experiment")
-# Maps a key or group of `rlzoo run` to advice on where to pass it in a program with a Trainer.
+# These `rlzoo run` keys and groups do not belong to the data module. Each maps to advice on where
+# to pass it in a program with its own Trainer.
 OWNERS = {
     "lr": ALGORITHM,
     "critic_lr": "Pass it to the algorithm: PPO(..., critic_lr=...).",
@@ -145,7 +146,7 @@ def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> d
     if not settings and "data" in built:
         return {}
     for name, value in settings.items():
-        # Reject settings that belong to other parts of a run first, whatever their value.
+        # First reject the settings that do not belong to the data module, whatever their value.
         if name in OWNERS or name in RUN_GROUPS:
             raise UserError(refusal(name, value, name))
     names = choices.settings(settings)

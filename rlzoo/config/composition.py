@@ -49,9 +49,10 @@ algorithm_nodes.store_nodes()
 
 # Matches a path that starts with `~` within an override.
 HOME = re.compile(r"(?<=[=,\[:])~[^\s,\[\]{}()=:]*")
-# These files are only included by other files, so they are not suggested as options.
+# Error messages do not suggest these config files as options, because they exist only to be
+# included by other files.
 PARTS = ("shared", "clipped")
-# Each set holds synonyms: names that different kinds of data use for the same setting.
+# Each set holds synonyms: different names for the same setting.
 SYNONYMS = (
     {"num_train", "max_prompts"},
     {"num_val", "val_prompts"},
@@ -171,7 +172,10 @@ def group_file(group: str, value: str) -> str | None:
 
 
 def model_file_for(declared: Mapping[str, object]) -> str:
-    """Returns the conf/model file to use: "declared" if the model has own defaults, else "hf"."""
+    """Returns which file of conf/model to use for a model.
+
+    The file is "declared" if the model's config.json has `rlzoo_defaults`, and "hf" otherwise.
+    """
     return "declared" if declared else "hf"
 
 
@@ -279,8 +283,9 @@ def hydra_config(
 
 def compose_with_short_names(config_name: str, overrides: Sequence[str]) -> DictConfig:
     """Works like Hydra's `compose`, but also accepts short key names such as `kl_coef=0.1`."""
-    # Try Hydra alone first, unless there are `++` overrides, which a settings file produces. With
-    # `++`, Hydra would add a short name as a new key instead of failing.
+    # First try the overrides without expanding short names. Skip this attempt if any override
+    # starts with `++`, as those from a settings file do: Hydra would add a short name as a new key
+    # instead of failing.
     if not any(text.startswith("++") for text in overrides):
         with suppress(ConfigCompositionException):
             return compose(config_name, [*overrides], return_hydra_config=True)
@@ -339,7 +344,8 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     for override, text in zip(parsed, overrides, strict=True):
         name = override.key_or_group
         if override.is_add() and name.startswith("algo.") and name in keys:
-            # The key exists already as a default of the class, so Hydra needs `++` instead of `+`.
+            # The algorithm class's defaults already define this key, so turn `+` into `++` for
+            # Hydra.
             text = f"+{text}"
         elif name.startswith(new_nodes) and name not in keys and text[0] not in "+~":
             # Use `++` to add the key without Hydra's check. The key is checked later against the

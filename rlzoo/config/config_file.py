@@ -57,8 +57,9 @@ FOLLOWING = {
     "val_every": ("callbacks.validation.every",),
     "replay": ("datamodule.replay",),
     "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
-    # Keep this entry after "model". Settings such as `algo.policy` are recognized as copies of
-    # `model` by equality, which no longer holds once `model.init_from` has become a reference.
+    # Keep this entry after "model". Settings such as `algo.policy` count as copies of `model` only
+    # while they equal it. This entry ends that equality by turning `model.init_from` into a
+    # `${...}` reference.
     "init_from": ("model.init_from",),
     "model.path": tuple(f"{engine}.path" for engine in ENGINES),
     "model.trust_remote_code": tuple(f"{engine}.trust_remote_code" for engine in ENGINES),
@@ -79,7 +80,7 @@ FOLLOWING = {
     "eval": ("callbacks.validation.suites",),
     "environment.target": ("data.environment",),
 }
-# These keys of FOLLOWING may be missing from a configuration.
+# A configuration may lack these settings, which are keys of the `FOLLOWING` table.
 MAY_BE_ABSENT = ("eval", "environment.target")
 # The only config group that is nested in another group.
 TEMPLATE = "data/template"
@@ -176,7 +177,7 @@ def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str
 
 
 def verifier_node() -> dict[str, Any]:
-    """Returns the math verifier's config, for a sum of rewards that must give it another name."""
+    """Returns the math verifier's config node, for use under another name in a reward sum."""
     node: dict[str, Any] = to_container(compose_node("reward", "math"), resolve=False)
     return dict(node["parts"]["accuracy"])
 
@@ -284,8 +285,8 @@ def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[st
     keys = [override.lstrip("+").partition("=")[0] for override in overrides]
     known = {*setting_groups(), TEMPLATE}
     if any(group_of(key) not in known or key in ALGORITHM_KEYS for key in keys):
-        # A short name such as `kl_coef` must be expanded to find its config group. Expanding it
-        # needs a config, so compose one from the groups and classes that the file selects.
+        # Expand short names such as `kl_coef` to find their config groups. That needs a config, so
+        # compose one from the groups and classes that the overrides select.
         classes = [x for x in overrides if "_target_" in x]
         choices = expand_rewards([*chosen_groups(overrides).values(), *classes])
         cfg = compose_in_program([*choices, "run_dir=unused"], "train")
@@ -323,7 +324,9 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
 
 
 def size_overrides(model_path: str, replaced: set[str]) -> list[str]:
-    """Returns overrides that add or remove `sizes` (the default sizes) when a run is repeated.
+    """Returns overrides that add or remove the `sizes` node when a saved run is repeated.
+
+    That node holds the model's default sizes.
 
     `sizes` comes with a file of conf/model. It is needed only if a newly selected group refers to
     it.
@@ -352,7 +355,8 @@ def repeated_settings(saved: dict[str, Any]) -> dict[str, Any]:
     upgrade_config(settings)
     complete_released_sampler(settings)
     if "sources" in (settings.get("data") or ()):
-        # A mixture's saved template is only a copy of its first source's template.
+        # For a mixture of data sets, the saved template is only a copy of the first data set's
+        # template.
         settings["data"].pop("template", None)
     # Drop the arguments that rlzoo always supplies itself. Their saved values had no effect on the
     # saved run.

@@ -21,15 +21,17 @@ Target = Callable[..., Any]
 
 # These Hydra keys control how the target is called, and are not its arguments.
 HYDRA_OPTIONS = ("_partial_", "_recursive_", "_convert_")
-# No constructor defaults are added to these groups when they are saved, because they already list
-# all their settings. Their other constructor arguments are components, which have their own groups.
+# These config groups already list all their settings, so they are saved without adding constructor
+# defaults. Their remaining constructor arguments are components, which have their own groups.
 COMPLETE = ("algo", "datamodule", "trainer")
 # The default arguments of these libraries contain no secrets, so they may be recorded.
 LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")
 
 
 class Describer:
-    """Converts settings to plain values, noting their defaults and the code they refer to.
+    """Converts settings to plain values that can be saved and compared.
+
+    It also tracks which values are defaults, and which classes and functions they name.
 
     A `_target_` may be an import path, a class or a function.
 
@@ -88,7 +90,10 @@ class Describer:
         return {**node, **omitted}
 
     def complete_part(self, key: str, node: Any) -> Any:
-        """Adds the defaults that all terms of a reward sum share (`Part`), such as `weight`."""
+        """Fills in the default options, such as `weight`, of one reward in a weighted sum.
+
+        The defaults come from the class `Part`.
+        """
         return self.complete(key, node, Part) if isinstance(node, Mapping) else node
 
     def import_path(self, key: str, definition: Target) -> str:
@@ -150,7 +155,7 @@ def as_sum(reward: Mapping[str, Any], like: Mapping[str, Any]) -> Mapping[str, A
 
 
 def functions_in(attribute: Any, description: Any) -> Any:
-    """Returns `attribute` if it holds functions, or else its placeholder text `description`."""
+    """Returns `attribute` if it holds functions, and otherwise the placeholder `description`."""
     if isinstance(attribute, Mapping):
         attribute = [*attribute.values()]
     return attribute if is_functions(attribute) else description

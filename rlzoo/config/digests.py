@@ -58,7 +58,7 @@ def model_digests(path: str, weights: str | None) -> dict[str, Any]:
 
 
 def weights_key(setting: str) -> str:
-    """Returns the key under which the hashes of the weights that a setting names are saved."""
+    """Takes a setting that names model weights, and returns the key for their saved hashes."""
     owner = {"model.path": "model", "model.init_from": "init_from"}.get(setting, setting)
     return f"{owner}.weights"
 

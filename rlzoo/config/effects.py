@@ -120,7 +120,7 @@ def listed_effect(key: str) -> Effect | None:
 
 
 def declared_effects(target: Callable[..., Any], is_reward: bool = False) -> dict[str, Effect]:
-    """Returns what changing each argument of a function or class affects, as declared there.
+    """Maps the arguments of a function or class to the declared `Effect` of changing them.
 
     For a class, the declarations of its ancestors are included.
 
@@ -144,7 +144,7 @@ def declared_effects(target: Callable[..., Any], is_reward: bool = False) -> dic
 
 
 def own_arguments(cls: type) -> list[str]:
-    """Returns the arguments that a class names itself. Inherited dataclass fields are omitted."""
+    """Returns the constructor arguments of a class, without inherited dataclass fields."""
     if "__dataclass_fields__" in vars(cls):
         return [*inspect.get_annotations(cls)]
     return [*inspect.signature(vars(cls)["__init__"]).parameters]

@@ -68,9 +68,9 @@ class Entry:
 # Maps the import path of an object to its entry.
 Entries = dict[str, Entry]
 
-# Holds the objects that were registered in the active `owned_by` block. They are wrapped in a list
-# that the block empties on exit. Otherwise, an event loop started in the block would keep them
-# alive through its copy of the context.
+# Holds the user's objects that got an import path in the active `owned_by` block. Their dict is
+# wrapped in a list, which the block empties on exit. Otherwise, an event loop started in the block
+# would keep the objects alive through its copy of the context.
 _owner: ContextVar[Sequence[Entries]] = ContextVar("rlzoo_local_objects", default=())
 # Maps each import path to a weak reference to the object that was last registered under it.
 _latest: dict[str, Callable[[], Entry | None]] = {}
@@ -136,7 +136,9 @@ def object_at(path: str) -> Any:
 
 
 def path_of(thing: Any, name: str = "") -> str:
-    """Returns the import path of a function or class, registering it here if it has none.
+    """Returns the import path of a function or class.
+
+    One that cannot be imported is registered in this module, which gives it a path.
 
     Args:
         name: the name to register it under, which an object without a `__qualname__` needs.
@@ -154,7 +156,7 @@ def path_of(thing: Any, name: str = "") -> str:
 
 
 def name_in_program(path: str) -> str | None:
-    """Returns an object's name if only this program can import it, and None otherwise."""
+    """Returns the name of the object at `path` if only this program can import it, else None."""
     if not is_local(path):
         return path.removeprefix("__main__.") if path.startswith("__main__.") else None
     thing = object_at(path)
@@ -163,7 +165,10 @@ def name_in_program(path: str) -> str | None:
 
 
 def node(thing: Any, name: str) -> dict[str, Any]:
-    """Returns a config node that builds a class, calls a function, or returns an instance."""
+    """Returns a `_target_` config node for a user's class, function or instance.
+
+    Instantiating the node builds the class, calls the function, or returns the instance.
+    """
     if inspect.isclass(thing) or is_routine(thing):
         return {"_target_": path_of(thing, name)}
     return {"_target_": add_entry(name, Entry(thing, is_instance=True))}

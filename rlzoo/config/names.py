@@ -27,8 +27,8 @@ ALGORITHM_KEYS = {
     "algo.lora": "model.lora",
     "algo.quantization": "model.quantization",
 }
-# Maps ambiguous short names to the training setting that they always mean, even if a benchmark or a
-# reward has a key of the same name.
+# Maps ambiguous short names to full keys. Each name always means this training setting, even if a
+# benchmark or a reward has a key of the same name.
 MAIN_KEYS = {
     "responses_per_step": "datamodule.responses_per_step",
     "max_response_tokens": "datamodule.max_response_tokens",
@@ -155,7 +155,8 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     if not matches and not parent:
         groups = [group for group in ("algo", "sampler") if takes(cfg.get(group), last)]
         matches = [f"{group}.{name}" for group in groups]
-    # The name may be a new key of a node that is null, such as `lora.r` while `model.lora` is null.
+    # The name may add a key to a config node that is still null. An example is `lora.r` while
+    # `model.lora` is null.
     if not matches and parent:
         outer = parent if parent in keys else full_name(cfg, parent)
         if outer in values and values[outer] is None and outer not in OPTIONAL_KEYS:

@@ -32,8 +32,8 @@ VERL = (
 )
 # Matches the keys in a string of overrides.
 KEY = re.compile(r"[\w.]+(?==)|^[\w.]+$")
-# The similarity from which a name counts as misspelt. It is high because TRL has similar names,
-# such as num_generations and num_generations_eval.
+# A name counts as a misspelling if its similarity to a known name is at least this high. The
+# threshold is high because TRL has similar names, such as num_generations and num_generations_eval.
 MIN_SIMILARITY = 0.9
 
 
@@ -107,7 +107,7 @@ def translated(row: dict[str, Any], value: str) -> str | None:
 
 
 def full_key(key: str, keys: Collection[str]) -> str:
-    """Returns the full form of `key` in this config, which may nest it more deeply.
+    """Returns the full dotted form of `key`, which may be nested more deeply in this config.
 
     An example is engine.vllm.max_num_seqs with `engine=auto`.
     """

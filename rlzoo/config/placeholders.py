@@ -161,7 +161,7 @@ def has_automatic_limit(cfg: DictConfig) -> bool:
 
 
 def automatic_passes(cfg: DictConfig) -> int:
-    """Returns the number of passes over the data that limits the run, or 0 if there is none.
+    """Returns the run's limit on passes over the data, or 0 if it has no such limit.
 
     `${passes:N}` in `limits` always applies. In `sizes` it is only a default, which any other limit
     replaces.
@@ -192,7 +192,7 @@ def parse_passes(group: str, passes: str) -> int:
 
 
 def default_sizes(node: DictConfig) -> list[str]:
-    """Returns the keys of a node that still refer to their default in `sizes`."""
+    """Returns the keys of a config node that still have their default `${sizes.KEY}` value."""
     return [name for name, text in written_values(node).items() if text == f"${{sizes.{name}}}"]
 
 
@@ -212,7 +212,7 @@ def model_path(cfg: DictConfig) -> str | None:
 
 
 def declared_lr(cfg: DictConfig, declared: Mapping[str, Any]) -> LearningRate | None:
-    """Returns RATE from `lr: ${default_lr:RATE}`, or else the rate that the model declares."""
+    """Returns RATE from `lr: ${default_lr:RATE}`, or else the model's default learning rate."""
     argument = placeholder_arguments(cfg, "default_lr").get("lr", "null")
     return declared.get("lr") if argument == "null" else float(argument)
 

@@ -1,4 +1,6 @@
-"""Defines which classes and functions a saved run's settings may name, and under which keys.
+"""Defines which classes and functions are allowed at each key of a saved run's settings.
+
+A key that holds a component is called a place.
 
 Each such place, such as a reward or a tool, requires a certain interface.
 """

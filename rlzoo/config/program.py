@@ -29,7 +29,8 @@ from rlzoo.utils.values import leaves
 
 # The directory names that the runs of this program have used.
 _used_names: list[str] = []
-# A stack with the setting names of each active `configured_by` block.
+# A stack of the setting names passed from Python, with one list for each active `configured_by`
+# block.
 _keywords: list[list[str]] = []
 
 
@@ -53,7 +54,7 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
     program = GlobalHydra.instance().hydra
     GlobalHydra.instance().clear()
     name = os.environ.get("RLZOO_RUN_NAME")
-    # Fix the run's name now, because the configuration is composed several times.
+    # Pin the run's name now, because the configuration is composed several times.
     os.environ["RLZOO_RUN_NAME"] = name or next_name()
     try:
         with hydra_config([*choices, *expand_rewards(overrides)]) as cfg:
@@ -114,7 +115,9 @@ def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, An
 def join_new_mappings(
     cfg: DictConfig, values: dict[str, Any], settings: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Turns dotted keys back into one dict value if that dict is a new key of a config node.
+    """Restores dict-valued settings that were flattened into dotted keys.
+
+    This applies only to a dict that is a new key of a config node.
 
     This undoes the flattening by `split_settings`.
 
@@ -157,8 +160,8 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
             classes.add(name)
     problems = {}
     keys = list(all_keys(cfg))
-    # Count the nodes that these settings add as existing. That way, one call can both add a list of
-    # rewards and set the weight of one of them.
+    # Treat the config nodes that these settings will add as if they already existed. One call can
+    # then add a list of rewards and also set the weight of one of them.
     nodes = {*keys, *settings}
     names = {name: full_name(cfg, name) for name in settings if name not in classes}
     for name, key in names.items():

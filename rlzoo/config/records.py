@@ -67,7 +67,9 @@ def make_record(
     run_dir: str | None = None,
     implied: Sequence[str] = (),
 ) -> Record:
-    """Takes a snapshot of `settings`, with hashes of the code and files that `caller` compares.
+    """Takes a snapshot of `settings`, with hashes of the code and files that they refer to.
+
+    `caller` is the operation that will compare the snapshot, and decides what is hashed.
 
     For a resume, files get no digests, because the data module compares the prompts themselves.
 
@@ -82,8 +84,8 @@ def make_record(
     describer = Describer()
     described = describer.describe("", without_policy(settings, settings.get("model")))
     effects = describer.effects
-    # The `model.*` settings are classified as `load_policy` declares. This also holds if a user's
-    # function builds the policy, because that function gets the same keys.
+    # `load_policy` declares the effect of changing each `model.*` setting. Use its declarations
+    # even if a user's function builds the policy, because that function gets the same keys.
     if "model" in described:
         effects = {
             f"model.{name}": x for name, x in declared_effects(load_policy).items()

@@ -184,7 +184,10 @@ def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
 
 
 def check_sizes(cfg: DictConfig) -> None:
-    """Raises a UserError if the conf/model file lacks a size that other settings refer to."""
+    """Raises a UserError if a setting refers to a `sizes.*` key that the model's config lacks.
+
+    These keys come from the selected file of conf/model.
+    """
     references = set(re.findall(r"\$\{sizes\.(\w+)\}", str(to_container(cfg, resolve=False))))
     missing = sorted(references - set(map(str, cfg.get("sizes") or {})))
     if missing:
@@ -377,7 +380,10 @@ def called_arguments(target: object) -> list[str]:
 
 
 def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:
-    """Yields the keys of the `_target_` nodes that an argument is or directly contains."""
+    """Yields the dotted keys of the `_target_` nodes in the argument `name`.
+
+    Such a node is either the argument's value itself or one of its direct children.
+    """
     value = node._get_node(name)
     if not isinstance(value, DictConfig) or value._is_none():
         return

@@ -76,7 +76,9 @@ def signature_of(node: Mapping[str, Any]) -> Signature:
 
 
 def class_signature(cls: type) -> Signature:
-    """Returns the arguments of a class, each with the first annotation found along its MRO.
+    """Returns the constructor arguments of a class, with their type annotations.
+
+    Each argument gets the first annotation found along the MRO.
 
     rlzoo's constructors pass `**kwargs` only to their parents. Other constructors may pass them
     anywhere, so their classes count as accepting any name.

@@ -11,9 +11,9 @@ from rlzoo.config.texts import text
 from rlzoo.types.sources import Arguments, arguments_of, named_sources, source_keys
 from rlzoo.utils.values import ESCAPED, leaves
 
-# Each data set of a mixture stores its choices `data=NAME`, `reward=NAME` and `template=NAME` under
-# this key. If a name were stored directly under `reward`, a setting such as `reward.truncated=drop`
-# would overwrite it.
+# The key under which each data set of a mixture stores its choices `data=NAME`, `reward=NAME` and
+# `template=NAME`. They need a separate key, because a setting such as `reward.truncated=drop` would
+# overwrite a name stored directly under `reward`.
 CHOICES = "choices"
 SOURCES = re.compile(r"(data(?==[\[{])|\+*data\.sources(\.(?P<key>[\w-]+))?)=.*", re.DOTALL)
 SETTING = re.compile(r"\+*(data\.sources\.[\w-]+)\.([\w.-]+)=(.*)", re.DOTALL)
@@ -31,7 +31,7 @@ def expand_source_overrides(overrides: Sequence[str]) -> list[str]:
 
 
 def source_lines(override: str) -> list[str]:
-    """Splits an override that describes data sets of a mixture into one per setting.
+    """Splits an override for a mixture's data sets into one override per setting.
 
     Any other override is kept unchanged.
     """

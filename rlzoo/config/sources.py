@@ -53,7 +53,7 @@ Node = dict[str, Any]
 
 
 class Inherited(NamedTuple):
-    """The settings that the sources of a mixture inherit from the run."""
+    """The settings that the data sets of a mixture inherit from the run."""
 
     # The run's reward node, or None if the user passed the reward as an object.
     reward: Node | None
@@ -115,7 +115,10 @@ def expand_sources(
 
 
 def collect_sources(configured: Any, given: Mapping[str, Arguments]) -> dict[str, Arguments]:
-    """Returns the arguments of each source by its key, with the source's `name` added."""
+    """Returns the arguments of each data set in a mixture, including its `name`.
+
+    The result is keyed by the data set's config key.
+    """
     # A file in conf/experiment may give the sources as a list.
     if isinstance(configured, list):
         given = named_sources(configured) | dict(given)
@@ -134,7 +137,10 @@ def collect_sources(configured: Any, given: Mapping[str, Arguments]) -> dict[str
 
 
 def apply_weights(sources: Mapping[str, Arguments], weights: Any) -> None:
-    """Sets and validates each source's `weight`, which comes from the source or `data.weights`."""
+    """Sets and validates the `weight` of each data set in a mixture.
+
+    The weights come from `data.weights` if it is set, and otherwise from each data set.
+    """
     by_name = {unescape(source["name"]): source for source in sources.values()}
     for name, source in by_name.items():
         if other := next((key for key in OTHER_NAMES if key in source), None):
@@ -228,7 +234,7 @@ def compose_source(
 
 
 def skips_bad_rows(settings: Mapping[str, Any], shared: Mapping[str, Any]) -> bool:
-    """Returns whether a source has `on_bad_row=skip`, which also drops its duplicate rows."""
+    """Returns whether a data set has `on_bad_row=skip`, which also drops its duplicate rows."""
     value = settings.get("on_bad_row") or settings.get("data.on_bad_row")
     return bool((value or shared.get("on_bad_row")) == "skip")
 
@@ -277,7 +283,7 @@ def choice_settings(
     folder: Path,
     may_repeat: bool,
 ) -> dict[str, Any]:
-    """Returns the `rlzoo run` settings that select the data, reward and template of a source.
+    """Returns the `rlzoo run` settings that select one data set's data, reward and template.
 
     Args:
         may_repeat: whether identical rows count as separate prompts. See `save_rows`.
@@ -311,9 +317,9 @@ def source_data(key: str, data: Any, folder: Path, may_repeat: bool) -> dict[str
         # Imported lazily: this module loads pyarrow.
         from rlzoo.data.saved_rows import is_repeated, save_rows, to_table
 
-        # If the data only repeats a few rows, `save_rows` already numbers the rows in an extra
-        # column. Turn off `may_repeat` then: it would use a different column name, which would
-        # change the data of a resumed run.
+        # Turn off `may_repeat` if the data consists of a few repeated rows. `save_rows` already
+        # numbers such rows in an extra column. With `may_repeat`, that column would get a different
+        # name, which would change the data of a resumed run.
         may_repeat = may_repeat and not is_repeated(to_table(data))
         return {"data": "file", "data.path": str(save_rows(data, folder, may_repeat))}
     chosen = data_choice(data)

@@ -70,7 +70,7 @@ def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str
 
 
 def check_not_described(arguments: Mapping[str, Any]) -> None:
-    """Raises a UserError if an argument is only the text that a checkpoint saved for an object.
+    """Raises a UserError if an argument is placeholder text instead of the real object.
 
     A checkpoint cannot store objects, so it holds a text such as `<function my_reward>`.
     """

@@ -123,7 +123,7 @@ def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
 
 
 def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
-    """Checks `reward_scale=plus_minus_one` against the rewards of all data sets in a mixture.
+    """Checks that `reward_scale=plus_minus_one` is valid for a mixture of data sets.
 
     That setting needs the same reward for a correct answer in every data set, so a UserError is
     raised if they differ.
@@ -273,7 +273,7 @@ def check_partial_rollouts(
 
 
 def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None:
-    """Raises a UserError if an adaptive sampler must give each prompt equally many responses.
+    """Raises a UserError if an adaptive sampler has no room to vary its group sizes.
 
     That happens if its bounds on the number of responses leave it no choice.
     """

@@ -48,8 +48,8 @@ from rlzoo.utils.introspection import defaulted_arguments, unset_arguments
 
 log = logging.getLogger(__name__)
 
-# The default sizes for a data module that gets its prompts, tokenizer and sampler as objects. Such
-# a data module has no model to take defaults from.
+# The default batch sizes and length limits when the user passes prompts, tokenizer and sampler as
+# objects. The data module then has no model to take defaults from.
 SIZES_WITHOUT_MODEL = Sizes(
     prompts_per_epoch=128, responses_per_step=256, max_prompt_tokens=256, max_response_tokens=128
 )
@@ -143,7 +143,7 @@ class DataBuilder:
         data.set_sizes(fit_steps(sizes, automatic, data.responses_per_prompt, num_prompts, steps))
 
     def needs_algorithm(self, data: DataToBuild) -> bool:
-        """Returns whether any component has to be built for the algorithm's model."""
+        """Returns whether the data module needs the algorithm's model to build its parts."""
         if not self.has_prompts and data.trainer is None:
             raise UserError(
                 "RolloutDataModule.setup needs the model of an algorithm. Let the Trainer call it:"

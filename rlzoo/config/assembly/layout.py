@@ -252,7 +252,7 @@ def with_sharding(workload: Workload, sharding: Sharding) -> Workload:
 
 
 def has_run(forecast: Forecast) -> bool:
-    """Returns whether this mix of sharding and tensor parallelism has ever been tried out.
+    """Returns whether this combination of sharding and tensor parallelism has been tested.
 
     Tensor parallelism has not been run with ZeRO-1, or with a trainer offloaded to host memory.
     """

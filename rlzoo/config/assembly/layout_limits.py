@@ -14,8 +14,8 @@ from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, is_kind, is_node, target_of
 from rlzoo.utils.values import value_at
 
-# The hooks that an algorithm must not override under DeepSpeed, each with the advice that its error
-# message gives.
+# Maps each hook that an algorithm must not override under DeepSpeed to advice for the error
+# message.
 REFUSED_UNDER_DEEPSPEED = {
     "training_step": (
         "DeepSpeed calls it for each microbatch. Change the loss in `total_loss`, and log there or"

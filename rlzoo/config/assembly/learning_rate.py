@@ -24,8 +24,8 @@ def resolve_lr(
         algo: the algorithm, already constructed from the current settings.
     """
     readers = keys_reading_lr(cfg)
-    # The default learning rate may be the string "auto", so check that `lr` reaches the optimizer
-    # unchanged and that nothing else reads it. Other uses of `lr` need a number, such as
+    # Check that `lr` reaches the optimizer unchanged and that nothing else reads it. This matters
+    # because the default may be the string "auto". Other readers need a number, for example
     # `critic_lr=${lr}` or a subclass that changes the optimizer.
     is_passed_on = algo.lr_choice.configured == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on

@@ -52,8 +52,8 @@ from rlzoo.utils.values import value_at
 
 log = logging.getLogger(__name__)
 
-# The trainer processes may fill this fraction of a machine's RAM by optional offloading, which
-# speeds up a run that would also fit without it.
+# The fraction of a machine's RAM that the trainer processes may use for optional offloading.
+# Offloading is optional if the run fits without it and only gains speed from it.
 SPARE_HOST_SHARE = 0.5
 
 
@@ -93,8 +93,8 @@ def fit_memory(
 
     forecast = forecast_for(size)
     if resumed and size and workload.has_suites and not has_microbatches_of(resumed, forecast):
-        # Estimate memory as earlier rlzoo versions did, so that a run they started keeps its
-        # microbatch size. In runs with evaluation benchmarks, they sized microbatches for
+        # Repeat the memory estimate of earlier rlzoo versions, so that a resumed run keeps its
+        # microbatch size. In runs with evaluation benchmarks, those versions sized microbatches for
         # `max_prompt_tokens` instead of the longest prompt.
         released = forecast_for(size._replace(longest=None))
         forecast = released if has_microbatches_of(resumed, released) else forecast
@@ -253,7 +253,7 @@ def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> For
 
 
 def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> MemoryInputs:
-    """Keeps gradient checkpointing on when resuming a sharded run that had it.
+    """Keeps gradient checkpointing on for a resumed sharded run that was already using it.
 
     Earlier rlzoo versions turned it on for all sharded runs.
     """
@@ -265,7 +265,7 @@ def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Memory
 
 
 def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
-    """Adapts the memory estimate's inputs to an earlier rlzoo version with unfused norm layers.
+    """Returns the memory estimate's inputs with unfused norm layers, as in older rlzoo versions.
 
     Unfused norm layers used more memory.
     """

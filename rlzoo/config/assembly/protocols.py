@@ -40,7 +40,10 @@ class AssembledData(Protocol):
 
 
 class RateChoice(Protocol):
-    """The interface of `rlzoo.algos.base.learning_rate.LRChoice`, which documents the members."""
+    """The interface of the object that chooses an algorithm's learning rate.
+
+    `rlzoo.algos.base.learning_rate.LRChoice` documents the members.
+    """
 
     @property
     def configured(self) -> LearningRate | None: ...

@@ -19,8 +19,8 @@ from rlzoo.utils.values import LearningRate, value_at
 # These algorithm arguments are not settings: they are the model, or they come from the tokenizer
 # and the reward.
 NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
-# The top-level key of config.yaml for the arguments that an algorithm class itself passes to its
-# parent class.
+# A top-level key of config.yaml. It stores the arguments that an algorithm class hard-codes in the
+# call to its parent's constructor.
 FIXED_ARGUMENTS = "algo_fixed"
 # If one of these algorithm arguments is None, it takes the data module's value.
 OF_DATA_MODULE = ("temperature", "max_response_tokens")
@@ -48,7 +48,7 @@ def class_name(node: Mapping[str, Any]) -> str:
 
 
 def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorithm) -> None:
-    """Adds to `config` the algorithm arguments that the class sets and the `algo` settings omit.
+    """Adds the algorithm's arguments to `config` if the `algo` settings do not list them.
 
     Arguments that the constructor does not accept, or passes to its parent itself, go under
     `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm.
@@ -60,7 +60,8 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
         unlisted.pop("lr", None)
     for name in ("lora", "quantization"):
         if unlisted.get(name) is None:
-            # If the algorithm was not given this argument, the `model` group holds the setting.
+            # The algorithm got no `lora` or `quantization` argument, so the value in the `model`
+            # config group applies.
             unlisted.pop(name, None)
     if "lr" in unlisted:
         config.setdefault("lr", unlisted["lr"])

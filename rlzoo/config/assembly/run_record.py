@@ -31,7 +31,7 @@ from rlzoo.utils.introspection import constructor_arguments
 # These algorithm arguments are not saved unchanged under `algo`. Each is saved in another config
 # group, or in the final form that training uses.
 OF_OTHER_NODES = ("policy", "lora", "quantization", "lr", "optimizer", "scheduler")
-# These data module arguments are recorded under other groups or keys than `datamodule`.
+# The settings snapshot stores these data module arguments outside its `datamodule` group.
 COMPONENTS = (*Choices._fields, "source", "tokenizer", "model", "trust_remote_code", "prefetch")
 # A resume allows some settings to change, with a warning. This maps the kind of change to the
 # consequence that the warning states.
@@ -85,8 +85,8 @@ def trainer_record(trainer: Trainer) -> Record:
         },
         "pipeline": "one_step" if getattr(data, "prefetch", False) else "none",
     }
-    # The model and the data module's class do not count as explicit settings, because a user's
-    # program can build them in many equivalent ways.
+    # Treat the model and the data module's class like defaults, not like settings that the user
+    # chose. A user's program can build them in many equivalent ways.
     implied = ["model", "datamodule._target_"]
     if hasattr(data, "sampler") and getattr(data, "resolved", None) is None:
         implied += ["sampler", "datamodule"]
@@ -107,8 +107,8 @@ def algorithm_node(algo: Algorithm) -> dict[str, Any]:
     optimizer = node_of(algo.optimizer_factory)
     if algo.lr_choice.configured == "auto":
         optimizer["lr"] = "auto"
-    # Save `lr` separately if it differs from the optimizer's rate. A subclass's
-    # `configure_optimizers` is then meant to read it.
+    # Save the algorithm's `lr` argument separately if it differs from the optimizer's learning
+    # rate. In that case, the argument is meant for a subclass's `configure_optimizers`.
     if arguments["lr"] != optimizer.get("lr"):
         node |= plain_items({"lr": arguments["lr"]})
     scheduler = algo.scheduler_factory

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> DataSize | None:
-    """Returns as much of the data's size as the run needs, or None if it needs none.
+    """Counts or measures the run's prompts, or returns None if neither is needed.
 
     The prompts are measured if an automatic size or limit depends on them. Otherwise, they are only
     counted, and only if some come from files.
@@ -139,7 +139,7 @@ def resolve_sizes(
 
 
 def limit_own_responses(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
-    """Makes the default response limit of a run ignore responses that the algorithm adds.
+    """Exempts the extra responses that an algorithm adds from the default response limit.
 
     An automatic `limits.max_responses` is turned into `limits.max_own_responses`.
 
@@ -193,8 +193,9 @@ def resolve_validated(data: Settings, before: Mapping[Any, Any], label: str) -> 
     for key, default in placeholder_arguments(data, "num_validated").items():
         value = before.get(key, data[key])
         data[key] = value
-        # Log a reduction only for `num_val`. A reduced `val_prompts` matters only if the file has
-        # more prompts than that, and `FilePrompts` logs that case itself.
+        # Log the smaller validation set only for `num_val` (generated questions). For `val_prompts`
+        # (data files), `FilePrompts` logs it, and only if the file has more prompts than the new
+        # limit.
         if key == "num_val" and value < int(default) and is_first():
             reason = f"because the run is short. Set data.{key}={default} for all."
             log.info(

@@ -82,10 +82,10 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
         "datamodule": datamodule,
         "sizes": sizes,
         "pipeline": "one_step" if arguments["prefetch"] else "none",
-        # This limit only serves to cap the default number of validation responses. Lightning
-        # validates after each epoch, so the cap is one epoch's responses. Use the epoch size from
-        # before it is reduced for small data; otherwise a resumed run would validate on different
-        # prompts.
+        # This limit only caps the default number of validation responses. Lightning validates after
+        # each epoch, so the cap is the number of responses in one epoch. Use the epoch size before
+        # it is reduced to fit a small data set. Otherwise, a resumed run would validate on
+        # different prompts.
         "limits": {"max_responses": prompts_per_epoch * arguments["responses_per_prompt"]},
         # The inference engine writes its log to this directory.
         "run_dir": trainer.default_root_dir,
