@@ -184,7 +184,7 @@ def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
 
 
 def check_sizes(cfg: DictConfig) -> None:
-    """Raises a UserError if a setting refers to a `sizes.*` key that the model's config lacks.
+    """Raises a UserError if a setting refers to an undefined `sizes.*` key.
 
     These keys come from the selected file of conf/model.
     """

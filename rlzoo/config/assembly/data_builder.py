@@ -143,7 +143,7 @@ class DataBuilder:
         data.set_sizes(fit_steps(sizes, automatic, data.responses_per_prompt, num_prompts, steps))
 
     def needs_algorithm(self, data: DataToBuild) -> bool:
-        """Returns whether the data module needs the algorithm's model to build its parts."""
+        """Returns whether building the components requires the algorithm's model."""
         if not self.has_prompts and data.trainer is None:
             raise UserError(
                 "RolloutDataModule.setup needs the model of an algorithm. Let the Trainer call it:"

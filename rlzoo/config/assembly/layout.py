@@ -252,7 +252,7 @@ def with_sharding(workload: Workload, sharding: Sharding) -> Workload:
 
 
 def has_run(forecast: Forecast) -> bool:
-    """Returns whether this combination of sharding and tensor parallelism has been tested.
+    """Returns whether rlzoo has ever been run with this sharding and tensor parallelism.
 
     Tensor parallelism has not been run with ZeRO-1, or with a trainer offloaded to host memory.
     """
