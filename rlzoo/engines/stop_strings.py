@@ -1,4 +1,4 @@
-"""Stop strings: a response ends with the first token after which its text contains one.
+"""Stop strings, which end a response as soon as one of them appears in its text.
 
 All engines search the bytes of the tokens, so they all stop at the same token. A stop string may
 begin or end inside a token, and may span tokens that hold only parts of a character. The prompt is
@@ -35,7 +35,7 @@ ESCAPED_LINE_BREAK = re.compile(r"\\n(?![a-z])")
 
 
 class StopStrings:
-    """Strings that end a response, with the table of token bytes needed to search for them."""
+    """Holds the stop strings, and each token's bytes for finding them in a response."""
 
     def __init__(self, strings: Sequence[str], tokenizer: PreTrainedTokenizerBase) -> None:
         self.strings = tuple(strings)
@@ -73,12 +73,14 @@ class StopSearch:
         self.tail = b""
 
     def add(self, token_ids: Sequence[int]) -> int | None:
-        """Appends tokens, and returns how many of them it takes to complete a stop string.
+        """Appends tokens, and checks whether they complete a stop string.
+
+        If they do, the result counts the new tokens up to the end of that string.
 
         The result is None if they complete no stop string.
         """
-        # An id may be missing, since a model's embedding may have more rows than the tokenizer has
-        # tokens.
+        # A sampled id may be missing from `token_bytes`, since a model may have more embedding rows
+        # than its tokenizer has tokens.
         pieces = [self.stop.token_bytes.get(token, b"") for token in token_ids]
         text = self.tail + b"".join(pieces)
         ends = [text.find(x) + len(x) for x in self.stop.patterns if x in text]

@@ -27,8 +27,8 @@ RESULT = "rlzoo_result"
 USER = {"role": "user", "content": "?"}
 # Matches a tag that opens a tool call, such as <tool_call> or [TOOL_CALLS], at the end of a text.
 TAG = re.compile(r"(<[^<>\s]+>|\[[A-Z_]+\])\s*$")
-# Matches the last closing tag before the next opening tag. An earlier closing tag may be part of a
-# value, since templates do not escape tags in values.
+# A regex template that matches the last closing XML tag before the next opening tag. Earlier
+# closing tags may be part of an argument's value, since chat templates do not escape values.
 CLOSING = r"</{0}>(?!(?:(?!<{0}=).)*?</{0}>)"
 XML_CALL = re.compile(r"<function=([^>\n]+)>(.*?)" + CLOSING.format("function"), re.DOTALL)
 XML_ARGUMENT = re.compile(
@@ -81,7 +81,7 @@ class Call(NamedTuple):
 
 
 def wrong_type(key: str, text: str, schema: Mapping[str, Any]) -> Call:
-    """Returns an invalid call for a string argument whose parameter needs another type."""
+    """Returns a `Call` whose error says that an argument has the wrong type."""
     expected = json.dumps({k: x for k, x in schema.items() if k != "description"})
     return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
 
@@ -124,7 +124,8 @@ class ToolFormat:
             del self.options["tools"]
             lines = "\n".join(json.dumps(schema["function"]) for schema in self.schemas)
             self.instructions = INSTRUCTIONS.format(schemas=lines) if self.describe else ""
-        # The schemas that the chat template itself describes in the prompt.
+        # The tool schemas to pass to the chat template, which lists them in the prompt. The list is
+        # empty if the template does not support tools, or if `describe` is off.
         self.described = self.schemas if self.describe and self.native else []
         self.check()
 
@@ -172,8 +173,9 @@ class ToolFormat:
         """
         for stop in self.stops:
             text = text.removesuffix(stop)
-        # `call` is a regex for a tool call; the default matches nothing. Tool calls are skipped
-        # when thoughts are removed below, since their arguments may contain think tags.
+        # `call` is a regex for a tool call; the default matches nothing. The substitution below
+        # removes <think> blocks but leaves tool calls intact, since their arguments may contain
+        # think tags.
         call = "(?!)"
         if self.is_xml:
             call = XML_CALL.pattern

@@ -32,8 +32,8 @@ class Environment(ToolRunner):
     """
 
     has_called = False  # whether any response has called a tool so far
-    # The two context limits are unused for tool conversations, which stay within the token limit of
-    # a response.
+    # These two context limits apply only to agents. A tool conversation is bounded by the token
+    # limit of a response instead.
     max_context_tokens = 0
     val_context_tokens = 0
 
@@ -127,7 +127,10 @@ class Environment(ToolRunner):
         self.abandoned.close()
 
     def observe(self, prompt: Prompt) -> str | None:
-        """Returns the text that `reset` appends to the question, calling `reset` if necessary."""
+        """Returns the initial observation, which the environment's `reset` adds to the prompt.
+
+        `reset` is called only if the prompt has no observation yet.
+        """
         if prompt.observation is not None:
             return prompt.observation
         self.abandoned.close()

@@ -25,7 +25,10 @@ RESET_SECONDS = 5.0
 
 @dataclass(eq=False)
 class Episodes:
-    """Runs the tool episodes of one `Engine.generate` call, as its argument `follow_ups`."""
+    """Runs the tool-calling episodes of one `Engine.generate` call.
+
+    This object is passed to `generate` as `follow_ups`.
+    """
 
     environment: ToolRunner
     pool: PriorityPool
@@ -63,7 +66,8 @@ class Episodes:
             )
             for (i, k), record in self.records.items()
         }
-        # Maps the index of each follow-up request to the key of its conversation.
+        # Maps the index of each next-turn request to its conversation's (request index, response
+        # index).
         self.turns: dict[int, tuple[int, int]] = {}
         self.replies: dict[tuple[int, int], Future[Request | None]] = {}
         self.pool_priority = self.pool.next_priority()
@@ -105,7 +109,7 @@ class Episodes:
         self._release(record, failed=True)
 
     def _release(self, record: EpisodeRecord, failed: bool) -> None:
-        """Releases an episode's environment only once, even if two threads try.
+        """Releases an episode's environment, unless another thread has already done so.
 
         A stop of the run and the reward's thread may both try.
         """

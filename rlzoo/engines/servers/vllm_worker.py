@@ -18,8 +18,9 @@ from rlzoo.engines.vllm.errors import describe_cause
 from rlzoo.engines.vllm.model import register_loader, reload_weights
 from rlzoo.engines.vllm.options import describe_speculation
 
-# These calls must run before a vLLM worker reports usage statistics or builds its model. The worker
-# imports this module before both, so they run on import.
+# Usage statistics must be turned off before a vLLM worker reports them, and the model loader must
+# be registered before the worker builds its model. The worker imports this module earlier than
+# either, so both calls run on import.
 turn_off_usage_stats()
 if "vllm" in sys.modules:
     register_loader()
@@ -38,7 +39,7 @@ class SyncWorker:
     vllm_config: Any
     rlzoo_version = -1  # the policy version of the weights; -1 before the first load
     rlzoo_weights_id = ""  # the random id of the weight sync that sent the current weights
-    # The number of elements of the largest float32 parameter before sharding; -1 until measured.
+    # The size of the largest float32 parameter, in elements and before sharding; -1 until measured.
     rlzoo_largest_float32 = -1
 
     def rlzoo_load(self, path: str, version: int, weights_id: str = "") -> dict[str, Any]:
@@ -55,7 +56,10 @@ class SyncWorker:
         return self.rlzoo_identify(version, weights_id) | {"unset": unset}
 
     def rlzoo_identify(self, version: int, weights_id: str) -> dict[str, Any]:
-        """Stores the weights' version and id, by which a trainer recognizes its own weights."""
+        """Stores the version and id of the loaded weights.
+
+        A trainer uses them to check that the server still has the weights that it sent.
+        """
         self.rlzoo_version = version
         self.rlzoo_weights_id = weights_id
         for name in CHANGING_WEIGHTS - vars(self).keys():
@@ -64,7 +68,7 @@ class SyncWorker:
         return self.rlzoo_describe()
 
     def rlzoo_unlabel(self, change: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Calls `change`, which modifies the weights, after clearing the id of the weight sync."""
+        """Clears the id of the current weights, then calls `change`, which modifies them."""
         self.rlzoo_weights_id = ""
         return change(*args, **kwargs)
 

@@ -13,7 +13,10 @@ from torch.nn.functional import embedding_bag
 
 
 def has_transposed_layout(key: Tensor, value: Tensor) -> bool:
-    """Returns whether [R, groups, S, dim] keys and values are views of a `TransposedKVLayer`."""
+    """Returns whether keys and values have the memory layout of a `TransposedKVLayer`.
+
+    Both have the shape [R, groups, S, dim].
+    """
     groups = key.shape[1]
     capacity = key.stride(3)
     key_size = capacity * key.shape[3]
@@ -65,7 +68,8 @@ def weighted_sums(weights: Tensor, tables: Tensor) -> Tensor:
     )
 
 
-# Memoizes two results, one for the keys and one for the values, which all layers share.
+# The cache holds two results: the indices for the keys and the indices for the values. All layers
+# reuse them.
 @lru_cache(maxsize=2)
 def bags(tables: int, sums: int, terms: int, table_rows: int) -> tuple[Tensor, Tensor]:
     """Returns the indices and offsets with which `embedding_bag` computes the weighted sums.

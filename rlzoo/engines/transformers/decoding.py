@@ -43,10 +43,11 @@ log = logging.getLogger(__name__)
 
 # The name under which `attention` is registered as a transformers `attn_implementation`.
 ATTENTION = "rlzoo_decoding"
-# `attention` gives the same results as these implementations, so it may replace them.
+# rlzoo's `attention` function may replace these attention implementations, since it gives the same
+# results.
 REPLACED_ATTENTIONS = ("sdpa", PACKED, SHARED_PROMPTS)
-# Rows that share one attention call (a `RowBlock`) differ in length by at most 1/8 of the batch's
-# padded length.
+# The batch's rows are grouped by length, with one attention call per group (a `RowBlock`). Lengths
+# within a group may differ by 1/8 of the batch's padded length.
 BLOCK_SHARE = 8
 # Rows that share one attention call may always differ in length by this many tokens, however short
 # the batch's sequences are.
@@ -56,7 +57,10 @@ CACHE_ARGUMENTS = ("cache", "cache_params")
 
 
 class RowBlock(NamedTuple):
-    """A range of neighbouring rows that have only padding in the columns before `start`."""
+    """Consecutive batch rows that share one attention call.
+
+    In all of these rows, the columns before `start` hold only padding.
+    """
 
     first: int
     last: int  # the index after the block's last row
@@ -179,8 +183,8 @@ class CachedDecoder:
     # Whether the `read` method can append tokens to a finished sequence, which is needed for the
     # next turn of a conversation.
     can_read = True
-    # [R] each row's next position id minus its length. Set only for prompts with images, which can
-    # make the two differ.
+    # [R] offsets to add to each row's length to get its next position id. They are set only for
+    # prompts with images, whose position ids may differ from the token count.
     shifts: Tensor | None = None
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
@@ -437,7 +441,9 @@ def cast_buffers_if_needed(model: PreTrainedModel) -> None:
 
 
 def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
-    """Returns whether `CpuDecoder` is faster, and correct for the model in its current dtype.
+    """Returns whether to use `CpuDecoder` for this model.
+
+    That decoder must be faster, and must give correct results in the model's current dtype.
 
     It is incorrect for model families that compute with the cached keys outside of attention.
     """

@@ -69,9 +69,9 @@ log = logging.getLogger(__name__)
 
 # Once this fraction of the batch's rows has finished, new responses take their place.
 REFILL_SHARE = 1 / 8
-# When no response is queued, the batch takes up conversations' next turns once this fraction of its
-# rows has finished. It is higher than REFILL_SHARE, since processing the tools' replies costs a
-# forward pass.
+# In multi-turn generation with an empty queue, the next turns are started once this fraction of the
+# batch's rows has finished. The fraction is higher than REFILL_SHARE, since processing the tools'
+# replies costs a forward pass.
 REPLY_SHARE = 1 / 4
 # When generation can be interrupted, the engine checks for new requests once per this many decoding
 # steps. Adding rows costs a forward pass and a copy of the cache, which take about as long as two
@@ -79,11 +79,11 @@ REPLY_SHARE = 1 / 4
 POLL_STEPS = 8
 # At most this many float32 logits (256 MiB) are computed at once.
 MAX_LOGITS = 2**26
-# On a CPU, sampling handles this many logits at once, so that they stay in the processor's cache
-# over several passes.
+# On a CPU, sampling processes at most this many logits at once. They then stay in the CPU cache
+# while it makes several passes over them.
 MAX_SAMPLED_LOGITS = {"cpu": 2**22}
-# A sampled token counts as a near tie if shifting the probabilities by this much could have
-# selected another token.
+# A sampled token counts as a "near tie" if an error of this size in the probabilities could have
+# changed which token was sampled.
 NEAR_TIE = 1e-5
 # To sample a token, probabilities are first summed over blocks of this many vocabulary entries.
 CDF_BLOCK = 512
@@ -93,8 +93,11 @@ class PendingResponse(NamedTuple):
     request: int
     number: int  # the index of this response among the request's responses
     seed: int
-    max_tokens: int | None  # None means the limit that applies to all requests.
-    start: int = 0  # how many of the seed's random numbers earlier tokens have already used
+    # The token limit of this response. None uses the default limit of all requests.
+    max_tokens: int | None
+    # The position at which to resume the seed's sequence of random numbers. Earlier tokens have
+    # used the numbers before it.
+    start: int = 0
     stop: StopStrings | None = None
 
 
@@ -109,7 +112,7 @@ class Rows:
         limit = self.limit
         device = self.stop_ids.device
         self.pending: list[PendingResponse] = []
-        # The stop string search of each response that has stop strings.
+        # Maps each response that has stop strings to the state of its search for them.
         self.searches: dict[PendingResponse, StopSearch] = {}
         # [R, limit] uniform random numbers, one for each token to be sampled.
         self.noise = torch.zeros(0, limit, dtype=torch.float64, device=device)
@@ -121,13 +124,16 @@ class Rows:
         self.num_active = 0
 
     def active_rows(self) -> Tensor:
-        """Returns the indices of the A rows that have not finished, [A]."""
+        """Returns the indices of the unfinished rows, with shape [A]."""
         if self.num_active == len(self.active):
             return torch.arange(self.num_active, device=self.active.device)
         return self.active.nonzero()[:, 0]
 
     def replace(self, remaining: Tensor, new: Sequence[PendingResponse]) -> Tensor:
-        """Keeps only the `remaining` rows and appends `new` ones; returns the new indices."""
+        """Drops all rows except `remaining`, and appends a row for each `new` response.
+
+        Returns the indices of the appended rows.
+        """
         self.pending = [*(self.pending[row] for row in remaining.tolist()), *new]
         self.searches = {
             response: self.searches.get(response) or StopSearch(response.stop)
@@ -150,7 +156,7 @@ class Rows:
     def add(
         self, rows: Tensor, token: Tensor, logprob: Tensor, near_tie: Tensor
     ) -> list[tuple[PendingResponse, Response]]:
-        """Appends one token to each of `rows`, and returns the responses that this finishes."""
+        """Appends one token to each given row, and returns the responses that have ended."""
         positions = self.lengths[rows]
         self.tokens[rows, positions] = token
         self.logprobs[rows, positions] = logprob
@@ -169,7 +175,7 @@ class Rows:
         return self._responses(rows, self.active[rows]) if len(rows) else []
 
     def stops(self, rows: Tensor, token: Tensor) -> Tensor:
-        """Returns for each of `rows` whether its new token ends the response, [A] bool."""
+        """Returns a bool mask, [A], of the given rows whose new token ends the response."""
         is_end_token = torch.isin(token, self.stop_ids)
         if not self.searches:
             return is_end_token
@@ -180,7 +186,7 @@ class Rows:
         return is_end_token | torch.tensor(completes, dtype=torch.bool, device=token.device)
 
     def _responses(self, rows: Tensor, truncated: Tensor) -> list[tuple[PendingResponse, Response]]:
-        """Builds the `Response` of each of `rows`.
+        """Builds a `Response` from each of the given batch rows.
 
         All rows are copied to the CPU together, because each copy waits for the GPU.
         """
@@ -199,7 +205,7 @@ class Rows:
 def pending_responses(
     requests: Sequence[Request], params: SamplingParams, start: int = 0
 ) -> list[PendingResponse]:
-    """Lists the responses to `requests[start:]` in the order in which they will be generated."""
+    """Lists the responses to generate for `requests[start:]`, in generation order."""
     pending = []
     for i, k in longest_first(requests[start:]):
         request = requests[start + i]
@@ -235,7 +241,10 @@ class Backlog:
         self.is_in_callback = False
 
     def restart(self) -> deque[PendingResponse]:
-        """Returns a new queue of all unfinished responses, to generate them from the start."""
+        """Queues all unfinished responses again, to be generated from their first token.
+
+        Returns the new queue.
+        """
         self.most_unfinished = len(self.unfinished)
         return deque(self.unfinished)
 
@@ -320,8 +329,8 @@ class TransformersEngine(BaseEngine):
         self.tower: object = None
         self.has_model = False
         self.has_float32_head = False
-        # For a 4-bit policy, the model is built at the first weight sync, when it is known whether
-        # the trainer's weights can be shared.
+        # For a 4-bit policy, building the model is deferred to the first weight sync. Only then is
+        # it known whether the engine can share the trainer's weights.
         if isinstance(self.model_factory, DequantizedFactory):
             dtype = self.weight_dtype or self.model_factory.keywords.get("dtype", "float32")
             self.dtype = str(dtype).removeprefix("torch.")
@@ -337,8 +346,9 @@ class TransformersEngine(BaseEngine):
             share_weights(self.model, self.shared_policy, self.device, self.weight_dtype)
         if has_states(self.model.config):
             suggest_kernels(self.model)
-            # The optional GPU kernels for recurrent layers round even in float32. If any is
-            # installed, the weights are cast before the decoder is tested.
+            # The optional GPU kernels for recurrent layers lose precision even in float32. If any
+            # is installed, the weights are cast to the engine's dtype before `choose_decoder` tests
+            # the decoder.
             if any(optional_kernels(self.model).values()):
                 self._round_weights()
         # The decoder is tested before the weights are cast, since the test is strictest in float32.
@@ -499,8 +509,8 @@ class TransformersEngine(BaseEngine):
             if is_refill or is_poll:
                 turns = backlog.take_follow_ups("all" if is_refill else "no")
             if is_refill or turns:
-                # For conversations that continue: maps the batch row of the finished turn to the
-                # pending response of the next turn.
+                # For conversations that continue from their KV cache. The key is the batch row of
+                # the finished turn, and the value is the pending response of the next turn.
                 resumed: dict[int, PendingResponse] = {}
                 if turns:
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
@@ -576,7 +586,7 @@ class PromptCache:
     requests: Sequence[Request]  # all requests of one call of `generate`
     new_decoder: Callable[[], CachedDecoder]  # makes a decoder without rows
     reduction: int = 1  # The token budget of a prefill pass is divided by this factor.
-    # The one prefilled prompt that is kept, because more of its responses are still in the queue.
+    # The last prefilled prompt. It is kept only if more responses to it are still in the queue.
     last: PrefilledPrompts | None = None
 
     def resume(
@@ -673,8 +683,8 @@ def sample_tokens(
     cdf = masses.cumsum(-1)  # [R, blocks]
     target = noise[:, None] * cdf[:, -1:]
     block = first_above(cdf, target)
-    # Where the random draw falls within the chosen block of the vocabulary, as a fraction of that
-    # block's probability.
+    # The vocabulary is split into blocks, and the random number has selected one. This is the
+    # number's relative position within that block's probability mass, from 0 to 1.
     share = 1 - (cdf.gather(1, block) - target) / masses.gather(1, block)
     tokens = block * CDF_BLOCK + torch.arange(CDF_BLOCK, device=logits.device)  # [R, CDF_BLOCK]
     block_probs = probs.gather(1, tokens.clamp(max=size - 1)).double() * (tokens < size)

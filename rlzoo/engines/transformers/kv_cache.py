@@ -17,8 +17,8 @@ class RowSelection(NamedTuple):
 
     rows: Tensor  # the indices of the rows, which may repeat
     columns: int  # the number of columns that the longest selected row uses
-    # The column after each row's last token. None means that all rows end at the cache's last used
-    # column.
+    # For each row, the index of the column after its last token. None means that all rows end at
+    # the cache's last used column.
     ends: Tensor | None
 
 

@@ -35,7 +35,8 @@ class AdaptedLinear(nn.Module):
         super().__init__()
         self.bias: Tensor | None = None
         self.state: Any = None  # the `quant_state` of the weight
-        self.adapter: tuple[Tensor, Tensor] | None = None  # LoRA's A, and B times the LoRA scale
+        # The LoRA matrices A and B, with B already multiplied by the LoRA scale.
+        self.adapter: tuple[Tensor, Tensor] | None = None
 
     def forward(self, x: Tensor) -> Tensor:
         output = quantized_linear(x, self.weight, self.state, self.bias)
@@ -46,7 +47,7 @@ class AdaptedLinear(nn.Module):
 
 
 def empty_copy(policy: PreTrainedModel) -> PreTrainedModel:
-    """Builds a copy of the policy's modules without weights, which `share_weights` fills."""
+    """Builds a copy of the policy without weights; `share_weights` adds them later."""
     with torch.device("meta"):
         model: PreTrainedModel = model_class(policy)._from_config(
             plain_config(policy), dtype=weight_dtype(policy)
@@ -61,7 +62,9 @@ def empty_copy(policy: PreTrainedModel) -> PreTrainedModel:
 def share_weights(
     model: PreTrainedModel, policy: PreTrainedModel, device: torch.device, dtype: torch.dtype | None
 ) -> None:
-    """Gives a model from `empty_copy` the policy's frozen weights and copies of its adapters.
+    """Shares the policy's frozen weights with `model`, and copies its LoRA adapters.
+
+    `model` must come from `empty_copy`.
 
     Args:
         dtype: the dtype for the parameters that are not in 4 bits; None keeps their own.

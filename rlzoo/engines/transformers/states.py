@@ -31,7 +31,8 @@ class Kernels(NamedTuple):
 
     package: str  # the name under which pip installs the package
     module: str
-    # The package replaces the functions of transformers whose names contain one of these words.
+    # Identifies the functions of transformers that the package replaces: their names contain one of
+    # these words.
     words: tuple[str, ...]
 
 
@@ -40,7 +41,8 @@ KERNELS = (
     Kernels("mamba-ssm", "mamba_ssm", ("selective_state_update",)),
     Kernels("causal-conv1d", "causal_conv1d", ("causal_conv1d",)),
 )
-# For each kind of layer, the attributes whose product is the size of its recurrent state.
+# Each tuple names the size attributes of one kind of recurrent layer. The product of their values
+# is the size of the layer's state.
 STATE_SHAPES = (
     ("num_v_heads", "head_k_dim", "head_v_dim"),  # Gated DeltaNet
     ("intermediate_size", "ssm_state_size"),  # Mamba
@@ -108,7 +110,7 @@ def with_room(layer: Any) -> Any:
 
 
 def join_states(layer: LinearAttentionLayer, parts: Sequence[tuple[Any, Tensor]]) -> None:
-    """Replaces a layer's states with selected rows from the states of several layers.
+    """Concatenates selected rows of several layers' states, and stores them in `layer`.
 
     The first of these layers may be `layer` itself.
     """

@@ -29,8 +29,8 @@ def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, A
     }
     if images:
         return arguments | {"limit_mm_per_prompt": IMAGES_ALONE}
-    # For text, vLLM takes and returns token ids, so it runs without a tokenizer. It must then skip
-    # a multimodal model's processor too, which would need a tokenizer.
+    # For text-only prompts, vLLM takes and returns token ids, so it runs without a tokenizer. A
+    # multimodal model's processor would need the tokenizer, so it is skipped too.
     return arguments | {"skip_tokenizer_init": True, "language_model_only": True}
 
 
@@ -121,13 +121,15 @@ def uneven_part(config: PretrainedConfig, size: int) -> str | None:
         text = text.per_layer_config[0]
     counts = {name: value for name, value in text.to_dict().items() if isinstance(value, int)}
     key_heads = counts.get("num_key_value_heads") or size
-    # There may be more GPUs than key-value heads, if each head is replicated on equally many GPUs.
+    # More GPUs than key-value heads are allowed, as long as the number of GPUs is a multiple of the
+    # number of heads. The heads are then replicated.
     if key_heads % size and size % key_heads:
         return f"{key_heads} heads of keys and values"
     vocabulary = counts.get("vocab_size", 0)
     if VOCABULARY_PADDING * math.ceil(vocabulary / VOCABULARY_PADDING) % size:
         return f"vocabulary of {vocabulary} tokens"
-    # A mixture-of-experts model may have no MLP of width `intermediate_size`, so it is not checked.
+    # The MLP width is not checked for mixture-of-experts models, which may have no MLP of width
+    # `intermediate_size`.
     has_experts = any(count for name, count in counts.items() if "expert" in name)
     width = counts.get("intermediate_size", 0)
     return f"MLP of width {width}" if width % size and not has_experts else None

@@ -56,7 +56,7 @@ IMAGES_ALONE = {"video": 0, "audio": 0}
 
 @checked
 class VLLMBase(BaseEngine):
-    """The base class of both vLLM engines, which describes the model that vLLM runs.
+    """The base class of both vLLM engines. It holds the description of the model to run.
 
     Args:
         path: model directory or hub name; only its configuration is read.
@@ -125,7 +125,7 @@ class VLLMBase(BaseEngine):
         return to_hub_layout(self.empty_model, checked_weights(named_tensors, self.shapes))
 
     def warn_of_unset(self, names: Sequence[str]) -> None:
-        """Warns once about vLLM's parameters that get no value in a weight sync.
+        """Warns once if a weight sync leaves some of vLLM's parameters without a value.
 
         Such parameters do not necessarily change the model's output. So the comparison of log-probs
         decides whether the run continues.
@@ -175,7 +175,7 @@ def check_temperature(temperature: float) -> None:
 
 
 class StreamedResponse:
-    """Collects the parts of a response until vLLM or a stop string ends it.
+    """Collects a response's streamed tokens until vLLM or a stop string ends it.
 
     Attributes:
         finish_reason: vLLM's finish reason, or "stop" after a stop string. It is None until the
@@ -207,7 +207,8 @@ def make_response(
         token_ids=torch.tensor(token_ids),
         logprobs=torch.tensor(logprobs, dtype=torch.float32),
         truncated=finish_reason == "length",
-        # Near ties are counted only for sampling by inverse CDF, which vLLM does not use.
+        # A near tie is a sampled token that a tiny numerical error could have changed. Near ties
+        # are counted only in inverse CDF sampling, which vLLM does not use.
         near_ties=0,
     )
 
@@ -247,7 +248,8 @@ class LogFile(logging.FileHandler):
     """
 
     def emit(self, record: logging.LogRecord) -> None:
-        # A handler that Hydra has closed reopens its file, whose folder may be gone by then.
+        # If Hydra has closed this handler, `emit` reopens the log file. The file's folder may have
+        # been removed by then.
         with suppress(FileNotFoundError):
             super().emit(record)
 

@@ -7,14 +7,14 @@ from typing import Any
 
 from rlzoo.utils.private_names import require_private
 
-# The name of the method of vLLM's CompilationConfig that refuses batches too large for the KV
+# This method of vLLM's CompilationConfig raises an error if the batch size is too large for the KV
 # cache.
 CHECK = "resolve_cudagraph_mode_and_sizes"
 # This field of CompilationConfig exists in vLLM 0.36, but not in 0.32.
 DECODE_SIZES = "decode_cudagraph_capture_request_sizes"
 # During multi-turn episodes, vLLM starts a new response only if this fraction of its KV cache stays
-# free, so that earlier turns stay cached. In `rlzoo bench episode_cache`, vLLM computes each token
-# 1.5 times with this value, and 2.1 times with half of it.
+# free, so that earlier turns stay cached. Measured with `rlzoo bench episode_cache`: vLLM computes
+# each token 1.5 times on average at 0.2, and 2.1 times at 0.1.
 EPISODE_WATERMARK = 0.2
 
 
@@ -38,7 +38,7 @@ def room_for_prefixes(llm: Any) -> Iterator[None]:
 
 @contextmanager
 def batches_within_cache(on_limit: Callable[[int], None]) -> Iterator[None]:
-    """Lets a starting vLLM limit its CUDA graphs to the batch sizes that its cache can hold.
+    """Limits vLLM's CUDA graphs, at startup, to batch sizes that fit in its KV cache.
 
     This context is used only if the user has not set `max_num_seqs`.
 

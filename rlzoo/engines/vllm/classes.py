@@ -71,8 +71,8 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
         else:
             delattr(kind, name)
     # The subclass gets its own copy of `forward`, because vLLM swaps that function's code for
-    # compiled code during each pass. A shared function would affect a model of the original class
-    # that runs in another thread.
+    # compiled code during each pass. Without the copy, the swap would also affect models of the
+    # original class that run in other threads.
     forward = changes.get("forward", inspect.getattr_static(kind, "forward"))
     changes["forward"] = copy_function(forward)
     # The subclass keeps the name and module, by which transformers looks up some model properties.
@@ -80,7 +80,10 @@ def move_changes_to_subclass(kind: type, original: ClassState) -> type:
 
 
 def copy_function(function: FunctionType) -> FunctionType:
-    """Copies a function but keeps its code object, by which vLLM recognizes what it compiles."""
+    """Copies a function, keeping the same code object.
+
+    vLLM uses the code object to recognize the function that it compiles.
+    """
     copy = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
     copy.__defaults__ = function.__defaults__
     copy.__kwdefaults__ = function.__kwdefaults__
@@ -97,14 +100,14 @@ def replace_classes(model: nn.Module, subclasses: dict[type, type]) -> None:
 
 @contextmanager
 def unchanged_config_classes() -> Iterator[None]:
-    """Restores the config class that transformers uses for each model type, on exit."""
+    """Restores transformers' mapping of model types to config classes when the context ends."""
     registered = CONFIG_MAPPING._extra_content
     original = dict(registered)
     try:
         yield
     finally:
         for kind in registered.values():
-            # vLLM has changed the `model_type` of this class of transformers, so it is reset.
+            # vLLM has changed the `model_type` of this transformers config class, so reset it.
             if kind.__module__.startswith("transformers."):
                 kind.model_type = config_class_to_model_type(kind.__name__) or kind.model_type
         registered.clear()

@@ -54,7 +54,8 @@ def ignoring_leftovers() -> Iterator[None]:
     """
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
-    # Either there was no earlier engine, or it still has pools and so is still running.
+    # No workaround is needed if there was no earlier engine. The same holds if the earlier engine
+    # still owns memory pools, which means that it is still running.
     if allocator is None or allocator.allocator_and_pools:
         yield
         return
@@ -73,7 +74,7 @@ def undoing_failure() -> Iterator[None]:
     """
     from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
-    # Cleaning up is safe only without another engine, since shutting down a worker also releases
+    # Cleaning up is safe only if no other engine exists, since shutting down a worker also releases
     # the memory pools of other engines.
     is_alone = not LAYERWISE_INFO
     try:
@@ -99,7 +100,7 @@ def workers_in(error: BaseException) -> set[Any]:
 
 
 def has_alibi(worker: Any) -> bool:
-    """Returns whether a worker's attention has ALiBi slopes, which no weight sync restores."""
+    """Returns whether a worker's model uses ALiBi; weight syncs do not restore its slopes."""
     backends = (getattr(module, "impl", None) for module in worker.get_model().modules())
     return any(getattr(backend, "alibi_slopes", None) is not None for backend in backends)
 

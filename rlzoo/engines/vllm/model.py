@@ -13,16 +13,17 @@ from torch import Tensor, nn
 
 from rlzoo.engines.vllm.classes import private_model_classes, replace_classes
 
-# In this attribute, a model stores the `sample_values` of its dummy weights.
+# The name of the model attribute that stores a few values of each dummy weight; see
+# `sample_values`.
 DUMMY_SAMPLES = "rlzoo_dummy_samples"
-# In this attribute, a model caches the result of `unset_parameters`.
+# The name of the model attribute that caches the result of `unset_parameters`.
 UNSET = "rlzoo_unset_parameters"
 # To detect whether a weight sync has overwritten a parameter, about this many of its values are
 # compared with their initial dummy values.
 SAMPLE_SIZE = 8
-# The parameter names of the attention sinks in gpt-oss and MiMo. These models load them without a
-# `weight_loader`, so they must not be replaced with placeholders during a reload, as the other
-# parameters are.
+# The parameter names of the attention sinks in gpt-oss and MiMo. A reload replaces other parameters
+# with placeholders. The sinks must be exempt, because these models load them without a
+# `weight_loader`.
 COPIED_DIRECTLY = ("sinks", "attention_sink_bias")
 
 
@@ -76,7 +77,7 @@ def name_weight_loaders(model: nn.Module) -> None:
 
 
 def sample_values(model: nn.Module) -> dict[str, Tensor]:
-    """Copies to the CPU a few values of each parameter that vLLM fills with random numbers."""
+    """Copies a few values of each randomly initialized (dummy) parameter to the CPU."""
     samples = {}
     for name, parameter in model.named_parameters():
         is_random = parameter.is_floating_point() and not hasattr(parameter, "dummy_weight_value")

@@ -128,7 +128,9 @@ def without_none(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def sampling_problem(config: Mapping[str, Any], on_gpu: bool) -> str | None:
-    """Returns why this speculative decoding might not sample from the policy, and the fix.
+    """Checks whether a speculative decoding config could change the sampling distribution.
+
+    Returns a message that describes the problem and how to fix it.
 
     The result is None if no problem is known.
     """

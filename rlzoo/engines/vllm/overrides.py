@@ -25,8 +25,9 @@ def shorter_window(config: PretrainedConfig) -> Settings:
     return {"sliding_window": config.sliding_window and config.sliding_window - 1}
 
 
-# Config overrides that make vLLM compute the same as transformers, by text model type. transformers
-# hard-codes most of these values, so only a config.json from the hub contains them.
+# Config overrides that make vLLM's outputs match those of transformers, keyed by the `model_type`
+# of the text model. Most of these values are hard-coded in transformers, so they appear only in a
+# config.json from the hub.
 SETTINGS: dict[str, Callable[[PretrainedConfig], Settings]] = {
     "cohere2": shorter_window,
     "cohere2_moe": shorter_window,
@@ -85,7 +86,7 @@ def yarn_context(config: PretrainedConfig) -> Settings:
 
 def architectures(config: PretrainedConfig, model: PreTrainedModel) -> list[str]:
     """Returns the architecture names by which vLLM finds its class for the trainer's model."""
-    # For Qwen3.5 and other models that take images, the trainer may load only the text model.
+    # True if the trainer has loaded only the text model of a multimodal model, such as Qwen3.5.
     is_part = not isinstance(model.config, type(config))
     names = [type(model).__name__] if is_part or not config.architectures else config.architectures
     return [HUB_NAMES.get(name, name) for name in names]

@@ -46,7 +46,7 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# The run decides these sampling parameters, so an agent's requests cannot change them.
+# These sampling parameters come from the run's config; an agent's requests cannot change them.
 SAMPLING = ("temperature", "top_p", "top_k", "seed")
 
 
@@ -100,12 +100,12 @@ class Agent:
         # The event loop of an `async def` agent, while the agent runs.
         self.loop: AgentLoop | None = None
         self.num_replaced_loops = 0
-        # The episodes of each rollout step in progress, the oldest step first.
+        # The running and queued episodes, grouped by rollout step, with the oldest step first.
         self.open_episodes: list[AgentEpisodes] = []
         self._warn_once = WarnOnce(log)
         self.has_logged_prompt = False
-        # The episodes of the current failure streak: consecutive `check_episodes` calls in which
-        # every episode failed.
+        # The most recent episodes of the current failure streak. The streak lasts as long as every
+        # episode passed to `check_episodes` has failed.
         self.failed_in_a_row: list[Episode | None] = []
         self.has_had_result = False  # whether any episode has ended without an error or a limit
 
@@ -114,7 +114,8 @@ class Agent:
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
     ) -> None:
-        # The empty list keeps tools that the data lists out of the prompts.
+        # Set an empty tool list, so that any tools listed in the dataset are left out of the
+        # prompts.
         template.add_tools([])
         renderer = Renderer(template, tokenizer, stop_ids, self.describe, self.describe_format)
         self.renderers.append(renderer)
@@ -150,8 +151,9 @@ class Agent:
         """Raises a UserError if too many episodes failed; warns once about other problems."""
         ended = [episode for episode in episodes if episode is not None]
         self._check_results(ended)
-        # While every episode fails, count the failures of consecutive steps together. Otherwise a
-        # small step could never reach the MIN_FAILURES that stop the run.
+        # As long as every episode fails, failures are added up over consecutive steps. Otherwise a
+        # run with few episodes per step could never reach MIN_FAILURES, the count needed to stop
+        # it.
         have_all_failed = all(episode.failed for episode in ended)
         self.failed_in_a_row = [*self.failed_in_a_row, *ended] if have_all_failed else []
         check_failures(self.failed_in_a_row or episodes, self.max_failures)
@@ -208,7 +210,7 @@ class Agent:
         self.num_replaced_loops += 1
 
     def blocking_key(self) -> object:
-        """Returns the API key of the episode that is blocking the event loop, or None."""
+        """Returns the API key of the episode whose code blocks the event loop, or None."""
         owner = None if self.loop is None else self.loop.blocking_owner()
         return None if owner is None else owner.api_key
 
@@ -283,7 +285,7 @@ class Agent:
             self._warn_once(message, kind=subject)
 
     def _renderer(self, prompt: Prompt) -> Renderer:
-        """Returns the renderer whose template produced the tokens of this prompt."""
+        """Returns the renderer for the prompt template that was used to tokenize `prompt`."""
         first, *others = self.renderers
         if others and not first.has_made(prompt):
             return next((each for each in others if each.has_made(prompt)), first)

@@ -14,8 +14,8 @@ MODEL = "policy"
 CONTEXT_EXCEEDED = "context_length_exceeded"  # OpenAI's error code for a prompt that is too long
 # Maps OpenAI's role names to those that chat templates use.
 ROLES = {"developer": "system"}
-# The parameters in WITHOUT_EFFECT never change a reply, and those in NEUTRAL_VALUES do not change
-# it if they have the listed value. Neither kind causes a warning.
+# An agent may send these request parameters without a warning, since they never change a reply. The
+# same holds for a parameter in NEUTRAL_VALUES, if it has the value listed there.
 WITHOUT_EFFECT = (
     *("model", "user", "metadata", "store", "service_tier", "safety_identifier"),
     *("prompt_cache_key", "prompt_cache_retention"),
@@ -43,7 +43,10 @@ class HttpReply(NamedTuple):
 
 
 class ApiError(Exception):
-    """The refusal of an agent's request. The client raises its own error for the HTTP status."""
+    """An error that rejects an agent's request with an HTTP status.
+
+    The agent's client turns that status into its own exception.
+    """
 
     def __init__(
         self,

@@ -21,7 +21,8 @@ from rlzoo.environments.agents.outcomes import NotAwaited
 # Imports the HTTP library that the installed version of openai uses: httpx or httpx2.
 httpx = import_module(openai.DefaultHttpxClient.__mro__[1].__module__.partition(".")[0])
 
-# The coroutines that `set_reward` has returned in the current episode, which must all be awaited.
+# Tracks the coroutines returned by `set_reward` in the current episode, to check that the agent
+# awaits them all.
 _reward_calls: ContextVar[list[Coroutine[Any, Any, Any]]] = ContextVar("rlzoo_reward_calls")
 
 
@@ -46,8 +47,8 @@ async def make_async_client(endpoint: Endpoint, key: str) -> Any:
 
     http_client = httpx.AsyncClient(transport=httpx.MockTransport(send))
     client = openai.AsyncOpenAI(base_url=endpoint.base_url, api_key=key, http_client=http_client)
-    # Send a warm-up request. A client's first request is delayed by a detour through a thread, so
-    # the agent's requests could otherwise arrive out of order.
+    # Send a warm-up request. The client's first request is slower, because part of it runs in a
+    # separate thread. Without the warm-up, the agent's requests could arrive out of order.
     await client.models.list()
     return client
 

@@ -51,17 +51,18 @@ class Completion:
     request: ChatRequest
     chat: Chat | None  # the rendered messages; None once the request is answered
     prompt_ids: tuple[int, ...]
-    # Requests that continue each other form one token sequence. This is the length of that
-    # sequence's first prompt.
+    # The prompt length of the first request in this chain. A chain consists of requests that each
+    # extend the previous one, and so form one token sequence.
     first_prompt_tokens: int
-    # The turn number if the episode so far has only the data row's prompt, answers and tool
-    # results. Otherwise None; see `AgentEpisode._turn`.
+    # The turn number, if this request is part of an ordinary tool conversation: the dataset prompt,
+    # followed only by answers and tool results. Otherwise None; see `AgentEpisode._turn`.
     turn: int | None
     stop: StopStrings | None
     max_tokens: int
-    # The request's place in the order of its episode. Concurrent requests have the same position.
+    # The position of this request among the episode's requests. Concurrent requests have the same
+    # position.
     position: int
-    # The messages that this request adds to the conversation that the policy has seen so far.
+    # The messages of this request that the policy has not seen earlier in the conversation.
     new_messages: list[dict[str, Any]]
     # One future for each time that the client has sent this request, including retries.
     waiting: list[Future[HttpReply]]
@@ -85,7 +86,7 @@ class OwnAnswer(NamedTuple):
 
     @property
     def priority(self) -> tuple[int, str, int]:
-        """The sort key for choosing among identical answers when a request reuses their tokens.
+        """A sort key that decides which of several identical answers has its tokens reused.
 
         The answer to the latest request wins, regardless of the order in which the engine finished
         them.
@@ -99,7 +100,9 @@ class Sampling(NamedTuple):
     request: Request
     completion: Completion
     choice: int
-    after: PolicyCall | None  # the earlier call whose tokens this call continues, if any
+    # If this request extends an earlier call of the policy and reuses its tokens, that call.
+    # Otherwise None.
+    after: PolicyCall | None
 
 
 @dataclass(eq=False)
@@ -107,7 +110,8 @@ class AgentEpisode:
     """Answers the requests of one agent episode. It is used only from the engine's thread."""
 
     record: EpisodeRecord
-    request: Request  # the request that the engine would get for this prompt without an agent
+    # The engine request for the dataset prompt, as it would be sent without an agent.
+    request: Request
     seed: int
     params: SamplingParams
     limits: Limits
@@ -122,8 +126,8 @@ class AgentEpisode:
         self.num_calls = 0
         self.num_unanswered = 0
         self.num_positions = 0
-        # The number of turns so far in the plain conversation: the data row's prompt, followed only
-        # by answers and tool results; see `_turn`.
+        # Counts the turns of an ordinary tool conversation: the dataset prompt, followed only by
+        # answers and tool results. See `_turn`.
         self.num_turns = 0
         self.sampled_tokens = 0
         # the errors of the requests that were refused since the last accepted one
@@ -149,8 +153,8 @@ class AgentEpisode:
 
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
-        # Restart the agent's timer at the actual time, not at the earlier `now`. In between, the
-        # agent was only waiting for the engine's thread.
+        # Restart the agent's timer from the current time, not from the older timestamp `now`. Since
+        # `now`, the agent has only been waiting for the engine's thread.
         self.running_since = time.monotonic()
 
     def restart(self) -> None:
@@ -255,7 +259,7 @@ class AgentEpisode:
             raise LimitReached("max_tokens", self.limits.max_tokens)
 
     def _encode(self, chat: Chat) -> tuple[tuple[int, ...], OwnAnswer | None, int]:
-        """Encodes a chat, reusing the sampled tokens of the policy's latest answer in it.
+        """Tokenizes a chat, reusing the sampled tokens of the policy's latest answer.
 
         Returns the tokens, the answer whose tokens were reused (or None), and the number of
         messages up to and including the policy's latest answer.
@@ -392,8 +396,8 @@ class AgentEpisode:
                 record.messages.append(completion.answers[choice].choice.message)
         if completions and record.calls[-1].response.truncated:
             last = completions[-1]
-            # The episode does not count as truncated if the agent's own `max_tokens` cut the answer
-            # off.
+            # Hitting a `max_tokens` that the agent set in its own request does not mark the episode
+            # as truncated.
             record.truncated |= last.max_tokens != last.request.token_limit
 
 

@@ -28,14 +28,15 @@ from rlzoo.utils.ranks import rank_status
 
 Key = tuple[int, int]  # identifies a response: (request index, response index)
 
-# An engine whose batches are reproducible waits for every agent's next request. It gives up after
-# this many seconds without any event, since an agent may hang or wait for another agent's lock.
+# To keep its batches reproducible, an engine may wait until every agent has sent its next request.
+# It stops waiting after this many seconds without activity, since an agent may hang or wait for
+# another agent's lock.
 PATIENCE_SECONDS = 2.0
 # The time between two checks for episodes that have exceeded their time limit.
 CHECK_SECONDS = 0.1
 
-# This lock guards what the episodes of several rollout steps share: the `max_episodes` limit, the
-# endpoint and the event loop.
+# Guards the state that is shared between rollout steps: the `max_episodes` limit, the HTTP endpoint
+# and the event loop.
 SHARED = threading.RLock()
 
 
@@ -77,7 +78,9 @@ class Running:
 
 
 class AgentEpisodes:
-    """Runs the agent episodes of one `Engine.generate` call, as its argument `follow_ups`.
+    """Runs the agent episodes of one `Engine.generate` call.
+
+    This object is passed to `generate` as `follow_ups`.
 
     Args:
         episodes: the episodes by (request index, response index), in order.
@@ -106,8 +109,8 @@ class AgentEpisodes:
         self.records: dict[Key, EpisodeRecord] = {k: each.record for k, each in episodes.items()}
         self.queued = deque(Running(*item) for item in episodes.items())
         self.running: dict[str, Running] = {}  # keyed by each episode's API key
-        # The running episodes for which the engine waits, until they send their next request or
-        # end.
+        # The episodes that the engine is waiting for. It waits until each has sent its next request
+        # or ended.
         self.awaited: set[Running] = set()
         self.events: SimpleQueue[Event] = SimpleQueue()
         # The agents' requests that have not been passed to the engine yet.
@@ -115,8 +118,8 @@ class AgentEpisodes:
         # The agents' requests that the engine is generating, keyed by (request index, response
         # index).
         self.in_engine: dict[Key, tuple[Running, Sampling]] = {}
-        # Maps each answer that a later request may still continue to its (request index, response
-        # index) in the engine.
+        # The answers that a later request may still continue. Each maps to its (request index,
+        # response index) in the engine.
         self.continuable: dict[PolicyCall, Key] = {}
         self.num_requests = 0
         self.last_event = self.last_check = time.monotonic()
@@ -276,7 +279,7 @@ class AgentEpisodes:
             self.awaited.discard(running)
             self.last_event = time.monotonic()
 
-    # The start and end of an episode
+    # The following methods start and stop episodes.
 
     def _start_queued(self) -> None:
         while self.queued:
@@ -319,8 +322,9 @@ class AgentEpisodes:
         if now - self.last_check < CHECK_SECONDS or not self.events.empty():
             return
         self.last_check = now
-        # Report progress while an agent runs its own code, which has a time limit. Do not report it
-        # while all agents wait for the engine, since that wait has no limit and may be a hang.
+        # Tell the hang detection that this rank is making progress, as long as some agent runs its
+        # own code, which has a time limit. If all agents are waiting for the engine, report
+        # nothing: that wait has no limit and may be a hang.
         if any(not running.episode.num_unanswered for running in self.running.values()):
             rank_status.record_progress()
         with SHARED:
@@ -342,8 +346,8 @@ class AgentEpisodes:
             found = (step.running.get(str(blocking_key)) for step in self.runner.open_episodes)
             blocking = [running for running in found if running and running.ending is None]
             if blocking and blocking[0] not in overdue:
-                # Do not stop the episodes that are over their time limit, since another episode is
-                # blocking their event loop.
+                # The overdue episodes are not stopped yet, because the event loop is blocked by
+                # another episode that still has time left.
                 return
             overdue = blocking
         for running in overdue:

@@ -32,7 +32,10 @@ _owner: ContextVar[Owner | None] = ContextVar("rlzoo_episode", default=None)
 
 
 class IdleSelector(selectors.DefaultSelector):
-    """A selector that sets the events in `when_idle` once its loop has nothing left to run."""
+    """An asyncio selector that signals when its event loop has nothing left to run.
+
+    It signals by setting the events in `when_idle`.
+    """
 
     def __init__(self) -> None:
         super().__init__()

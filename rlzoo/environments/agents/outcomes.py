@@ -95,7 +95,9 @@ def add_final_answer(record: EpisodeRecord, text: str) -> None:
 
 
 def with_checked_value(ending: Ending) -> Ending:
-    """Returns the ending with a value that is None, a string or a float.
+    """Validates an agent's return value, and converts a numeric value to a float.
+
+    In the returned `Ending`, the value is None, a string or a float.
 
     NumPy and PyTorch scalars count as numbers. Any other value becomes an `InvalidResult` error.
     """
@@ -113,7 +115,9 @@ def with_checked_value(ending: Ending) -> Ending:
 
 
 def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
-    """Returns whether `value` looks like the policy's answer: an integer above 1 in `message`.
+    """Returns whether an agent's return value seems to be the policy's answer, not a reward.
+
+    That is the case if `value` is an integer above 1 that appears in `message`.
 
     Such a number is above the usual range of rewards.
     """

@@ -86,15 +86,15 @@ class Answer(NamedTuple):
     choice: Choice
     text: str  # the message's content, including any prefill and the stop string
     digest: bytes  # identifies the conversation that ends with this answer; see `Chat.digests`
-    # A hash of the prompt text plus the answer's thoughts. It shows whether a later request renders
-    # that history unchanged.
+    # A hash of the prompt text and the answer's reasoning. It is used to check that the chat
+    # template renders both unchanged in a later request.
     history: bytes
     history_length: int
     invalid_calls: int
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
-    """Returns a conversation's digest (hash), from its last message and the previous digest.
+    """Returns the hash of a conversation, given its last message and the hash of the rest.
 
     The digest ignores what frameworks tend to change: ids, JSON formatting, the spaces around an
     answer, and the form of its thoughts.
@@ -140,7 +140,7 @@ class Renderer:
         self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
 
     def has_made(self, prompt: Prompt) -> bool:
-        """Returns whether this renderer's template produced the tokens of a prompt."""
+        """Returns whether encoding `prompt` with this renderer's template gives its tokens."""
         try:
             (encoded,) = self.template.encode([prompt], self.tokenizer, ANY_LENGTH)
         except UserError:
@@ -174,7 +174,7 @@ class Renderer:
     def continuation(
         self, chat: Chat, index: int, answer: Answer, last_token: int
     ) -> list[int] | None:
-        """Tokenizes the messages that follow the policy's earlier answer, message `index`.
+        """Tokenizes the messages after message `index`, which is an answer of the policy.
 
         Returns:
             The tokens. The result is None if the template renders the earlier messages differently
@@ -188,8 +188,9 @@ class Renderer:
         before = self._for_template(chat.messages[: index + 1], chat)
         messages = self._for_template(chat.messages, chat)
         functions = called_functions(before[-1])
-        # Insert the string PROBE to find where the answer ends in the rendered text. It goes into
-        # the last tool call if there is one, since some templates drop the text next to a call.
+        # Insert a marker string (PROBE) to find where the answer ends in the rendered text. If the
+        # answer has tool calls, the marker goes into the last call, since some templates drop the
+        # text next to a call.
         if functions:
             functions[-1] = functions[-1] | {"arguments": {"end": PROBE}}
             marked = with_functions(before[-1], functions)
@@ -201,8 +202,8 @@ class Renderer:
         if not ends:
             return None
         start, end = min(ends)
-        # Give up if other text comes before the end token. That token then ends a later message,
-        # not this answer.
+        # Give up if there is text between the answer and the next end token. That end token then
+        # belongs to a later message.
         if rest[:start].strip() and not functions:
             return None
         if last_token in self.stop_ids:
@@ -264,7 +265,7 @@ class Renderer:
         calls = (call for message in messages for call in message.get("tool_calls", ()))
         names = {call["id"]: call["function"]["name"] for call in calls}
         written: list[Message] = []
-        # (name, text) of each result since the last other message
+        # The (tool name, text) of each result in the current run of consecutive tool messages.
         results: list[tuple[str, str]] = []
         for message in messages:
             if message["role"] != "tool":
@@ -276,8 +277,8 @@ class Renderer:
             if tool_format.native:
                 written.append(message | {"name": name, "content": text})
                 continue
-            # Consecutive tool results share one message. So drop the last message, which is written
-            # again with the new result.
+            # Consecutive tool results are merged into one message. Remove the message that holds
+            # the earlier results; it is rebuilt below with the new result added.
             if results:
                 written.pop()
             results.append((name, text))
@@ -335,7 +336,8 @@ def calling_message(text: str, calls: Sequence[Call], name: str) -> Message:
 def text_before_calls(text: str, tool_format: ToolFormat) -> str:
     """Returns an answer's thoughts and the text before its first tool call."""
     thoughts, tag, rest = text.partition(END_OF_THOUGHTS)
-    # If no call follows the </think> tag, the tag is inside a call and does not end any thoughts.
+    # If no tool call follows the </think> tag, the tag is inside a call's arguments and does not
+    # mark the end of the reasoning.
     if not tag or not tool_format.parse(rest):
         thoughts = tag = ""
         rest = text

@@ -1,4 +1,4 @@
-"""Tells the policy which reply a request demands: JSON that follows a schema, or a tool call.
+"""Describes a requested reply format to the policy: JSON with a schema, or a tool call.
 
 Other servers enforce the format by constrained decoding. The loss assumes unconstrained sampling,
 so here the policy reads the demand in its prompt and learns to meet it. A schema is shown as a
