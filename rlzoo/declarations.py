@@ -23,10 +23,10 @@ class Effect(Declaration, Enum):
     NOTHING = "nothing"
     # The setting changes only how long a run lasts, what it reports or how it uses the machine.
     EXECUTION = "execution"
-    # The setting chooses the prompts or the model weights. A resume checks that these are
-    # unchanged, and ignores the setting's own value.
+    # The setting chooses the prompts or the model weights. On resume, rlzoo compares the prompts or
+    # weights themselves, and ignores the setting's value.
     CONTENT = "content"
-    # The results stay the same up to rounding.
+    # Changing the setting affects the results only through rounding.
     ROUNDING = "rounding"
     # Changing the setting changes training from that point on.
     TRAINING = "training"

@@ -11,9 +11,9 @@ from rlzoo.data.templates import PromptSource
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-# For small data, a rollout step shrinks so that a pass over the data has about this many steps.
+# For a small data set, the rollout batch shrinks so that an epoch has about this many steps.
 STEPS = 8
-# Prompts are tokenized to measure their length only if the data has at most this many.
+# Prompt lengths are measured only if the training set has at most this many prompts.
 MAX_MEASURED = 2_048
 
 
@@ -23,8 +23,8 @@ class DataSize(NamedTuple):
     prompts: int  # the number of training prompts
     # The number of validation prompts; None if the data is too large to measure.
     validated: int | None = None
-    # The token count of the longest prompt within the limit; None if the data is too large to
-    # measure.
+    # The token count of the longest prompt that fits `max_prompt_tokens`; None if the data is too
+    # large to measure.
     longest: int | None = None
 
 
@@ -63,7 +63,8 @@ def measure_prompts(
     lengths = [len(prompt.token_ids) for prompt in encoded]
     allowed = [length for length in lengths if length <= max_prompt_tokens]
     num_prompts = sum(length <= max_prompt_tokens for length in lengths[: len(train)])
-    # No prompt fits. Encode again to raise the template's error, which says why they are so long.
+    # No training prompt fits the length limit. Encoding them again raises an error that says why
+    # they are so long.
     if not num_prompts:
         with naming_row(source):
             source.template.encode(train, tokenizer, max_prompt_tokens, "drop")
@@ -71,7 +72,9 @@ def measure_prompts(
 
 
 def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
-    """Returns the number of rollout steps that the sampler plans at once; None means an epoch.
+    """Returns how many rollout steps the sampler chooses prompts for at once.
+
+    None means a whole epoch.
 
     `sampler` may be an instance or a class.
     """

@@ -15,7 +15,7 @@ BOXED_LINE = re.compile(r"(?<=\n)\\boxed\{(.*)\}\Z")
 
 
 def is_bare_answer(prompt: Prompt) -> bool:
-    """Returns whether a prompt's solution only states the reference answer, without any work."""
+    """Returns whether a prompt's solution is just the reference answer, without reasoning."""
     messages = prompt.completion or ()
     if not prompt.answer or any(x.get(key) for x in messages for key in THOUGHT_KEYS):
         return False

@@ -29,7 +29,9 @@ UNKNOWN = "unknown"
 
 
 def column_weights(weights: Any) -> dict[str, float] | None:
-    """Validates `data.weights` for a table with a source column, and returns a flat dict.
+    """Validates `data.weights`, and returns it as a flat dict of weights by data set name.
+
+    This is for a table whose source column names each row's data set.
 
     A source name with a dot arrives as nested mappings, which are flattened again.
     """
@@ -44,7 +46,7 @@ def column_weights(weights: Any) -> dict[str, float] | None:
 
 
 def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex | None:
-    """Returns the source of each row, or None if the table has no source column.
+    """Returns the data set that each row comes from; None if no column names it.
 
     Args:
         setting: the value of `data.source_column`.
@@ -71,7 +73,10 @@ def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex |
 
 
 def default_column(rows: Sequence[Mapping[str, Any]]) -> str:
-    """Returns `data_source`, or a variant such as "Data Source" if the rows have that instead."""
+    """Returns the default name of the column that says which data set a row comes from.
+
+    This is `data_source`, or a variant such as "Data Source" if the rows have that instead.
+    """
     names = dict.fromkeys(name for row in rows for name in row)
     if SOURCE_COLUMN in names:
         return SOURCE_COLUMN
@@ -80,7 +85,9 @@ def default_column(rows: Sequence[Mapping[str, Any]]) -> str:
 
 
 def scan_column(table: Table, column: str) -> dict[str, Array]:
-    """Reads each row's data set name, as the `names` and `codes` of a `SourceIndex`.
+    """Reads the column that names each row's data set.
+
+    Returns the distinct `names`, and each row's index into them (`codes`), as in a `SourceIndex`.
 
     Stops early if there are too many names.
     """

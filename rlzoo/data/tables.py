@@ -47,13 +47,16 @@ class InvalidRow(ValueError):
 
 
 class LongRow(InvalidRow):
-    """Raised for a row over a size limit, which `datamodule.on_too_long=drop` also leaves out."""
+    """Raised for a row that exceeds a size limit.
+
+    With `datamodule.on_too_long=drop`, such rows are left out, like prompts that are too long.
+    """
 
 
 Row = dict[str, Any]
 RawRow = Row | InvalidRow | None  # None stands for an empty line.
-# Caches the shortened copies of huge rows, since a run samples its tables many times. The keys are
-# `Table.streams` and the row index.
+# Column detection reads the same rows many times, so the shortened copies of huge rows are cached
+# here. The outer key is `Table.streams`, and the inner key is the row index.
 _shortened: dict[object, dict[int, Row]] = {}
 
 
@@ -197,7 +200,10 @@ def parse(batch: pyarrow.RecordBatch) -> list[RawRow]:
 
 
 def is_converted(field: pyarrow.Field) -> bool:
-    """Returns whether `restore_cell` may change a column's cells, including nested values."""
+    """Returns whether a column's cells may need `restore_cell` after being read from Arrow.
+
+    Nested values count too.
+    """
     has_type = any(word in str(field.type) for word in ("float", "arrow.json", *SPARSE))
     return has_type or field.name in SPARSE
 

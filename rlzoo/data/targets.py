@@ -30,7 +30,10 @@ EndOfTurn = Literal["template", "eos_token"]
 
 
 class TrainedText(NamedTuple):
-    """A rendered chat, and the spans of text that get a loss. The chat ends with such a span."""
+    """A rendered chat, and the spans of its text on which the loss is computed.
+
+    The chat ends with such a span.
+    """
 
     text: str
     # The (start, stop) character offsets of each span that gets a loss.
@@ -101,7 +104,7 @@ class TargetEncoder:
         return [self.leading_row(sequence) or self.to_row(sequence) for sequence in sequences]
 
     def is_trained(self, prompt: Prompt, message: Message, is_candidate: bool) -> bool:
-        """Returns whether a message gets a loss, taking keys such as `weight` into account.
+        """Returns whether the loss includes a message; keys such as `weight` can exclude it.
 
         Warns if one of these keys asks for something that has no effect.
 
@@ -137,10 +140,10 @@ class TargetEncoder:
         opens_turn = chat[-1]["role"] != "assistant"
         return self.template.render_chat(chat, prompt, self.tokenizer, self.options, opens_turn)
 
-    # Where a target begins
+    # Finding where the trained text of a turn begins
 
     def split(self, prompt: Prompt, chat: list[Message]) -> tuple[str, str]:
-        """Splits a rendered chat into the context and the trained text of its last turn."""
+        """Renders a chat, and splits it into the context and the last turn's trained text."""
         content = chat[-1]["content"]
         opening = self.render(prompt, chat[:-1])
         text = self.render_whole(prompt, chat, opening)
@@ -169,8 +172,8 @@ class TargetEncoder:
             text = self.render(prompt, chat)
         except UserError:
             # Rendering can fail because Mistral's template drops the system turn once an answer
-            # follows. For real chats that is an error; a plain question falls back to appending the
-            # answer.
+            # follows. That is an error if the data row is a chat. If the row is only a question,
+            # the answer is appended to the rendered prompt instead.
             if is_chat:
                 raise
             text = ""
@@ -213,7 +216,7 @@ class TargetEncoder:
         )
         return len(text) - len(turn) + len(commonprefix([opening, turn]))
 
-    # Where a target ends
+    # Finding where the trained text of a turn ends
 
     def split_end(self, prompt: Prompt, chat: list[Message], turn: str) -> tuple[str, str]:
         """Splits a turn into its body and the token at which the policy should stop."""
@@ -240,7 +243,7 @@ class TargetEncoder:
         return stripped.removesuffix(token), token if self.end_of_turn == "template" else self.eos
 
     def next_header(self, prompt: Prompt, chat: list[Message], turn: str) -> re.Match[str] | None:
-        """Finds the stop token if it opens the next message instead of closing `turn`.
+        """Finds the stop token for templates that put it at the start of the next message.
 
         GLM's template works this way.
 
@@ -283,7 +286,10 @@ class TargetEncoder:
         return row._replace(generated=is_target[first:])
 
     def tokenize(self, text: str, positions: Sequence[int]) -> tuple[list[int], list[int]]:
-        """Returns a text's tokens, and the number of whole tokens before each of `positions`."""
+        """Tokenizes a text, and converts character `positions` to token positions.
+
+        Returns the tokens, and the number of whole tokens before each position.
+        """
         # In plain text no special token separates prompt and solution. Tokenize them separately, so
         # that no token spans both.
         if self.is_plain:
@@ -312,7 +318,9 @@ def with_marker(chat: list[Message], index: int) -> list[Message]:
 
 
 def loses_thoughts(opening: str, text: str, content: str) -> bool:
-    """Returns whether a template opens `<think>` but does not put the solution's reasoning there.
+    """Returns whether the chat template drops or misplaces a solution's reasoning.
+
+    This applies if the prompt ends in `<think>`, but the template does not put the reasoning there.
 
     DeepSeek-R1's template removes the reasoning, and Qwen3.8's puts an empty block before it.
     """

@@ -175,7 +175,10 @@ class PromptTemplate:
         self.has_environment = True
 
     def of_source(self, source: str | None) -> PromptTemplate:
-        """Returns the template for a source's prompts. Only a mixture has several templates."""
+        """Returns the template for the prompts of the data set named `source`.
+
+        Only a mixture of data sets has more than one template.
+        """
         return self
 
     def turns(self, prompt: Prompt) -> list[dict[str, str]]:
@@ -285,7 +288,10 @@ class PromptTemplate:
         return vision("processor").ImagePrompt(prompt, tokenizer, self.max_image_pixels, options)
 
     def length_hint(self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> str:
-        """Returns advice on shortening a long prompt that has images or tools, or else ""."""
+        """Returns advice on how to shorten a prompt that has images or tools.
+
+        For other prompts it returns an empty string.
+        """
         if prompt.images is not None:
             return f" {SMALLER_IMAGES}"
         description = self.tool_instructions or "".join(map(json.dumps, self.tool_schemas))
@@ -351,7 +357,10 @@ class PromptTemplate:
         return self.render_chat(messages, prompt, tokenizer, options, add_generation_prompt)
 
     def messages(self, prompt: Prompt) -> list[Message]:
-        """Returns a prompt's chat messages, with the texts that template and environment add."""
+        """Returns the chat messages of a prompt.
+
+        They include any text that this template and the environment add.
+        """
         if self.chats_alone and prompt.turns is None:
             raise UserError(
                 f"Prompt {prompt.id!r} is no chat, and data.template.chats_alone=true. Set"
@@ -451,7 +460,9 @@ class PromptTemplate:
     def options_for(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
     ) -> dict[str, Any]:
-        """Returns `options`, overridden by the chat template arguments in a prompt's row.
+        """Merges a prompt's own chat template arguments into a copy of `options`.
+
+        The prompt's arguments come from its data row, and take precedence.
 
         Raises:
             UserError: the chat template does not read one of the row's arguments.
@@ -540,7 +551,8 @@ class PromptTemplate:
         from rlzoo.models.tokenizer import generation_eos_ids
 
         turns = [*(prompt.turns or self.turns(prompt)), {"role": "assistant", "content": EXAMPLE}]
-        # Collects the token after an answer, both at the end of a chat and before another message.
+        # Collects the token that the chat template puts after an answer. Two cases are tried: the
+        # answer ends the chat, or another message follows it.
         tokens = []
         for more in ([], [{"role": "user", "content": "Why?"}]):
             chat = dataclasses.replace(prompt, turns=(*turns, *more))
@@ -576,7 +588,10 @@ class PromptSource(Protocol):
 
 
 def has_answers(prompts: Sequence[Prompt]) -> bool:
-    """Returns whether any of the first prompts is a plain question with an answer or solution."""
+    """Returns whether the data has non-chat questions with an answer or a solution.
+
+    Only the first NUM_PROBED prompts are checked.
+    """
     return any(p.turns is None and (p.answer or p.solution) for p in prompts[:NUM_PROBED])
 
 

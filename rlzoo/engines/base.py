@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 
 
 class Prefix(NamedTuple):
-    """Describes the part of an unfinished response that earlier rollout steps generated."""
+    """Describes the already generated beginning of an unfinished response.
+
+    Earlier rollout steps generated these tokens.
+    """
 
     seed: int  # the seed with which the response was started
     length: int
@@ -66,8 +69,7 @@ class Response(NamedTuple):
     # The number of tokens that were sampled in a near tie, where a rounding error could have
     # selected another token.
     near_ties: int
-    # Extra values with one entry per token. Each key is the name of the `Rollouts` field that
-    # receives the values.
+    # Extra per-token values, keyed by the name of the `Rollouts` field in which they are stored.
     per_token: Mapping[str, Tensor] = {}
 
 
@@ -234,7 +236,10 @@ class Engine(Protocol):
     def load_weights(self, named_tensors: Iterable[tuple[str, Tensor]], version: int) -> None: ...
 
     def checksum(self) -> int | None:
-        """Returns the `weights_checksum` of the engine's weights, or None if unreadable."""
+        """Returns a checksum of the engine's weights, or None if they cannot be read.
+
+        See `weights_checksum`.
+        """
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
         """Returns the log-probs of every token but the first of each sequence.
@@ -322,8 +327,8 @@ class BaseEngine:
     ) -> list[list[Response]]:
         check_version(self, expected_version)
         responses = Responses(requests, on_response)
-        # `follow_ups` is passed on only if it is given, because subclasses that take no further
-        # requests during generation lack that parameter.
+        # Some subclasses accept no new requests during generation, and have no `follow_ups`
+        # parameter. So the argument is passed only if it is not None.
         further = () if follow_ups is None else (follow_ups,)
         self.sample_responses(requests, params, responses.add, *further)
         return responses.incomplete_groups() if is_interrupted(follow_ups) else responses.groups()

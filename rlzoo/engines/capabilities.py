@@ -60,7 +60,10 @@ class Capabilities(NamedTuple):
 
 
 def capabilities(engine: object) -> Capabilities:
-    """Reads the current optional attributes of an engine, or those that its class declares."""
+    """Returns the optional features of an engine, which may be an instance or a class.
+
+    They are read from its current attributes.
+    """
     defaults = Capabilities(
         # `beside` is the old name of this attribute.
         runs_in_own_process=getattr(engine, "beside", False),
@@ -86,7 +89,10 @@ def has_follow_ups_parameter(engine: object) -> bool:
 
 
 def check_takes_episodes(engine: object) -> None:
-    """Raises a UserError if several ranks share the engine, which rules out multi-turn use."""
+    """Raises a UserError if the engine cannot run multi-turn episodes.
+
+    This is the case if several ranks share the engine.
+    """
     if (size := capabilities(engine).tensor_parallel) > 1:
         raise UserError(
             f"engine.tensor_parallel={size}: with tools, processes that share an engine would send"

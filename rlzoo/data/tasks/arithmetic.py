@@ -28,7 +28,10 @@ LEVELS: tuple[Level, ...] = (1, 2, 3, 4, 5)
 
 @dataclass
 class Work:
-    """Records the steps of a solution as text. `slip` may replace a step's result by an error."""
+    """Records the steps of a solution as text.
+
+    The function `slip` may replace a step's result by a wrong number.
+    """
 
     slip: Callable[[int], int] = lambda value: value
     lines: list[str] = field(default_factory=list)
@@ -42,10 +45,11 @@ class Work:
 @dataclass(frozen=True)
 class Problem:
     question: str
-    solve: Callable[[Work], int]  # records its steps in the `Work`, and returns the answer
+    # Solves the problem: writes each step to the given `Work`, and returns the answer.
+    solve: Callable[[Work], int]
 
 
-# Problem families
+# Generating the problems of each family (sums, products, equations and so on)
 
 
 def _chain(work: Work, terms: list[int]) -> int:
@@ -125,7 +129,10 @@ def order_of_operations(rng: random.Random, level: int) -> Problem:
 
 
 def remainders(rng: random.Random, level: int) -> Problem:
-    """Generates the remainder of a 2- to 6-digit number by one digit, solved by long division."""
+    """Generates a problem "N mod d", where N has 2 to 6 digits and d has one.
+
+    Its solution uses long division.
+    """
     divisor = rng.randint(3, 9)
     number = rng.randint(10**level, 10 ** (level + 1) - 1)
 
@@ -227,7 +234,10 @@ def problems(
 def new_problems(
     split: str, seed: int, family: Family, level: Level, questions: Container[str]
 ) -> Iterator[Problem]:
-    """Yields problems of a split that are not in `questions`, a set that the caller extends."""
+    """Yields a split's problems, skipping those whose question is already in `questions`.
+
+    The caller adds each new question to that set.
+    """
     repeats = 0
     for number in itertools.count(1):
         problem = FAMILIES[family](random.Random(f"{seed}/{family}/{level}/{number}"), level)
@@ -257,7 +267,7 @@ def to_prompt(family: str, level: int, problem: Problem) -> Prompt:
 
 @checked
 class ArithmeticPrompts:
-    """The prompt source behind `data=arithmetic`.
+    """The data set that `data=arithmetic` selects: generated arithmetic problems.
 
     Args:
         num_train, num_val, num_test: the number of prompts in each split.
@@ -303,7 +313,7 @@ class ArithmeticPrompts:
         )
 
 
-# The corpus the tiny policy was trained on
+# Generating the supervised corpus on which rlzoo's tiny model was trained
 
 
 @checked
@@ -322,7 +332,8 @@ class ArithmeticCorpus:
 
     num_examples: AtLeast1 = 200_000
     seed: Seed = 1  # seeds both the problems and the errors
-    # `hasty`, `guess_off` and `slip_rate` each give a probability at level 1 and at level 5.
+    # The probability that a solution is only a guess, as a pair: (at level 1, at level 5).
+    # `guess_off` and `slip_rate` are such pairs too.
     hasty: tuple[Share, Share] = (0.1, 0.5)
     guess_off: tuple[Share, Share] = (0.3, 0.95)
     sloppy: Share = 0.8

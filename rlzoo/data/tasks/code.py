@@ -13,7 +13,7 @@ FUNCTIONS = Path(__file__).with_name("functions.jsonl")
 
 @checked
 class CodePrompts:
-    """The prompt source behind `data=code`.
+    """The data set that `data=code` selects: short Python functions to write.
 
     It has 40 functions for training and 10 for validation. The same 10 are the test split.
 

@@ -216,7 +216,10 @@ def contains(answer: str, reference_answer: str | None) -> bool:
 
 @lru_cache
 def load_scorer(task: str, settings: str, level: int | None) -> tuple[Any, bool]:
-    """Returns the task's data set, which scores answers, and whether it may `eval` an answer."""
+    """Returns the reasoning-gym data set that scores a task's answers, and a flag.
+
+    The flag is True if the scorer may evaluate an answer as code.
+    """
     # Pause the CPU time limit, since some data sets take a second to load.
     limit = signal.setitimer(signal.ITIMER_PROF, 0)
     dataset = create_dataset(task, json.loads(settings), level)
@@ -268,7 +271,10 @@ SAFE_NODES = (
 
 
 def has_code_in_string(nodes: Sequence[ast.AST]) -> bool:
-    """Returns whether an expression's strings may contain or build a call that sympy would run."""
+    """Returns whether a string in an expression could make sympy call a function.
+
+    The string may contain the call, or be used to build it.
+    """
     values = [node.value for node in nodes if isinstance(node, ast.Constant)]
     strings = [str(value) for value in values if isinstance(value, str | bytes)]
     computes = any(isinstance(node, ast.Call | ast.BinOp) for node in nodes)
@@ -280,8 +286,8 @@ def is_safe(answer: str) -> bool:
     try:
         nodes = list(ast.walk(ast.parse(answer.strip(), mode="eval")))
     except (SyntaxError, ValueError, RecursionError, MemoryError):
-        # The answer is not valid Python. It is safe without parentheses and quotes, since a call
-        # needs one.
+        # The answer is not valid Python. It counts as safe if it has no "(" and no quote, since a
+        # function call needs one of these characters.
         return not {*answer} & CODE_SIGNS
     if has_code_in_string(nodes):
         return False

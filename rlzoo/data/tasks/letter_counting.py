@@ -35,7 +35,10 @@ class Problem:
 
     @classmethod
     def draw(cls, rng: random.Random, length: int) -> "Problem":
-        """Samples a problem in which the letter's count is uniform from 1 to `length`."""
+        """Samples a word of `length` letters, and the letter to count in it.
+
+        The correct count is uniform from 1 to `length`.
+        """
         letter = rng.choice(string.ascii_lowercase)
         count = rng.randint(1, length)
         others = string.ascii_lowercase.replace(letter, "")
@@ -78,7 +81,7 @@ class Problem:
 
 @checked
 class LetterCountingPrompts:
-    """The prompt source behind `data=letter_counting`.
+    """The data set that `data=letter_counting` selects: how often is a letter in a word?
 
     No question appears in two splits, or twice in one split.
 

@@ -43,7 +43,7 @@ Cell = tuple[str, int | None]  # (task name, level)
 
 @checked
 class ReasoningGymPrompts:
-    """The prompt source behind `data=reasoning_gym`.
+    """The data set that `data=reasoning_gym` selects: tasks of the reasoning-gym library.
 
     No question appears in two splits, or twice in one split.
 

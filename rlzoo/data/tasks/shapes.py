@@ -41,7 +41,9 @@ def draw_circles(rng: random.Random, count: int) -> Image.Image:
 
 @checked
 class ShapePrompts:
-    """The prompt source behind `data=shapes`. Counts from 1 to 4 are equally frequent.
+    """The data set that `data=shapes` selects: pictures in which to count circles.
+
+    Counts from 1 to 4 are equally frequent.
 
     Args:
         num_train, num_val, num_test: the number of prompts in each split.

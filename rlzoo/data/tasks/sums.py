@@ -1,4 +1,6 @@
-"""Generated sums that a pretrained model continues after one example (docs/tasks.md).
+"""Generated addition problems that a pretrained model completes after one example.
+
+See docs/tasks.md. A prompt looks like this:
 
     14 + 7 = 21
     37 + 25 =
@@ -20,7 +22,8 @@ from rlzoo.utils.values import AtLeast1, Seed
 
 Level = Literal[1, 2, 3, 4]
 EXAMPLE = "14 + 7 = 21\n"
-# For each level, the range of each term. No sum has more than three digits.
+# Maps a difficulty level to the value ranges of the numbers to add. No sum has more than three
+# digits.
 TERMS = {
     1: (range(10, 1000), range(1)),
     2: (range(10, 70), range(2, 30)),
@@ -42,7 +45,7 @@ def random_sum(rng: random.Random, level: Level) -> Prompt:
 
 @checked
 class SumPrompts:
-    """The prompt source behind `data=sums`.
+    """The data set that `data=sums` selects: generated addition problems.
 
     No question appears in two splits, or twice in one split.
 

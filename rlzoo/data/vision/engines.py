@@ -28,7 +28,10 @@ def images_of(request: Request) -> Images:
 
 
 def unexpanded_ids(request: Request) -> list[int]:
-    """Returns a request's tokens with one placeholder per image, and any response so far."""
+    """Returns a request's token ids with only one placeholder token for each image.
+
+    The ids include any part of the response that has been generated so far.
+    """
     images = images_of(request)
     prompt_length = len(images.unexpanded_ids) + images.num_added_tokens
     return [*images.unexpanded_ids, *request.token_ids[prompt_length:]]
@@ -96,7 +99,10 @@ def check_same_tokens(request: Request, token_ids: Sequence[int], fix: str) -> N
 def generate_arguments(
     model: PreTrainedModel, requests: Sequence[Request], input_ids: Tensor
 ) -> dict[str, Tensor]:
-    """Returns the image arguments of transformers' `generate` for `input_ids` of shape [B, S]."""
+    """Returns the image inputs to pass to transformers' `generate`.
+
+    `input_ids` has shape [B, S].
+    """
     images = [request.images for request in requests if request.images is not None]
     pictures = [picture for each in images for picture in each.open()]
     inputs = processor_of(images[0].model).tensors(pictures, images[0].max_pixels)

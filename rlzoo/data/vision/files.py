@@ -70,11 +70,11 @@ class InvalidImage(InvalidRow):
         self.paths = [*map(str, paths)]
 
 
-# From a cell to a file
+# Finding the image file that a data set cell refers to
 
 
 def find_image(cell: Any, folders: Sequence[str] = (), may_fetch: bool = False) -> ImageFile:
-    """Resolves a cell to an image file.
+    """Returns the image file that a data set cell contains or refers to.
 
     The cell may be a path, bytes, base64, a URL, a PIL image, or a dict that holds one of these.
 
@@ -268,7 +268,7 @@ def check_pixels(file: ImageFile) -> None:
         image.load()
 
 
-# From a file to pixels
+# Decoding an image file to pixels
 
 
 def decode(file: ImageFile, max_pixels: int | None = None) -> Image.Image:
@@ -324,7 +324,10 @@ def scaled_size(file: ImageFile, max_pixels: int | None) -> tuple[int, int]:
 
 
 def as_shown(image: Image.Image) -> Image.Image:
-    """Returns an upright RGB copy of an image, without metadata that a processor would apply."""
+    """Returns an upright RGB copy of an image.
+
+    The copy has no metadata that the model's processor would apply to it.
+    """
     turn = UPRIGHT.get(orientation(image))
     image = to_rgb(image)
     return image if turn is None else image.transpose(turn)
@@ -373,7 +376,7 @@ def to_rgb(image: Image.Image) -> Image.Image:
     return result
 
 
-# From pixels to bytes
+# Encoding an image as bytes
 
 
 def to_bytes(image: Image.Image) -> bytes:

@@ -98,8 +98,8 @@ class ImagePass:
             arguments[token_types_name(self.model)] = self.is_image.long()
 
         # Find the image placeholder tokens that the policy itself sampled. The model would treat
-        # them as images, so they are replaced by pad tokens. A hook puts them back at the embedding
-        # layer, so they are embedded as ordinary tokens.
+        # them as images, so pad tokens replace them in the input. A hook restores the sampled ids
+        # at the embedding layer, where they are embedded as ordinary tokens.
         is_sampled = (input_ids == config.image_token_id) & ~self.is_image
 
         def restore(_: nn.Module, inputs: tuple[Tensor]) -> Tensor:

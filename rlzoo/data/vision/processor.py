@@ -172,7 +172,11 @@ class ImagePrompt:
         return message["role"] == "user" and any(mark in message["content"] for mark in marks)
 
     def content(self, text: str) -> str | list[dict[str, str]]:
-        """Splits text at `<image>` into text and image parts, or inserts plain placeholders."""
+        """Converts a text with `<image>` tags to the content of a chat message.
+
+        The result is a list of text and image parts. If the template is plain or the text has no
+        tag, it is a string, with the model's placeholder token for each tag.
+        """
         if self.is_plain or IMAGE not in text:
             return text.replace(IMAGE, self.processor.placeholder)
         parts = []
@@ -185,7 +189,9 @@ class ImagePrompt:
         return [self.processor.expansion_of(x, self.images.max_pixels) for x in self.images.files]
 
     def num_in_answers(self, chat: Sequence[Message]) -> int:
-        """Counts the placeholder tokens in assistant messages after a chat's last image.
+        """Counts the image placeholder tokens in the assistant's replies.
+
+        Only replies after the chat's last image count.
 
         These are ordinary tokens, like placeholders that the policy samples.
         """
@@ -210,7 +216,9 @@ class ImagePrompt:
         return first + "".join(map(str.__add__, self.expansions(), pieces))
 
     def encoded(self, text: str, num_tokens: int) -> Images:
-        """Returns `Prompt.images`, completed with the prompt's unexpanded token ids.
+        """Returns `Prompt.images` with its `unexpanded_ids` and `num_added_tokens` set.
+
+        The unexpanded ids are the prompt's tokens with only one placeholder for each image.
 
         `text` is a result of `expand`, and is `num_tokens` tokens long.
         """

@@ -89,7 +89,7 @@ def take_images(question: Any, images: Any) -> tuple[Any, list[ImageFile]]:
 
 
 class ImageRow(NamedTuple):
-    """A data row with images, split into the pieces from which its prompt is built."""
+    """The text, chat and images of a data row, from which its prompt is built."""
 
     texts: Row  # the row without its images; see `without_images`
     # The row with each embedded image replaced by a short reference; see `with_references`.
@@ -151,7 +151,7 @@ def without_images(row: Row, columns: Columns) -> tuple[Row, list[Any]]:
 def listed_images(
     row: Row, columns: Columns, turns: Turns | None, question: str
 ) -> tuple[Turns | None, str, list[Any]]:
-    """Returns a row's chat messages, its question, and the images in its image columns, in order.
+    """Reads a row's image columns, and returns (chat messages, question, ordered images).
 
     With a list of image columns, the text may refer to some by name, such as `<image 1>` for
     `image_1`. Only those images are then used, and each reference becomes `<image>`.

@@ -41,8 +41,8 @@ class Features(NamedTuple):
     # The vision tower's `pooler_output`, with the hidden size as last dimension. Its structure
     # depends on the model family.
     embeddings: Tensor | tuple[Tensor, ...]
-    # Qwen3-VL's extra (DeepStack) features, which it adds after its first layers. Each has shape
-    # [image tokens, hidden size].
+    # Qwen3-VL's extra image features (DeepStack), which its language model adds after its first
+    # layers. Each has shape [image tokens, hidden size].
     layers: tuple[Tensor, ...]
     # [1, 3] the number of patches along time, height and width, for Qwen's rotary positions.
     grid: Tensor | None
@@ -102,7 +102,10 @@ class Tower:
         return features
 
     def encode(self, file: ImageFile, images: Images) -> Features:
-        """Encodes one image; raises a UserError if processor and tower disagree on its tokens."""
+        """Encodes one image with the vision tower.
+
+        Raises a UserError if the processor and the tower disagree on the number of image tokens.
+        """
         pixels = decode(file, images.max_pixels)
         inputs = processor_of(images.model).tensors([pixels], images.max_pixels)
         output = self.run(inputs)
@@ -159,7 +162,10 @@ def tower_of(model: PreTrainedModel) -> Tower:
 
 @torch.inference_mode(False)
 def unsharded_tower(model: PreTrainedModel) -> Any:
-    """Returns a model's backbone with unsharded weights, minus its language and audio models."""
+    """Returns the vision part of a model, with unsharded weights.
+
+    This is the model's backbone without its language and audio models.
+    """
     backbone: Any = backbone_of(model)
     attention = "sdpa" if backbone._supports_sdpa else "eager"
     with torch.device("meta"), without_partitioning():

@@ -50,8 +50,8 @@ MAX_RESPONSES = 8
 # To find the cause of a log-prob mismatch, only this many tokens at the start of each response are
 # scored.
 MAX_TOKENS = 32
-# A possible cause is accepted only if simulating it shrinks the trainer-engine log-prob difference
-# to at most this fraction.
+# To test a possible cause of the trainer-engine log-prob mismatch, the trainer simulates it. The
+# cause is accepted only if at most this fraction of the mismatch remains.
 MAX_REMAINDER = 1 / 3
 PROBE_SEQUENCES = 8
 # To compare engine and trainer on images, the engine responds to this many prompts with images.
@@ -75,7 +75,10 @@ OTHER_POSITIONS = (
 
 
 class TrainedModule(Protocol):
-    """The members of `rlzoo.algos.PolicyAlgorithm` needed to compare engine and trainer."""
+    """The interface that a training module needs for comparing it with the engine.
+
+    These are members of `rlzoo.algos.PolicyAlgorithm`.
+    """
 
     policy: PreTrainedModel
     temperature: float
@@ -107,7 +110,8 @@ class NumberFormats(NamedTuple):
 # on training rollouts.
 class Probe(NamedTuple):
     mismatch: float  # mean absolute difference of the log-probs, nats per token
-    # The largest acceptable mismatch: the user's limit, or else the amount that rounding explains.
+    # The largest acceptable log-prob mismatch. It is the user's limit if one is set, and otherwise
+    # the mismatch expected from rounding.
     limit: float
     cause: str  # the likely cause; "" if the mismatch is within the limit on all ranks
     formats: NumberFormats
@@ -186,7 +190,9 @@ def spread(responses: Sequence[T]) -> Sequence[T]:
 def rows_test(
     module: TrainedModule, rows: Sequence[BatchRow], probe: Probe | None
 ) -> "HypothesisTest":
-    """Builds a `HypothesisTest` for the log-prob mismatch on `rows`, which the engine sampled.
+    """Builds a `HypothesisTest` to find why trainer and engine log-probs differ on `rows`.
+
+    The engine must have sampled these responses.
 
     All ranks must call it.
     """
@@ -251,7 +257,9 @@ def long_probe_rows(
 
 
 def image_probe_rows(engine: Engine, prompts: Sequence[Prompt], max_tokens: int) -> list[BatchRow]:
-    """Samples short responses to the first prompts with images, with the engine's log-probs.
+    """Samples short responses to a few prompts with images, to test the engine's log-probs.
+
+    It uses the first such prompts that fit, and returns rows that hold the engine's log-probs.
 
     The tokens are sampled rather than scored because `Engine.score` accepts only text.
 
@@ -333,8 +341,9 @@ def compare_rows(
     # All ranks must take the same branch, since both branches contain collective operations.
     if all(all_gather(test.mismatch <= limit)):
         is_exact = all(all_gather(test.mismatch <= OTHER_KERNELS))
-        # With LoRA, a 16-bit engine gets the adapters merged into its weights, which rounds them.
-        # So it agrees with the trainer only at the start, while the adapters are still 0.
+        # With LoRA, the adapters are merged into the engine's weights, and a 16-bit engine rounds
+        # the result. Such an engine matches the trainer only at the start, while the adapters are
+        # still 0.
         rounds_adapters = lora_of(module.policy) is not None and "16" in formats.engine
         in_process = (
             is_exact and not rounds_adapters and not capabilities(engine).runs_in_own_process
@@ -398,7 +407,10 @@ class HypothesisTest:
         return float(self.tolerance.limit(mean, self.repeat_pass))
 
     def repeat_pass(self) -> float:
-        """Repeats the trainer's pass, and returns the mean change of its log-probs in nats."""
+        """Repeats the trainer's forward pass, and measures how much the log-probs change.
+
+        Returns the mean absolute change in nats.
+        """
         logprobs = token_logprobs(self.compute_logits() / self.temperature, self.tokens)
         return float(mean_difference(logprobs, self.logprobs))
 
@@ -446,7 +458,9 @@ class HypothesisTest:
                 yield cause, self.compute_logits(rows=rows)
 
     def truncation_hypotheses(self) -> Iterator[tuple[str, Tensor]]:
-        """Yields the hypotheses that the engine applied top-p or top-k, with their logits.
+        """Yields top-p and top-k as possible causes of the log-prob mismatch.
+
+        Each cause comes with the logits that it would produce.
 
         Excluding tokens raises the log-probs of the other tokens by -log of the remaining
         probability mass. The values of top-p and top-k are estimated from this increase.

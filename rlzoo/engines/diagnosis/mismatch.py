@@ -28,8 +28,8 @@ from rlzoo.utils.ranks import all_gather
 
 # Up to this mean difference, in nats per token, the engine's log-probs can replace the trainer's.
 SAME = 1e-5
-# Tokens whose log-probs differ by more than this many nats are counted in `logprob_gap/far`. A mean
-# difference above it can stop the run.
+# `logprob_gap/far` is the share of tokens whose trainer and engine log-probs differ by more than
+# this many nats. A mean difference above this value can stop the run.
 FAR = 0.1
 # After the first rollout step, the mean trainer-engine log-prob difference may grow to this
 # multiple of the first step's difference without stopping the run.
@@ -47,9 +47,9 @@ class MismatchMonitor:
     # The result of comparing engine and trainer at the start of the run. None if
     # `callbacks.logprob_check` is off.
     probe: Probe | None = None
-    # True if generation runs ahead of training (`max_staleness`). A step may then have too few
-    # tokens from the current weights to check the limit on the log-prob difference, depending on
-    # timing. So `WeightSync` checks the limit after each weight sync instead.
+    # True if generation runs ahead of training (`max_staleness`). Depending on timing, a step may
+    # then have too few on-policy tokens to compare the log-probs of trainer and engine. So
+    # `WeightSync` checks the limit on their difference after each weight sync instead.
     is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
@@ -80,7 +80,9 @@ class MismatchMonitor:
         self._figures = None
 
     def compare_scores(self, module: TrainedModule, indices: Iterable[int]) -> None:
-        """Compares the `old_logprobs` of the rollouts at `indices` with the engine's.
+        """Compares the trainer's `old_logprobs` with the engine's log-probs.
+
+        `indices` selects the rollouts to compare.
 
         Raises:
             UserError: the difference exceeds the limit. It is raised on every rank.
@@ -129,8 +131,9 @@ class MismatchMonitor:
         """
         if self.first is None or self.probe is None or rollouts.is_first:
             return False
-        # Tokens from older weights need the trainer's log-probs. An asynchronous run uses the
-        # trainer's in every step, so that a replay of its saved rollouts gives the same result.
+        # If older weights generated some tokens, the trainer must compute the log-probs itself. An
+        # asynchronous run does so in every step, so that replaying its saved rollouts gives the
+        # same result.
         if rollouts.has_old_tokens or self.is_asynchronous:
             return False
         return self.first <= SAME and self.probe.in_process and rollouts.comparable

@@ -52,8 +52,7 @@ MAX_PASS_TOKENS = 2**16
 # To detect a wrong sampling temperature, the tokens' likelihood is also computed at these multiples
 # of the configured temperature.
 TEMPERATURE_RATIOS = (0.5, 0.75, 0.9, 0.95, 1.05, 1.1, 1.3, 2.0)
-# The highest probability with which the test wrongly reports that a correct engine's sampling is
-# biased.
+# The sampling test wrongly rejects a correct engine with at most this probability.
 FALSE_ALARM = 1e-6
 MIN_EVIDENCE = -math.log(FALSE_ALARM)
 # The sampling test tolerates an error of this many nats per token, for rounding in the engine's
@@ -117,7 +116,8 @@ class SampleScores(NamedTuple):
 
 class SamplingResult(NamedTuple):
     num_tokens: int
-    deviation: float  # the mean of log-prob plus entropy, nats per token
+    # The mean over tokens of (log-prob + entropy), in nats per token.
+    deviation: float
     # The evidence that the tokens were not sampled from the policy's log-probs, as a log likelihood
     # ratio; see `log_evidence`.
     evidence: float
@@ -137,7 +137,9 @@ class SamplingResult(NamedTuple):
 
 
 def log_evidence(alternatives: Tensor, logprobs: Tensor) -> float:
-    """Returns the log of the mean likelihood ratio of K alternatives to a null distribution.
+    """Measures the evidence that tokens were not sampled from a null distribution.
+
+    Returns the log of the mean likelihood ratio of K alternative distributions to the null.
 
     If the tokens were sampled from the null distribution, up to SAMPLER_ERROR, the result exceeds x
     with a probability of at most exp(-x).
@@ -192,7 +194,8 @@ def score_batch(policy: PreTrainedModel, batch: RolloutBatch, temperature: float
     head = policy.get_output_embeddings()
     tokens = batch.response_ids[batch.response_mask]
 
-    # This function runs as the head's forward, since FSDP gathers the head's weights only there.
+    # This function runs as the LM head's `forward`, since FSDP gathers the head's weights only
+    # during that call.
     def scored(hidden: Tensor) -> tuple[Tensor, Tensor]:
         weights = Head.of(head, temperature, transform_of(policy))
         with full_precision(hidden):

@@ -1,4 +1,4 @@
-"""Holds back a server's responses until a check shows that it still has this run's weights.
+"""Accepts a server's responses only after checking that it still has this run's weights.
 
 Every weight sync has a random id, which a replica (one server) forgets when it restarts or gets
 other weights. If the replica still has the id after it has answered a request, it had the weights

@@ -31,7 +31,8 @@ ReplicaRequest = Callable[[Any, str], Awaitable[Any]]  # (session, address) -> r
 # The body of an HTTP response: its text, or a JSON object that is already parsed.
 Content = str | dict[str, Any]
 Receive = Callable[[aiohttp.ClientResponse], Awaitable[Content]]
-# Hands a function from the event loop's thread to the caller's thread, which calls it; see `run`.
+# The type of a callback that runs a given function in the caller's thread, instead of in the event
+# loop's thread; see `run`.
 CallHere = Callable[[Callable[[], object]], None]
 # The time between two polls for more requests.
 POLL_SECONDS = 0.005
@@ -39,8 +40,8 @@ POLL_SECONDS = 0.005
 IDLE_POLL_SECONDS = 0.025
 # A request is retried this often on one replica before another replica gets it.
 NUM_RETRIES = 4
-# A server that answers /health but sends no token or result counts as failed after this many
-# timeout periods.
+# A server may answer /health but send no token or result. It counts as failed once this has lasted
+# for this many times `Replicas.timeout`.
 MAX_TIMEOUTS = 6
 # The time between two polls of a server that is starting.
 START_SECONDS = 0.5
@@ -53,8 +54,8 @@ LISTENING_SECONDS = 30.0
 # This many file descriptors are reserved for the process's other files, and are not used for HTTP
 # connections.
 SPARE_FILES = 256
-# The timeout, in seconds, for a server's /health check. A failed server must also answer within
-# this time to be used again.
+# The timeout in seconds for a server's /health check. A server that has failed earlier is used
+# again only if it answers within this time.
 RETURN_TIMEOUT = 10.0
 # The body of a `/collective_rpc` request that calls `SyncWorker.rlzoo_describe`.
 DESCRIBE = {"method": "rlzoo_describe", "args": list[Any]()}
@@ -90,7 +91,7 @@ class Replicas:
     start_command: str | None
     setting: str = "engine.addresses"  # the name of the setting that lists the addresses
     alive: list[str] = field(default_factory=list, init=False)
-    # The last error of each replica that has not answered successfully since that error.
+    # Maps a replica's address to its last error. A successful answer removes the entry.
     errors: dict[str, str] = field(default_factory=dict, init=False)
     # The time at which each replica last sent a token or a result.
     progress_at: dict[str, float] = field(default_factory=dict, init=False)
@@ -105,7 +106,7 @@ class Replicas:
 
     @property
     def name(self) -> str:
-        """The setting that defines the replicas, as `key=value` for messages."""
+        """The setting that selects the servers, formatted as `key=value` for messages."""
         if self.start_command is None:
             return f"engine.servers={len(self.addresses)}"
         return f"{self.setting}={self.addresses}"
@@ -132,7 +133,7 @@ class Replicas:
         return waiting
 
     def find_alive(self) -> None:
-        """Marks all replicas as alive again, except failed ones that still do not answer.
+        """Rebuilds the list of live replicas, and gives failed replicas another chance.
 
         A failed replica has RETURN_TIMEOUT seconds to answer.
         """
@@ -163,8 +164,8 @@ class Replicas:
             elif isinstance(result, BaseException):
                 raise result
             elif address in self.alive:
-                # The server's last error is cleared only if it is still in `alive`, since another
-                # request may have marked it as failed meanwhile.
+                # Another request may have marked this server as failed meanwhile. So its last error
+                # is cleared only if the server is still listed as alive.
                 self.errors.pop(address, None)
         if not results:
             fix = f"Start one with: {self.start_command}" if self.start_command else RESUME
@@ -298,7 +299,7 @@ class Replicas:
         does not allow a high enough limit.
         """
         others = psutil.Process().num_fds() + SPARE_FILES
-        # A request that waits for long opens a second connection to check /health.
+        # A slow request opens a second connection to check /health.
         files_per_request = 2 * len(self.alive)
         needed = others + files_per_request * concurrency
         allowed = allow_open_files(needed)

@@ -44,7 +44,8 @@ class LocalServer:
         self.port: int = self.reservation.getsockname()[1]
         self.address = http_address({"0.0.0.0": LOCALHOST, "::": "::1"}.get(host, host), self.port)
         self.log_file = log_file
-        # The offset in bytes at which this server's output begins, after that of earlier servers.
+        # The byte offset in the log file at which this server's output begins. Earlier servers may
+        # have written to the same file.
         self.log_start = 0
 
     def start(self, command: Sequence[str], variables: Mapping[str, str], leftovers: str) -> None:
@@ -193,7 +194,9 @@ def http_address(host: str, port: int) -> str:
 
 
 def logged_cause(log: str) -> str:
-    """Returns the last error in a server's log that is not just a consequence of another one.
+    """Extracts the cause of a crash from a server's log.
+
+    The cause is the last error that is not just a consequence of another error.
 
     If the log has no such error, it returns the last line.
     """

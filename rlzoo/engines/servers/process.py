@@ -67,8 +67,9 @@ class EngineProcess(TransformersEngine):
         precision: Precision = "32-true",
         num_threads: Threads | None = None,
     ) -> None:
-        # The extra `partial` hides the factory's type, so that the base class builds the model at
-        # once. For a 4-bit policy it would otherwise wait for the first weight sync.
+        # The extra `partial` hides the type of the policy factory, so that the base class builds
+        # the model at once. For a 4-bit policy, the base class would otherwise wait for the first
+        # weight sync.
         policy = partial(operator.call, without_lora(policy))
         arguments = (policy, list(eos_token_ids), pad_token_id, max_rows, "cpu", precision)
         super().__init__(*arguments)
@@ -92,7 +93,7 @@ class EngineProcess(TransformersEngine):
         self._generating = False
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Does nothing, since the engine's process needs its own copy of the weights."""
+        """Ignores `policy`, since the engine's process needs its own copy of the weights."""
 
     def use_float32_head(self, enabled: bool) -> None:
         if enabled != self.has_float32_head:
@@ -105,7 +106,8 @@ class EngineProcess(TransformersEngine):
             self._process.start()
             # If this process kept the child's end open, the child's exit would not close the pipe.
             self._other_end.close()
-            # At exit, this kills the child before multiprocessing's own handler would wait for it.
+            # Kills the child process at exit. Otherwise multiprocessing's own exit handler would
+            # wait for it.
             atexit.register(self._process.kill)
             self._receive()  # Waits for the message that the process is ready.
 
@@ -194,7 +196,9 @@ class SharedTokenBytes:
 
 
 class RemoteFollowUps:
-    """Lets the engine's process fetch new requests, such as next turns, from the trainer's.
+    """Lets the engine's process fetch new requests from the trainer's process.
+
+    The next turn of a conversation is such a request.
 
     It is a proxy for the trainer's `FollowUps`.
     """

@@ -46,8 +46,8 @@ def supervise(owner: int, pattern: str, command: list[str]) -> int:
     """
     stop_requests = []
     signal.signal(STOP_REQUEST, lambda number, _: stop_requests.append(number))
-    # The signals are blocked rather than ignored. The server inherits the signal mask, whereas it
-    # would replace SIG_IGN with its own handlers.
+    # The signals are blocked rather than ignored, so that they do not reach the server either. The
+    # server inherits the signal mask, but would replace SIG_IGN with its own handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
     # The folder's name has no prefix, since the path of a Unix socket is limited to 107 bytes.
     with tempfile.TemporaryDirectory(prefix="") as sockets:

@@ -1,4 +1,6 @@
-"""`engine=vllm_server`: generates with vLLM servers, the run's own (local.py) or external.
+"""`engine=vllm_server`: generates responses with vLLM servers.
+
+The run starts its own servers (local.py), or connects to external ones.
 
 Each response is one HTTP request with its own seed, and goes to the next free server, or replica
 (streams.py). If a replica fails, the others take over its requests (http.py). A response is
@@ -50,7 +52,9 @@ from rlzoo.engines.base import (
     stop_strings_of,
 )
 from rlzoo.engines.servers.command import LOOPBACK, ServerSettings, rlzoo_serve_command
-from rlzoo.engines.servers.command import serve_command as serve_command  # Keeps old imports valid.
+
+# Re-exported, so that old imports from this module keep working.
+from rlzoo.engines.servers.command import serve_command as serve_command
 from rlzoo.engines.servers.confirmation import LOST_WEIGHTS, Confirmations
 from rlzoo.engines.servers.http import (
     RESUME,
@@ -141,7 +145,8 @@ class VLLMServerEngine(VLLMBase):
         self.folder_prefix = f"rlzoo_weights_{secrets.token_hex(4)}_"
         self.concurrency = concurrency
         self.dtype = "float32"  # A placeholder until the servers' dtype is known.
-        self.transfer: str = transfer  # "auto" is resolved once the servers have answered.
+        # How weights are sent to the servers. "auto" is resolved once the servers have answered.
+        self.transfer: str = transfer
         # The model and settings that each replica reported when it was checked, by address.
         self.descriptions: dict[str, dict[str, Any]] = {}
         # The random id of the last weight sync. The replicas store it too.
@@ -262,7 +267,7 @@ class VLLMServerEngine(VLLMBase):
             self.local = None
 
     def wake(self) -> None:
-        """Waits for the replicas and checks that they serve this model, on the first call.
+        """On the first call, waits for the servers and checks that they serve this model.
 
         All ranks must call it.
         """
@@ -386,7 +391,7 @@ class VLLMServerEngine(VLLMBase):
         self._warn_of_other_head(address, description)
 
     def _warn_of_other_head(self, address: str, description: dict[str, Any]) -> None:
-        """Warns if only one of a half-precision server and the trainer has float32 logits.
+        """Warns if a half-precision server and the trainer use different dtypes for logits.
 
         A server of an earlier rlzoo release does not report `head_dtype`, and rounds its logits.
         """
@@ -416,8 +421,8 @@ class VLLMServerEngine(VLLMBase):
         """
         rank, _ = world()
         weights = {
-            # A Parameter stays where it is, since the model keeps its memory anyway. Other tensors
-            # move to the CPU, to free GPU memory.
+            # A Parameter stays on its device, since the model holds that memory anyway. Other
+            # tensors move to the CPU, to free GPU memory.
             name: t.detach() if isinstance(t, nn.Parameter) else self._to_host(t)
             for name, t in self.hub_weights(named_tensors)
             if rank == 0
@@ -519,7 +524,9 @@ class VLLMServerEngine(VLLMBase):
         return Replica(address, config["backend"] if config else None, size["world_size"])
 
     async def _wait_until_idle(self, session: Any, address: str) -> None:
-        """Waits until a replica runs no request, which shows in a successful cache reset.
+        """Waits until a replica has no running requests.
+
+        A successful reset of its prefix cache shows that it is idle.
 
         The reset must succeed twice in a row, since a request whose connection is closed may still
         be on its way to the scheduler.
@@ -635,7 +642,9 @@ class VLLMServerEngine(VLLMBase):
         return fields
 
     def _generate(self, bodies: list[dict[str, Any]], **callbacks: Any) -> list[Any]:
-        """Posts generation requests, and accepts only answers from this run's weights.
+        """Sends generation requests to the servers, and returns their answers.
+
+        An answer is accepted only if it was generated with this run's weights.
 
         See `Replicas.post_all`.
         """
