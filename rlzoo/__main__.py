@@ -50,7 +50,10 @@ class Output(io.FileIO):
 
 
 def main() -> None:
-    """Entry point of the script `rlzoo`. A command line that starts with a setting trains."""
+    """Runs the `rlzoo` command line.
+
+    If the first argument is a setting (`key=value`), the command defaults to `rlzoo run`.
+    """
     if (old := sys.__stdout__) and old is sys.stdout and not old.isatty():
         output = io.BufferedWriter(Output(old.fileno(), "w", closefd=False))
         sys.stdout = io.TextIOWrapper(output, old.encoding, old.errors, line_buffering=True)

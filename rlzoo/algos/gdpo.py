@@ -74,8 +74,8 @@ def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict
             columns then count equally.
     """
     columns = dict(rollouts.parts)
-    # A single, unnamed reward function has no entry in `rollouts.parts`. Its scores are the total
-    # reward without the rewards that the agent gave.
+    # A single, unnamed reward function has no entry in `rollouts.parts`. To get its scores,
+    # subtract the rewards that the user's agent program reported from the total reward.
     if UNNAMED in part_weights and AGENT in columns:
         columns[UNNAMED] = reward_without_agent(rollouts)
     scores = {}

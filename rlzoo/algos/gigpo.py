@@ -13,8 +13,8 @@ from rlzoo.types.kwargs import GiGPOKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative, Share
 
-# Returns that differ by at most this fraction of their episodes' largest reward count as equal,
-# since the difference is a rounding error.
+# A relative tolerance for float32 rounding errors. Two returns count as equal if they differ by at
+# most this fraction of the largest reward of their episodes.
 ROUNDING = 2 * torch.finfo(torch.float32).eps
 
 
@@ -58,7 +58,10 @@ class GiGPO(GRPO):
 
     @learns_from("turn_states")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token gets its episode's advantage plus its turn's."""
+        """Returns per-token advantages: the episode-level plus the turn-level advantage.
+
+        The shape is N x [L].
+        """
         episodes = [turns or () for turns in rollouts.turns]
         group_ids = self._compared_groups(rollouts)
         own = turn_advantages(episodes, rollouts.rewards, group_ids, self.gamma, self.scale_by_std)
@@ -77,7 +80,9 @@ def turn_advantages(
     gamma: float,
     scale_by_std: bool = True,
 ) -> Sequence[Tensor]:
-    """Returns each turn's advantage over its group's turns from the same environment state.
+    """Returns the advantage of each turn of each episode.
+
+    A turn is compared with the turns in its group that began in the same environment state.
 
     The shape is N x [turns].
 

@@ -103,7 +103,10 @@ class LUFFY(GRPO):
         return AddedResponses()
 
     def _why_unusable(self, num_solved: int, solutions: Rollouts) -> str:
-        """Explains the most common reason why no solution can train, and how to fix it."""
+        """Explains why none of the worked solutions can be trained on, and how to fix that.
+
+        Only the most common reason is given.
+        """
         num_bare = num_solved - len(solutions)
         num_long = int(solutions.truncated.sum())
         num_wrong = len(solutions) - num_long

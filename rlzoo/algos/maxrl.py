@@ -31,8 +31,9 @@ class MaxRL(PolicyAlgorithm):
         """Returns [N] (reward - group mean) / group mean; 0 if the mean is not positive."""
         mean = group_stats(rollouts.rewards, rollouts.group_ids).mean
         is_unweighted = (mean <= 0).all() and (rollouts.rewards < 0).any()
-        # Warn of negative rewards only if the reward is a plain score. If it marks responses as
-        # correct or wrong, negative rewards may just mean that this step's prompts were hard.
+        # Warn of negative rewards only if the reward function returns just a score. If it also
+        # labels responses as correct or wrong, negative rewards may only mean that this step's
+        # prompts were hard.
         if rollouts.is_first and not rollouts.has_verdicts and is_unweighted:
             self.warn_once(
                 f"{type(self).__name__} needs groups with a positive mean reward, but the largest"

@@ -15,8 +15,8 @@ from rlzoo.types.kwargs import TreeRLKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate
 
-# The key in `rollouts.scores` that tells where each token comes from: the number (from 1) of the
-# original response, or 0 if the token was sampled in a branch.
+# The key in `rollouts.scores` for each token's origin. The value is the 1-based number of the
+# original response that the token comes from, or 0 for a token sampled in a branch.
 CHAIN = "tree_chain"
 
 
@@ -80,7 +80,7 @@ class TreeRL(PolicyAlgorithm):
         return Rollouts.join([rollouts, branches])
 
     def estimate_added(self) -> AddedResponses:
-        """Estimates the cost of the branches, which on average are half a response long."""
+        """Estimates the cost of the branches, assuming that each is half a response long."""
         return AddedResponses(self.num_forks * self.num_branches, length=0.5)
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:

@@ -117,7 +117,10 @@ class VinePPO(PolicyAlgorithm):
     def _find_states(
         self, rollouts: Rollouts, generator: ResponseGenerator
     ) -> dict[State, list[int]]:
-        """Maps each prefix that precedes a reasoning step to the responses that start with it."""
+        """Returns the prefixes that need a value estimate, those before each reasoning step.
+
+        Each prefix is mapped to the indices of the responses that start with it.
+        """
         decode = cache(lambda token: generator.tokenizer.decode([token], skip_special_tokens=True))
         states: dict[State, list[int]] = {}
         most_steps = 0

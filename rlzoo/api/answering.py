@@ -131,8 +131,8 @@ def run_episodes(
     for episode in (record.episode for record in records):
         if episode.failed is not None:
             raise UserError(f"environment: {episode.failed}.")
-        # Raise an error only for an aborted agent, which has no answer. An aborted game, whose
-        # `sequences` is None, still has its last answer.
+        # If the user's agent program was aborted, there is no answer, so raise an error. An aborted
+        # episode of a step-by-step environment (`sequences` is None) still has its last answer.
         if episode.is_aborted and episode.sequences is not None:
             reason = episode.error or f"it has reached environment.{episode.limit}"
             raise UserError(f"The agent has no answer: {reason}")
@@ -170,10 +170,11 @@ def to_prompt(name: str, question: Any, images: Any = ()) -> Prompt:
 
 
 def run_template(run: StoredRun) -> PromptTemplate:
-    """Rebuilds a run's prompt template, and lets it accept plain questions as well as chats."""
+    """Rebuilds a run's prompt template, so that it accepts both question strings and chats."""
     node = dict(run.component("data.template") or {})
     node.pop("chats_alone", None)
-    # Drop the per-source templates of a mixture, and use only the main template.
+    # A run on a mixture of data sets may have a template for each. Drop those, and use only the
+    # main template.
     node.pop("sources", None)
     template: PromptTemplate = build({"_target_": PromptTemplate} | node)
     return template

@@ -56,7 +56,8 @@ if TYPE_CHECKING:
     from rlzoo.samplers import Sampler
     from rlzoo.types.kwargs import TrainKwargs
 
-# The folder, within a run directory, that stores the in-memory data and model passed to `train`.
+# The subfolder of a run directory where `train` saves data and models that were passed as in-memory
+# objects.
 INPUTS = "inputs"
 _in_use = threading.Lock()
 
@@ -232,7 +233,10 @@ def trainer_choice(has_gpu: bool) -> dict[str, Any]:
 
 
 def check_questions(cfg: DictConfig) -> None:
-    """Raises a UserError if an environment class would run on the default arithmetic data."""
+    """Raises a UserError if a custom environment class is used without `data=`.
+
+    The environment would otherwise run on the default arithmetic data.
+    """
     target = OmegaConf.select(cfg, "environment.target")
     if is_agent_node(cfg.get("environment")):
         return
@@ -273,8 +277,8 @@ def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: P
     from rlzoo.models.quantization import quantization_of
 
     model = cast("PreTrainedModel", unwrap(given))
-    # The saved copy has the adapters merged in, so new adapters with the same settings are
-    # configured.
+    # Saving merges the LoRA adapters into the weights. So the run gets new adapters with the same
+    # settings, unless `model.lora` is already set.
     if has_adapters(model):
         check_merge(model)
         if cfg.model.get("lora") is None:
@@ -410,7 +414,7 @@ def messages_shown() -> Iterator[None]:
 
 
 def report_local_objects(cfg: DictConfig) -> None:
-    """Logs which objects are defined in the calling script, out of reach of `rlzoo run`.
+    """Logs the names of the configured objects that the calling script itself defines.
 
     They must move to a module before `rlzoo run --config` can repeat the run.
     """

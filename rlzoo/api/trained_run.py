@@ -39,14 +39,17 @@ class TrainedRun:
     def __init__(self, run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> None:
         self.path = Path(run_dir).expanduser()
         self.untrusted = untrusted
-        # If `rlzoo.train` returned this object, these are the tools and rewards that its caller
-        # defined.
+        # The tools and reward functions that the calling script defined. Set only if this object
+        # was returned by `rlzoo.train`.
         self._local_objects: local.Entries = {}
         if not (self.path / "config.yaml").is_file():
             raise UserError(f"{self.path} is no run directory: it has no config.yaml.")
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leaves out the caller's objects, such as lambdas, which cannot be pickled."""
+        """Returns the state to pickle, without the calling script's tools and reward functions.
+
+        Such objects, for example lambdas, cannot be pickled.
+        """
         return vars(self) | {"_local_objects": {}}
 
     def __repr__(self) -> str:
@@ -203,7 +206,7 @@ class TrainedRun:
 
 
 def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
-    """Converts the suites of `TrainedRun.evaluate` to settings.
+    """Converts the benchmarks passed to `TrainedRun.evaluate` into config settings.
 
     Data that is passed as in-memory rows is saved in `folder`.
     """
@@ -226,7 +229,10 @@ def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
 
 
 def flat_estimates(metrics: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yields a suite's metrics as (column, value), with `_low` and `_high` for each interval."""
+    """Flattens a benchmark's metrics into (column, value) pairs.
+
+    A metric with an interval also gets the columns `NAME_low` and `NAME_high`.
+    """
     for name, value in metrics.items():
         if isinstance(value, Mapping) and "value" in value:
             yield name, value["value"]

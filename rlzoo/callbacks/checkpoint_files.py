@@ -130,7 +130,7 @@ def removed_on_error(partial: Path) -> Iterator[None]:
 
 
 def save_error(error: BaseException, path: Path) -> BaseException:
-    """Returns a clearer error for a failed save, or `error` itself if there is none."""
+    """Returns a clearer exception for a failed save if possible, and otherwise `error`."""
     # FSDP bundles the errors of all ranks into one exception. The lowest rank's error is used.
     if isinstance(error, CheckpointException):
         error, _ = error.failures[min(error.failures)]
@@ -198,7 +198,10 @@ def list_files(folder: Path, pattern: re.Pattern[str]) -> list[Path]:
 
 
 def replace_checkpoint(partial: Path, target: Path) -> None:
-    """Renames `partial`, a file or folder, to `target`. If it is missing, `target` is kept."""
+    """Renames the file or folder `partial` to `target`, replacing any existing `target`.
+
+    If `partial` is missing, `target` is kept.
+    """
     try:
         os.replace(partial, target)
     except OSError as error:

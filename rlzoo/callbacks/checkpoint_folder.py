@@ -25,7 +25,7 @@ def is_own_name(name: str) -> bool:
 
 
 def find_trunk(checkpoint: Path, folder: Path) -> Path | None:
-    """Returns the folder of the run that this run branches off from, or None.
+    """Returns the checkpoint folder of the other run that this run starts from, or None.
 
     That is the checkpoint's folder, if it belongs to another run than the one in `folder`. A single
     copied checkpoint, or a file of ModelCheckpoint, gives None, since it may come from the run in
@@ -52,7 +52,9 @@ def keep_earlier_run(folder: Path) -> None:
 
 
 def keep_foreign_checkpoints(folder: Path) -> None:
-    """Moves aside other programs' files that rlzoo would overwrite; marks the folder as its own.
+    """Moves other programs' files aside if rlzoo would overwrite them.
+
+    It then marks the checkpoint folder as rlzoo's.
 
     In older versions of rlzoo, a plain Trainer kept no list of the files it wrote. So each file's
     content decides whether it is rlzoo's.

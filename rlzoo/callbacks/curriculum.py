@@ -87,7 +87,7 @@ class Curriculum(Callback):
         return ordered
 
     def select(self, indices: Array) -> Array:
-        """Returns those of the prompt indices whose level has been reached."""
+        """Filters prompt indices, keeping the prompts whose difficulty level is unlocked."""
         return indices[self.level_of[indices] <= self.highest]
 
     @learns_from("verdicts")
@@ -131,13 +131,13 @@ class Curriculum(Callback):
 
 
 def natural_key(level: object) -> list[str | float]:
-    """Splits a level into texts and numbers, so that "level 2" sorts before "level 10"."""
+    """Returns a natural sort key for a level's name: "level 2" sorts before "level 10"."""
     pieces = NUMBER.split(str(level))
     return [float(piece) if i % 2 else piece for i, piece in enumerate(pieces)]
 
 
 def sort_by_order(levels: Sequence[Any], order: Sequence[Any]) -> list[Any]:
-    """Sorts levels as the user has listed them. The text "1" and the number 1 are equal."""
+    """Sorts difficulty levels into the user's `order`; "1" and 1 count as the same level."""
     keys = [natural_key(level) for level in order]
     if missing := [level for level in levels if natural_key(level) not in keys]:
         raise UserError(

@@ -6,7 +6,9 @@ from rlzoo.logs.limits import Limits
 
 
 class StopAtLimits(Callback):
-    """Ends the run after the rollout step that reaches a limit, as `limits.*` do for `rlzoo run`.
+    """Ends the run once it reaches a limit, after finishing the current rollout step.
+
+    The settings `limits.*` do the same for `rlzoo run`.
 
     Unlike the Trainer's `max_steps`, a limit lets the rollout step finish, and the loop then
     validates and saves it. The amounts are counted across all resumes.

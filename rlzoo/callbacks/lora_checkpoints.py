@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 
 def choose_frozen_base(algo: PolicyModule, save_frozen_weights: bool | None) -> FrozenBase | None:
-    """Returns the base model whose frozen weights checkpoints can omit and reload later.
+    """Returns the base model if checkpoints can omit its frozen weights and reload them later.
 
     Returns None if checkpoints hold all weights, and on ranks that do not write them.
 

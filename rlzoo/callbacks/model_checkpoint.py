@@ -23,7 +23,8 @@ Arguments = ParamSpec("Arguments")
 ADD_ONE = "Add a ModelCheckpoint for that."
 FIXED_NAMES = f"The files are named step_N.ckpt, weights_N.ckpt and last.ckpt. {ADD_ONE}"
 BY_STEPS = "Set `every`, which counts rollout steps."
-# For each argument of ModelCheckpoint except `monitor`, this says what to use in rlzoo instead.
+# Maps each argument of ModelCheckpoint, except `monitor`, to advice on what to use in rlzoo
+# instead.
 ADVICE = {
     "dirpath": "Pass `run_dir`; the files go to its folder checkpoints/.",
     "filename": FIXED_NAMES,
@@ -128,7 +129,7 @@ class ModelCheckpointInterface(ModelCheckpoint):
 
     @last_model_path.setter
     def last_model_path(self, path: str) -> None:
-        """Refuses any path but the empty one, which ModelCheckpoint's constructor assigns."""
+        """Raises a UserError unless `path` is "", which ModelCheckpoint's constructor assigns."""
         if path:
             raise UserError(f"Checkpoint.last_model_path={path!r} is not supported. {FIXED_NAMES}")
 

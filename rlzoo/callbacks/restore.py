@@ -1,4 +1,4 @@
-"""The callback of `resume=weights`."""
+"""The callback for `resume=weights`, which resumes a run without its optimizer state."""
 
 from typing import Any
 

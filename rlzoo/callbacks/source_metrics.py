@@ -23,7 +23,10 @@ def split_by_source(rollouts: Rollouts) -> dict[str, Rollouts]:
 
 
 def source_metrics(rollouts: Rollouts, scores: Callable[[Rollouts], Metrics]) -> dict[str, Metrics]:
-    """Returns each source's `scores`, and its shares of all responses and tokens.
+    """Returns the metrics of each data set in a mixture.
+
+    They are the result of the function `scores` on the data set's rollouts, plus its shares of all
+    responses and tokens.
 
     Sources without responses are left out.
     """

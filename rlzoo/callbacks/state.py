@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class DataPosition(Protocol):
-    """The position of a run in its data; part of every DataModule of rlzoo."""
+    """The interface through which every rlzoo DataModule reports a run's position in the data."""
 
     # The number of rollout steps begun. In supervised training, a step is a block of updates.
     rollout_step: int
@@ -173,7 +173,7 @@ class Run:
         return next((signal for signal in all_gather(self.received_signal) if signal), None)
 
     def close(self) -> None:
-        """Stops the engine and the worker processes of reward and tools."""
+        """Stops the inference engine, and the worker processes that run rewards and tools."""
         if self._generator is not None:
             for part in (self.generator.reward, self.engine, self.generator.environment):
                 close(part)

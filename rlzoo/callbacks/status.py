@@ -54,8 +54,8 @@ class StatusFile(Callback):
     def update(self, **changes: Any) -> None:
         self.status = replace(self.status, **changes)
         if self.ended is not None:
-            # A failed write is ignored here. If the disk is full, writing the files that the run
-            # needs will report it.
+            # A failed write of the status file is ignored. If the disk is full, the error surfaces
+            # when the run writes a file that it needs.
             with suppress(OSError):
                 write_status(self.run_dir, self.status)
 

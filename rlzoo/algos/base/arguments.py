@@ -112,7 +112,10 @@ def check_factory(algorithm: type, name: str, factory: object) -> None:
 
 
 def require_saved(arguments: Mapping[str, Any]) -> None:
-    """Raises a UserError for arguments whose values a checkpoint replaced with `NOT_SAVED`."""
+    """Raises a UserError if an argument's value is the placeholder `NOT_SAVED`.
+
+    Checkpoints store this placeholder instead of functions and objects.
+    """
     missing = [name for name, value in arguments.items() if is_unsaved(value)]
     if missing:
         raise UserError(
@@ -127,7 +130,10 @@ def is_unsaved(value: object) -> bool:
 
 
 def running_arguments(algorithm: object) -> dict[str, Any]:
-    """Returns the arguments, with defaults, of the algorithm's `__init__` calls in progress."""
+    """Returns the algorithm's constructor arguments, including defaults.
+
+    They are read from the `__init__` calls that are still running.
+    """
     values = introspection.running_arguments(algorithm)
     introspection.record_arguments(algorithm, values)
     parameters = constructor_signature(type(algorithm)).parameters

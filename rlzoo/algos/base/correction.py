@@ -1,4 +1,7 @@
-"""Chooses the cap on importance weights for `tis_cap=auto`; warns if a loss ignores the weights."""
+"""Resolves `tis_cap=auto`, the cap on the importance weights for off-policy correction.
+
+It also warns if a loss ignores these weights.
+"""
 
 from collections.abc import Callable
 

@@ -22,8 +22,9 @@ class ExtraPasses:
         # This rank's token counts since the last call of `record`. The keys are columns of the
         # run's cost log, `ledger.csv`.
         self.counts = Counter[str]()
-        # One entry for each active `with counting(...)` block: how many more forward passes in the
-        # block are part of normal training, and so are not counted as extra.
+        # A stack with one number for each active `with counting(...)` block. The number says how
+        # many forward passes are still expected as normal training; only later passes count as
+        # extra.
         self._num_planned: list[float] = []
 
     @contextmanager

@@ -12,7 +12,10 @@ from rlzoo.types import Rollouts
 
 @honors_override("training_flops")
 def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
-    """Returns the FLOPs of a rollout step's updates on all ranks, or None for an unknown model."""
+    """Returns the training FLOPs of one rollout step, summed over all ranks.
+
+    Returns None for an unknown model.
+    """
     lengths, responses = trained_lengths(rollouts.with_stored or rollouts)
     flops = pass_flops(algo, lengths, responses)
     if flops is None or not len(lengths):

@@ -81,7 +81,7 @@ class LRChoice:
 
     @property
     def is_default(self) -> bool:
-        """Whether the learning rate is the default, as no `lr` or `optimizer` was given."""
+        """Whether the default learning rate applies: no `lr` or `optimizer` was given."""
         return self.algo.optimizer_factory is self.default_factory
 
     @property

@@ -38,8 +38,8 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         is_last = index == len(update.microbatches) - 1
         algo.mismatch.compare_batch(algo, on_policy, update, is_last)
         batch = on_policy if "old_logprobs" in algo.logprob_passes.read_scores else batch
-    # The check that warns if the loss uses an entropy without gradient is slow. So it runs only on
-    # the first microbatch of each rollout step.
+    # The entropy check is slow, so it runs only on the first microbatch of each rollout step. It
+    # warns if the loss uses an entropy that has no gradient.
     is_first = update.index == 0 and index == 0
     compute_loss = partial(
         loss_with_entropy_check if is_first else checked_loss, algo, scores, batch

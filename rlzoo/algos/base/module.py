@@ -93,7 +93,7 @@ def find_loop(trainer: lightning.Trainer) -> TrainingLoop | None:
 
 
 def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..., None]:
-    """Wraps a hook so that setting `trainer.should_stop` stops only after the rollout step.
+    """Wraps a hook so that `trainer.should_stop` takes effect only after the rollout step.
 
     A callback cannot do this: Lightning calls none between the algorithm's hook and its own check
     of the flag.
@@ -206,7 +206,8 @@ class PolicyModule(lightning.LightningModule):
         # Whether normalization layers use a fused bfloat16 kernel. A resumed run keeps its
         # checkpoint's choice, since the fused kernel rounds differently.
         self.fuses_bfloat16_norms = True
-        # The sum of token weights in the current update. It is 0 if no token trains.
+        # The loss's denominator: the sum of the per-token loss weights in the current update. It is
+        # 0 if the update trains on no token.
         self.divisor = 1.0
 
     # --- hooks ------------------------------------------------------------------------------
@@ -335,7 +336,10 @@ class PolicyModule(lightning.LightningModule):
         return [] if found else [cast(Callback, loop)]
 
     def train_dataloader(self) -> NoReturn:
-        """Raises an error that asks for a data module; Lightning calls it if `fit` got no data."""
+        """Always raises an error that asks for a data module.
+
+        Lightning calls this method if `fit` got no data.
+        """
         raise UserError(
             f"{type(self).__name__} trains on the responses of a rlzoo.RolloutDataModule. Pass one:"
             " trainer.fit(algorithm, datamodule=...)."
@@ -344,7 +348,7 @@ class PolicyModule(lightning.LightningModule):
     # --- networks ---------------------------------------------------------------------------
 
     def _check_loop_is_attached(self) -> None:
-        """Raises a UserError if a subclass's `configure_callbacks` has left the loop out."""
+        """Raises a UserError if an overridden `configure_callbacks` omits the training loop."""
         settings = vars(self._trainer) if self._trainer else {}
         if isinstance(settings.get("datamodule"), LoopData) and find_loop(self.trainer) is None:
             raise UserError(
@@ -391,8 +395,8 @@ class PolicyModule(lightning.LightningModule):
         if self.restored_weights is not None:
             load_full_state(self, self.restored_weights())
         if self.loop is not None:
-            # Makes the models ordinary CPU tensors, so that offloading can free their GPU memory.
-            # The strategy moves them to the GPU again.
+            # Turn the offloaded weights back into ordinary CPU tensors, so that offloading can free
+            # their GPU memory. The strategy moves them to the GPU again.
             self.loop.release_offload()
 
     # Hidden from type checkers: with `__getattr__` they would accept any attribute name.

@@ -61,7 +61,11 @@ def ignores(*names: str, unless: Needs | None = None) -> Callable[[Method], Meth
 
 
 def declared_needs(algorithm: type) -> dict[str, Needs | None]:
-    """Maps each argument to the setting that it `Needs`, or to None if it is always ignored."""
+    """Returns the `Needs` declarations of an algorithm's arguments, by argument name.
+
+    A `Needs` names another setting without which the argument has no effect. The value is None for
+    an argument that the algorithm always ignores.
+    """
     needs: dict[str, Needs | None] = {}
     for cls in reversed(algorithm.__mro__[:-1]):
         if inspect.isfunction(vars(cls).get("__init__")):
@@ -72,7 +76,7 @@ def declared_needs(algorithm: type) -> dict[str, Needs | None]:
 
 
 def hooks_in_use(algorithm: type) -> Iterator[object]:
-    """Yields the methods whose `@ignores(...)` decorators apply to an algorithm class.
+    """Yields the algorithm's methods that may declare unused arguments with `@ignores`.
 
     Only `compute_advantages` and `policy_loss` can have this decorator.
 
@@ -106,7 +110,7 @@ def warn_of_unmet_needs(algo: Any) -> None:
 
 
 def warn_if_set(algorithm: type, values: Mapping[str, Any], problems: Mapping[str, str]) -> None:
-    """Warns that the arguments in `problems` have no effect, unless they are None or default.
+    """Warns of each ineffective argument that was set to a non-default value other than None.
 
     Args:
         problems: maps each argument's name to the text that follows "has no effect with".

@@ -1,4 +1,4 @@
-"""Plans the forward passes that compute per-token values such as old log-probs before training."""
+"""Plans the forward passes that run before training, such as the pass for old log-probs."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# If all these methods are marked `zero_without_advantage`, a response whose advantage is 0 has a
-# loss of 0.
+# The methods that compute the loss. If all of them are marked `zero_without_advantage`, a response
+# with an advantage of 0 has a loss of 0.
 LOSS_METHODS = (
     *("training_step", "total_loss", "policy_loss", "auxiliary_loss"),
     # These two methods are deprecated, but a subclass may still override them.
@@ -87,7 +87,10 @@ class LogprobPasses:
 
     @property
     def read_scores(self) -> tuple[str, ...]:
-        """The names of the per-token values (e.g. old log-probs) that loss or advantages use."""
+        """The names of the per-token values, such as "old_logprobs", that the algorithm reads.
+
+        It reads them in the loss or to compute the advantages.
+        """
         old = () if self.tis_cap is None else ("old_logprobs",)
         return tuple(dict.fromkeys((*self.algo.scores, *self.algo.credit_scores, *old)))
 
@@ -118,7 +121,7 @@ class LogprobPasses:
         return "old_logprobs" in self.read_scores and updates_per_step(self.algo) > 1
 
     def unscored_updates(self, first: bool) -> int:
-        """Returns how many updates take their old log-probs from their own forward pass.
+        """Returns how many updates reuse their training forward pass for the old log-probs.
 
         These are the first updates of the rollout step: all of them, none, or only the first one if
         no other score is read.
@@ -136,7 +139,7 @@ class LogprobPasses:
         return not is_packed(self.algo.policy)
 
     def first_undeclared(self, methods: Sequence[str]) -> str | None:
-        """Returns the first of the algorithm's `methods` without `@token_level`, or None."""
+        """Returns the first name in `methods` whose method lacks `@token_level`, or None."""
         return next((x for x in methods if not hasattr(getattr(self.algo, x), "token_level")), None)
 
     def training_cuts(self, rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Cuts:
@@ -183,7 +186,9 @@ class LogprobPasses:
     def counting_extra(
         self, batch: RolloutBatch | None = None, num_planned: float = 0
     ) -> AbstractContextManager[None]:
-        """Returns a context that counts the cost of all but the first `num_planned` model calls.
+        """Returns a context that counts the cost of extra model calls.
+
+        The first `num_planned` calls are part of normal training, and are not counted.
 
         Nothing is counted for an empty microbatch. Teachers count their passes themselves.
         """
@@ -214,7 +219,7 @@ class LogprobPasses:
             return select_scores(names, scores, lambda: self.forward_scores(batch), may_lack)
 
     def with_update_scores(self, rollouts: Rollouts, index: int) -> Rollouts:
-        """Copies the rollouts, keeping only the entries of `scores` that update `index` uses."""
+        """Copies the rollouts, dropping the per-token scores that update `index` does not use."""
         names = {*self.read_scores, *rollouts.attached}
         if index < self.unscored_updates(rollouts.is_first):
             names.discard("old_logprobs")

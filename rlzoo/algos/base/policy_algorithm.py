@@ -288,8 +288,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             "max_response_tokens": max_response_tokens,
             "pad_token_id": pad_token_id,
         }
-        # The names of the arguments that were left at None and so come from the data module. They
-        # hold placeholder values until `rlzoo.config.assembly.connection` copies the real ones.
+        # Arguments that the user left at None take their values from the data module; this set
+        # holds their names. They have placeholder values until `rlzoo.config.assembly.connection`
+        # copies the real ones.
         self.from_data = {name for name, value in of_data.items() if value is None}
         self.temperature = 1.0 if temperature is None else temperature
         self.max_response_tokens = 128 if max_response_tokens is None else max_response_tokens
@@ -337,7 +338,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return overrides(self, "extend_rollouts")
 
     def estimate_added(self) -> AddedResponses | None:
-        """Estimates how many responses `extend_rollouts` adds per original response, at most.
+        """Estimates an upper bound on the responses that `extend_rollouts` adds.
+
+        The number is given per original response.
 
         `plan=` uses this estimate.
 
@@ -552,7 +555,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         model: str = "policy",
         phase: str = "scoring",
     ) -> list[Tensor]:
-        """Returns N x [L] log-probs of tokens after their contexts, on the CPU, without gradient.
+        """Returns the log-probs of each continuation's tokens, given its context.
+
+        The result is N x [L], on the CPU and without gradient.
 
         Call it with the same arguments on every rank, usually in `add_scores`. The ranks share the
         work, in microbatches. In `extend_rollouts` on a GPU, it puts the engine to sleep, so a
@@ -683,7 +688,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return loss
 
     def _seed_dropout(self, batch_idx: int, microbatch: int) -> None:
-        """Seeds dropout from the position in the run, so that a resumed run gets the same masks."""
+        """Seeds dropout from the step counters, so that a resumed run gets the same masks."""
         if (lora := lora_of(self.policy)) is not None and lora["dropout"] > 0:
             position = self.ledger.updates, batch_idx, microbatch, self.trainer.global_rank
             torch.manual_seed(derive_seed(self.noise_seed, "dropout", *position))

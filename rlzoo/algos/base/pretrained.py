@@ -61,7 +61,7 @@ def policy_origin(source: PolicySource, data: Any) -> Origin:
 
 
 def applied_template(data: Any) -> dict[str, Any] | None:
-    """Returns the arguments of the template applied to a data module's prompts, or None."""
+    """Returns the settings of a data module's prompt template, or None if it has none."""
     template = getattr(getattr(data, "source", None), "template", None)
     if not isinstance(template, PromptTemplate):
         return None
@@ -80,7 +80,10 @@ def template_arguments(template: PromptTemplate) -> dict[str, Any]:
 
 
 def policy_template(algo: Algorithm) -> dict[str, Any] | None:
-    """Returns the prompt template of the last training, or else the one saved with the model."""
+    """Returns the prompt template from the policy's latest training run.
+
+    Falls back on the template that was saved with the model.
+    """
     source = algo.policy_source
     template = algo.policy_origin.get("template")
     return template or trained_template(source.options.get("init_from"), source.path)

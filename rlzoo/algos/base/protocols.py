@@ -1,4 +1,4 @@
-"""The interfaces through which algorithm, data module, loop and teachers use each other."""
+"""The interfaces between the algorithm, the data module, the training loop and the teachers."""
 
 from __future__ import annotations
 

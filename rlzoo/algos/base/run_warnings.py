@@ -7,7 +7,10 @@ from rlzoo.utils.warn_once import WarnOnce
 
 
 class RunWarnings(WarnOnce):
-    """Logs the first warning of each kind on rank 0, since all ranks see the same rollout steps."""
+    """Logs each kind of warning only once, and only on rank 0.
+
+    Rank 0 is enough, since all ranks see the same rollout steps.
+    """
 
     def __call__(self, message: str, kind: Hashable = None) -> None:
         if world()[0] == 0:

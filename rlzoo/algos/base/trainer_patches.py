@@ -1,4 +1,4 @@
-"""All methods that rlzoo replaces in a Trainer and its parts, each with the reason.
+"""All of rlzoo's patches to a Lightning Trainer and its components, each with its reason.
 
 A method is replaced only where Lightning has no hook for the job. It is replaced on the instance,
 never on its class, and the replacement calls Lightning's own method. Replacements are partials of
@@ -77,7 +77,7 @@ def unwrap_fit_loop(trainer: Trainer) -> None:
 
 
 def meet_before_collectives(trainer: Trainer) -> None:
-    """Makes the ranks exchange their errors before each collective that Lightning starts.
+    """Makes the ranks check each other for errors before Lightning's collective operations.
 
     A rank that waits in a tensor collective cannot learn that another rank has failed. These
     collectives come after the last hook of rlzoo's loop, so no hook can do the exchange.
@@ -124,7 +124,9 @@ def tear_down(teardown: Method, trainer: Trainer, cleanup: ExitStack) -> None:
 
 
 def unbind_logging(trainer: Trainer) -> None:
-    """Removes the algorithm's `log` and `log_dict` from the callbacks and the sampler.
+    """Removes the `log` and `log_dict` methods that were bound to callbacks and the sampler.
+
+    Both are methods of the algorithm.
 
     A program may keep those objects for their results, and they would keep the algorithm alive.
     Each run binds the methods again.

@@ -1,4 +1,4 @@
-"""The base class of the distillation algorithms, with the loss over whole distributions."""
+"""The base class of the distillation algorithms, with the loss on next-token distributions."""
 
 import logging
 from typing import Annotated, Any, Literal

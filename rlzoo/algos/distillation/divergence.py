@@ -30,7 +30,7 @@ class TeacherStates(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """The token positions of a microbatch that one teacher scores, and its hidden states there."""
+    """One teacher's hidden states for a microbatch, with the token positions that it scores."""
 
     positions: Tensor  # [m] int64, indices into the microbatch's response tokens
     # The teacher comes first, followed by any other models that the divergence reads.
@@ -71,7 +71,10 @@ def token_divergence(
 
 
 def keep_top(logprobs: Tensor, top: Tensor) -> Tensor:
-    """Returns [M, k + 1] log-probs: those of the k tokens in `top`, and of all others together."""
+    """Reduces a distribution to its k `top` tokens plus one entry for all remaining tokens.
+
+    Returns [M, k + 1] log-probs.
+    """
     chosen = logprobs.gather(-1, top)
     rest = (1 - chosen.exp().sum(-1, keepdim=True)).clamp(min=1e-6)
     return torch.cat([chosen, rest.log()], dim=-1)

@@ -35,8 +35,8 @@ class HDPO(OPSD):
 
     traits = Traits(uses_rewards=True)
     keeps_policy_gradient = True
-    # Uses the base class's loss, so that the clip settings apply with every `divergence`. In
-    # `Distillation`, they apply only with "sampled".
+    # HDPO uses the loss of `PolicyAlgorithm`, so that the clip settings apply with every
+    # `divergence`. The loss of `Distillation` applies them only with `divergence="sampled"`.
     policy_loss = PolicyAlgorithm.policy_loss
 
     def __init__(

@@ -41,8 +41,8 @@ log = logging.getLogger(__name__)
 
 HINT = "\n\nThis is a correct solution:\n\n{}\n\nAnswer the question in your own words."
 MAX_PROMPT_TOKENS = 2**20
-# Maps each value of the argument `reference`, which chooses the teacher's weights, to the model
-# name that `self.logprobs` takes.
+# The argument `reference` chooses the teacher's weights. This maps each of its values to a model
+# name for `self.logprobs`.
 TEACHER_NAMES = {"current": "policy", "initial": "ref", "average": AVERAGE}
 
 
@@ -206,8 +206,8 @@ class OPSD(Distillation):
         if self.traits.compares_distributions:
             return
         prompts = self._encode_hints(rollouts)
-        # Maps each training sequence (one per response, or several for an agent) to its tokens with
-        # the hint in the prompt.
+        # Maps each training sequence to a copy with the hint inserted into its prompt. A response
+        # is one sequence, but an agent's episode may have several.
         hinted: dict[Entry, BatchRow] = {}
         for i, row in zip(prompts, rollouts.rows(prompts), strict=True):
             entries: Sequence[Entry] = pieces_of(rollouts, i) or [i]

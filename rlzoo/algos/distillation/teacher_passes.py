@@ -1,4 +1,7 @@
-"""Runs a teacher on its share of a microbatch, for losses on full next-token distributions."""
+"""Runs a teacher on the microbatch responses that are assigned to it.
+
+These passes serve the losses that compare full next-token distributions.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple, Self
@@ -119,6 +122,9 @@ def teacher_hidden(
 
 
 def rows_of_passes(rows: list[BatchRow], max_tokens: int, padded: bool) -> list[list[int]]:
-    """Packs rows into passes of at most `max_tokens` tokens, and returns their indices by pass."""
+    """Packs sequences into forward passes, and returns the sequence indices of each pass.
+
+    Each pass holds at most `max_tokens` tokens.
+    """
     sizes = [group_size([len(row.prompt_ids) + len(row.response_ids)]) for row in rows]
     return [indices for indices in pack(sizes, 1, max_tokens, padded)[0] if indices]

@@ -34,7 +34,8 @@ SAME_END = (
 )
 # A teacher is a directory, a hub name, a server's address, or a function that builds the model.
 Teacher = PathText | PolicyFactory
-# Either a single teacher, or a mapping from each value of a data column to its teacher.
+# Either a single teacher, or a mapping that picks each prompt's teacher by the prompt's value in a
+# data column.
 TeacherModels = Teacher | Mapping[str, PathText] | None
 
 
@@ -197,7 +198,11 @@ class Teachers:
         )
 
     def warn_if_endless(self, rollouts: Rollouts) -> None:
-        """Warns once if the share of untruncated responses falls below half of its maximum."""
+        """Warns once if more and more responses are cut off at the length limit.
+
+        The warning comes when the share of untruncated responses falls below half of its peak so
+        far.
+        """
         if self.least_truncated is None or not len(rollouts):
             return
         truncated = float(rollouts.truncated.float().mean())
