@@ -85,8 +85,8 @@ def agrees_roughly(engine: Engine, expected: ScoredProbe, algo: PolicyAlgorithm)
     return all(all_gather(mismatch <= algo.mismatch.allowed_mean(first=True)))
 
 
-# With `check="first"`, this many syncs are verified: the one at the start, and the one after the
-# engine has slept once.
+# With `check="first"`, the engine's weights are verified after this many weight syncs: the initial
+# sync, and the sync after the engine first slept.
 CHECKED_SYNCS = 2
 OnDevice = Callable[[], AbstractContextManager[None]]
 
@@ -128,14 +128,16 @@ class WeightSync(Callback):
         self.sync(run, data, algo)
 
     def restart_checks(self) -> None:
-        """Resets the count of weight syncs, so that the next ones are verified like the first.
+        """Resets the count of weight syncs, so that `check="first"` verifies them again.
 
         It is called when the engine is put to sleep before the first update.
         """
         self.num_syncs = 0
 
     def sync(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
-        """Wakes the engine and copies the weights; an offloaded trainer leaves the GPU first.
+        """Wakes the inference engine and copies the trainer's weights to it.
+
+        If offloading is enabled, the trainer is moved off the GPU first.
 
         Raises:
             RuntimeError: on every rank, if the weights of one engine differ from the trainer's.

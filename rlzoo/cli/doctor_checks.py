@@ -20,7 +20,8 @@ from rlzoo.logs.machine import machine_bytes
 from rlzoo.loop.launch.run_dir import installed
 from rlzoo.utils.cluster import DRIVER, driver_version, why_no_cuda
 
-# Maps each extra of setup.cfg to its optional package and the feature that needs the package.
+# Maps each pip extra in setup.cfg to a pair: the package it installs, and the feature that needs
+# it.
 EXTRAS = {
     "vllm": ("vllm", "sampling on GPUs"),
     "deepspeed": ("deepspeed", "strategy=deepspeed_*"),

@@ -33,7 +33,10 @@ SIZES: dict[str, tuple[Any, ...]] = {
 def read_config(
     path: str, trust_remote_code: bool = False, key: str = "model.path"
 ) -> PretrainedConfig:
-    """Returns a model's configuration from SIZES if it is listed, or else from `load_config`."""
+    """Returns a model's configuration, from the built-in table SIZES if the model is listed.
+
+    The configuration of any other model is read with `load_config`.
+    """
     if path not in SIZES:
         return load_config(path, trust_remote_code, key)
     config: PretrainedConfig = AutoConfig.for_model(**dict(zip(KEYS, SIZES[path], strict=True)))

@@ -1,4 +1,4 @@
-"""Estimates the speedup from partial rollouts, and words the advice of `plan=` and `trial=true`."""
+"""Estimates the speedup from partial rollouts, for the advice of `plan=` and `trial=true`."""
 
 import time
 from collections.abc import Sequence
@@ -39,7 +39,7 @@ class Gain(NamedTuple):
 
 
 def segment_tokens_of(cfg: DictConfig, sampler: Sampler | None = None) -> int | None:
-    """Returns the value of `partial_rollout_tokens` for which the speedup is estimated.
+    """Returns the value of `partial_rollout_tokens` that the speedup estimate assumes.
 
     That is the run's setting, or the recommended value if it has none. Returns None if the run
     cannot use partial rollouts.

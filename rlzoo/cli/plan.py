@@ -58,11 +58,12 @@ from rlzoo.models import flops
 from rlzoo.models.loading import longest_sequence, model_directory
 from rlzoo.utils.targets import target_of
 
-# The mean response lengths that a plan assumes, as shares of the maximum response length.
+# `plan=true` makes one estimate for each of these mean response lengths, given as fractions of the
+# maximum response length.
 MEAN_LENGTHS = (0.25, 0.5, 1.0)
 # `plan=true` assumes this GPU for a GPU run if this machine has none.
 DEFAULT_GPU = "h100"
-# A plan for another machine assumes this much host memory, which is that of a DGX H100.
+# When `plan=` estimates a run for another machine, it assumes the host memory of a DGX H100.
 HOST_BYTES = 2e12
 
 
@@ -74,8 +75,8 @@ class Plan(NamedTuple):
     work: list[Work]
     # For each entry of `work`, the hours by phase. The dictionaries are empty on a CPU.
     hours: list[dict[str, float]]
-    # The number of passes over the data after which the run ends. It is set only if the size of the
-    # data is unknown, and is 0 otherwise.
+    # The run ends after this many passes over the data. Set only if the size of the data set is
+    # unknown; 0 otherwise.
     passes: int = 0
     # The speedup of a rollout step from partial rollouts, at each mean response length.
     speedups: Sequence[float] = ()
@@ -86,13 +87,13 @@ class Plan(NamedTuple):
     # The errors that would stop the run at its start, from `PlanChecks`.
     refusals: Sequence[str] = ()
     unchecked: Sequence[str] = ()
-    # The ways to distribute the run over GPUs that fit into memory, fastest first. They are
-    # compared at the middle one of the assumed response lengths.
+    # The GPU layouts (ways to distribute the run over GPUs) that fit into memory, fastest first.
+    # Their hours are estimated for the median of the assumed response lengths.
     layouts: Sequence[LayoutHours] = ()
 
     @property
     def middle_hours(self) -> float | None:
-        """The run's hours at the middle one of the assumed response lengths, or None."""
+        """The run's estimated hours for the median assumed response length, or None."""
         if not self.hours or not self.hours[0]:
             return None
         return sum(self.hours[len(self.hours) // 2].values())
@@ -160,7 +161,9 @@ def estimate(
     mean_lengths: Sequence[float],
     tokens: int | None,
 ) -> Plan:
-    """Estimates a run's work and hours, also for other GPU layouts and with partial rollouts.
+    """Estimates a run's steps, responses and hours.
+
+    It also estimates the hours of other GPU layouts, and the speedup from partial rollouts.
 
     `tokens` is the value of `partial_rollout_tokens` for which the speedup is estimated.
     """

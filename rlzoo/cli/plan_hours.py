@@ -57,7 +57,7 @@ class HoursEstimate(NamedTuple):
         return seconds
 
     def calls(self, work: Work) -> dict[str, tuple[int, GenerationWork]]:
-        """Returns, for each phase that generates, the number of engine calls and their workload."""
+        """Returns the number of engine calls and their workload for each generation phase."""
         data = self.cfg.datamodule
         limit = data.max_response_tokens
         whole = GenerationWork(0, self.prompt, work.mean, limit)

@@ -11,7 +11,8 @@ from rlzoo.memory.layouts import Layout, layout_of
 from rlzoo.models.flops import Gpu
 
 NUM_SHOWN = 3
-# The plan points out a faster layout if the run takes more than this many times as long.
+# `plan=` points out the fastest GPU layout if the run's own layout is slower by more than this
+# factor.
 MUCH_SLOWER = 1.2
 
 
@@ -52,7 +53,7 @@ def layout_rows(
 def layout_notes(
     ranking: Sequence[LayoutHours], forecast: Forecast, hours: float | None, gpu: Gpu | None
 ) -> Iterator[str]:
-    """Yields notes on why `auto` chose the run's GPU layout, and on a better layout, if any.
+    """Yields notes on the run's GPU layout: why `auto` chose it, and which one is faster.
 
     Args:
         hours: the run's estimated hours; None if it does not fit, or if there is no estimate.

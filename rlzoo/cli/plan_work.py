@@ -33,7 +33,7 @@ class Work(NamedTuple):
     steps: int  # The number of rollout steps.
     updates: int  # An upper bound, since updates without a gradient are skipped.
     responses: int  # The number of responses for training.
-    # How many times the sampler decides the number of responses for each prompt.
+    # How many times the sampler allocates its budget of responses among the prompts.
     plans: int
     # The number of pilot responses, which are sampled to estimate a prompt's difficulty.
     pilots: int

@@ -35,7 +35,10 @@ class ServerPlan(NamedTuple):
 
 
 def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> ServerPlan | None:
-    """Estimates the memory of the servers that a run starts; None without any, or on a CPU."""
+    """Estimates the memory of the vLLM servers that a run starts.
+
+    Returns None if the run starts no servers, or runs on a CPU.
+    """
     split = configured_split(cfg.engine)
     if split is None or gpu is None:
         return None

@@ -29,7 +29,9 @@ MAX_STEPS = 256
 
 
 class Outlook(NamedTuple):
-    """A run's simulated on-policy step times, for predicting the gain from `max_staleness`."""
+    """Simulated step times of an on-policy run, used to predict the speedup from
+    `max_staleness`.
+    """
 
     steps: list[StepSeconds]
     has_server: bool

@@ -41,8 +41,8 @@ from rlzoo.utils.cluster import is_first
 MIN_SECONDS = 20.0
 # On a CPU, a full rollout step may take hours if the model has more parameters than this.
 TINY = 5e7
-# On a CPU, the trial of a model with more than TINY parameters uses smaller rollout steps, with the
-# sizes below. The number of responses per prompt is unchanged.
+# On a CPU, a trial shrinks its rollout steps to the following sizes if the model has more
+# parameters than `TINY`. The number of responses per prompt is unchanged.
 MIN_PROMPTS = 4
 MAX_PROMPTS = 8
 RESPONSES = 32
@@ -148,8 +148,8 @@ def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig
     step.limits = {"max_seconds": MIN_SECONDS}
     for name in ("validation", "checkpoint", "preemption", "export"):
         step.callbacks[name] = None
-    # The trial takes over the validation size of the full run. Otherwise its short time limit would
-    # shrink the validation split, and a message about that would be logged.
+    # The trial copies the full run's number of validation prompts. Otherwise the trial's short time
+    # limit would shrink the validation split, which would log a message.
     for name in {"num_val", "val_prompts"} & {*step.data}:
         step.data[name] = whole.data[name]
     step.logger = {name: node for name, node in step.logger.items() if name == "csv"}

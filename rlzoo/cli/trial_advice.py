@@ -18,7 +18,7 @@ from rlzoo.memory.workload import on_gpu
 from rlzoo.rewards.incentives.watch import describe_harm
 
 FOLDER = "trial"  # The trial writes to this folder of the run directory.
-# A higher length limit is advised if less than this share of the responses ends before the limit.
+# The trial advises a higher length limit if the share of untruncated responses is below this.
 ENOUGH_ENDED = 0.7
 # The trial tries other prompt templates if the run's template scores below this. The score,
 # `Signal.worth`, is usually the share of prompts that give a learning signal.
@@ -61,7 +61,10 @@ class Advice(NamedTuple):
 def advice_lines(
     cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax
 ) -> Iterator[str]:
-    """Yields a line with the reason for each recommendation, then one with all advised settings."""
+    """Yields one line per recommendation, then a line that lists all advised settings.
+
+    A recommendation's line gives its reason.
+    """
     values: dict[str, str | int | None] = {}
     for item in advice(cfg, trial, hours, syntax):
         values |= item.values
@@ -110,9 +113,9 @@ def best_template(signals: Mapping[str, Signal], basis: Basis, counts_tokens: bo
             CPU.
     """
     yours = signals[YOURS]
-    # If most responses are already correct, templates with a lower accuracy are ruled out. They
-    # could give more groups with both correct and wrong responses, but only by misleading the
-    # policy.
+    # If most responses are already correct, exclude templates with a lower accuracy. Such a
+    # template could produce more groups that mix correct and wrong responses, but only by
+    # misleading the policy.
     least_correct = (yours.correct or 0) if yours.is_mostly_correct else 0
     names = [name for name, signal in signals.items() if (signal.correct or 0) >= least_correct]
     name = max(names, key=lambda x: (signals[x].worth(basis), -signals[x].tokens))
@@ -152,8 +155,8 @@ def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
     if basis is Basis.TEACHER or signal.worth(basis) >= LITTLE / 2:
         return None
     if signal.correct is None and basis is not Basis.CONTRAST:
-        # No advice is needed. The reward does not mark responses as correct or wrong, and the run
-        # already warns of what the algorithm is missing.
+        # No advice is needed here: the reward does not grade correctness, and the run itself
+        # already warns that the algorithm lacks its learning signal.
         return None
     if signal.correct is None:
         return (
@@ -177,7 +180,7 @@ def waiting_advice(cfg: DictConfig, trial: TrialResult) -> tuple[Values, str] | 
 
 
 def short_run_advice(cfg: DictConfig, longest_correct: int) -> Advice:
-    """Advises a half-hour run with small rollout steps, for a run that would take long on a CPU.
+    """Advises a half-hour run with small rollout steps, as a substitute for a long CPU run.
 
     The advised step size divides the run's step size, so an epoch is still a whole number of steps.
     """

@@ -42,7 +42,8 @@ START_PHASES = ("engine_start", "logprob_check", "rehearsal")
 TEMPLATES = ("number", "plain", "qwen_boxed")
 # Each alternative template is tried on at most this many prompts.
 MAX_TRIED_PROMPTS = 32
-# The length of validation responses is measured with one response to each of this many prompts.
+# A trial estimates the length of validation responses from at most this many prompts, with one
+# response each.
 MAX_VAL_PROMPTS = 16
 SHORT = 50  # Responses with more tokens than this take long on a CPU.
 
@@ -117,7 +118,7 @@ class Trial(Callback):
         pl_module.loop.run.prompt_counts = PromptCounts()
 
     def print_round(self, rollouts: Rollouts) -> None:
-        """Prints the first graded responses, or one summary line for each later batch.
+        """Prints a batch of graded responses: the first batch in detail, later ones in one line.
 
         A batch is one round of generation by the sampler.
         """
@@ -230,7 +231,7 @@ class Trial(Callback):
             result.signals[name] = Signal.of(rollouts, result.basis)
 
     def try_partial_rollouts(self, run: Run, algo: Any, rollouts: Rollouts, tokens: int) -> Gain:
-        """Measures the time that partial rollouts would save, by generating one such step.
+        """Measures the time that partial rollouts would save, by timing one step that uses them.
 
         All ranks must call it.
         """
@@ -249,9 +250,9 @@ class Trial(Callback):
         sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
         whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
         saved = (whole - partial) * result.counts["responses/train"]
-        # This run can use the engine's log-probs as they are. With partial rollouts, the tokens
-        # from older weights would need an extra forward pass, whose time is subtracted from the
-        # saving.
+        # This run needs no forward pass for old log-probs, since it can use the engine's. With
+        # partial rollouts, tokens from older weights would need that pass, so its time is
+        # subtracted from the saving.
         if algo.logprob_passes.engine_is_exact:
             saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
         return Gain(tokens, longest, step, saved)
@@ -276,7 +277,10 @@ def start_reward(generator: RolloutGenerator) -> None:
 def longest_validation(
     cfg: DictConfig, data: RolloutDataModule, max_tokens: int | None
 ) -> SamplingParams:
-    """Returns the validation sampling settings, with the longest limit of any validation set."""
+    """Returns the validation sampling settings, with the largest response length limit.
+
+    That is the largest limit of any validation set.
+    """
     limit = max(data.val_params.max_response_tokens, val_response_tokens(cfg))
     params = data.val_params._replace(max_response_tokens=min(limit, max_tokens or limit))
     return within_context(params, data.tokenizer)

@@ -25,7 +25,7 @@ YOURS = "yours"
 SMALL_IMAGE = 512 * 512
 SHAPING = "the algorithm's shape_rewards"
 # If rewards and response lengths correlate at least this strongly, the trial reports that the
-# learning signal is the length.
+# reward mainly teaches response length.
 MIN_LENGTH_CORRELATION = 0.6
 
 
@@ -43,7 +43,7 @@ class Basis(Enum):
 
     @property
     def needs_step(self) -> bool:
-        """Whether it takes a real training step to see which prompts give a learning signal."""
+        """Whether a real training step is needed to see which prompts give a learning signal."""
         return self in (Basis.REWARDS, Basis.TEACHER)
 
 
@@ -67,7 +67,7 @@ class Signal(NamedTuple):
 
     responses: int
     prompts: int
-    # The number of prompts that give a learning signal for the task; None if it is unknown.
+    # The number of prompts from which the algorithm can learn the task; None if unknown.
     teaching: int | None
     # The share of correct responses. None if the reward does not mark responses as correct or
     # wrong.
@@ -76,15 +76,16 @@ class Signal(NamedTuple):
     tokens: float  # The mean length of a response.
     # The length of the longest correct response, in tokens; 0 if there is none.
     longest_correct: int
-    # If most episodes ended without a result, a message with the cause and the fix (from
-    # `main_fact`). Otherwise None.
+    # A message from `main_fact` that explains why most episodes ended without a result, and how to
+    # fix that. None if there is no such problem.
     fact: str | None = None
-    # The mean number of image tokens per prompt; 0 if the run already limits images to SMALL_IMAGE.
+    # The mean number of image tokens per prompt. It is 0 if the run already scales images down to
+    # at most SMALL_IMAGE pixels.
     image_tokens: float = 0.0
 
     @classmethod
     def of(cls, step: Rollouts, basis: Basis, trains: Tensor | None = None) -> Signal:
-        """Computes the statistics of a rollout step, without responses the algorithm added.
+        """Computes the statistics of a rollout step's sampled responses.
 
         Responses that the algorithm has added count only towards `teaching`.
 
@@ -123,7 +124,7 @@ class Signal(NamedTuple):
 class Sources(NamedTuple):
     """Describes which of the reward's functions cause the advantages in a rollout step."""
 
-    # The number of prompts that were trained on: those with a nonzero advantage or a teacher.
+    # The number of prompts that were trained on, through a nonzero advantage or a teacher's signal.
     trained: int = 0
     # For each reward function, the number of trained prompts whose responses got different scores
     # from that function.
@@ -137,17 +138,23 @@ class Sources(NamedTuple):
 
 
 def training_mask(step: Rollouts, algo: PolicyAlgorithm) -> Tensor:
-    """Marks the responses that were trained on, with an advantage or by a teacher, [N]."""
+    """Returns an [N] mask of the responses that were trained on.
+
+    A response is trained on through its advantage or through a teacher's signal.
+    """
     assert step.advantages is not None and step.needs_forward is not None, "set by prepare_updates"
     if algo.traits.compares_distributions:
         return step.needs_forward
-    # A loss without advantages stores NaN for the responses that it trains on, and NaN != 0 is
-    # true.
+    # If the loss uses no advantages, the trained responses have NaN as their advantage. They are
+    # included here, since NaN != 0 is true.
     return step.advantages != 0
 
 
 def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
-    """Marks the responses that give a task learning signal to this kind of algorithm, [N]."""
+    """Returns an [N] mask of the responses from which the algorithm can learn the task.
+
+    `basis` is the kind of learning signal that the algorithm needs.
+    """
     if basis is Basis.CORRECT:
         return step.correct & ~step.excluded
     grades = torch.where(step.judged, step.correct.float(), step.rewards)
@@ -155,7 +162,9 @@ def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
 
 
 def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tensor:
-    """Marks the `counted` responses in groups whose `values` are not all equal, [N].
+    """Returns an [N] mask of the responses whose group has differing `values`.
+
+    Responses outside the mask `counted` are never marked.
 
     Only the counted responses of a group are compared.
     """
@@ -176,7 +185,9 @@ def count_prompts(step: Rollouts, mask: Tensor) -> int:
 
 
 def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, float]) -> Sources:
-    """Finds the reward functions whose scores differ among the responses that were trained on.
+    """Finds the reward functions that give a learning signal in a rollout step.
+
+    These are the functions whose scores differ among the responses that were trained on.
 
     Args:
         weights: the weight of each part of the reward.
@@ -195,7 +206,7 @@ def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, fl
 def compare_rewards(
     step: Rollouts, group_ids: Tensor, counted: Tensor, weights: Mapping[str, float]
 ) -> Sources:
-    """Describes how the rewards of the `counted` responses differ within their groups.
+    """Describes how rewards differ within each group, for the responses marked in `counted`.
 
     `counted` and `group_ids` have shape [N].
     """
@@ -223,7 +234,9 @@ def compare_rewards(
 def favored_lengths(
     rewards: Tensor, lengths: Tensor, group_ids: Tensor
 ) -> tuple[float, float] | None:
-    """Returns the mean lengths of responses above their group's mean reward, and of the others.
+    """Returns two mean lengths: of the responses with above-average reward, and of the rest.
+
+    Each reward is compared with the mean of its group.
 
     Returns None unless `rewards` [N] and `lengths` [N] are strongly correlated within groups.
     """

@@ -22,7 +22,7 @@ GENERATED = ("train", "pilot")
 
 
 def sampled_share(trial: TrialResult) -> float:
-    """Returns the responses generated per trial step, divided by `responses_per_step`.
+    """Returns the ratio of a trial step's generated responses to `responses_per_step`.
 
     It differs from 1 if the sampler replaces prompts or stops early.
     """
@@ -43,7 +43,7 @@ def added_responses(trial: TrialResult) -> AddedResponses:
 
 
 def run_work(cfg: DictConfig, trial: TrialResult) -> Work:
-    """Counts the work of the run until its first limit, which may be `max_seconds`."""
+    """Counts the run's steps and responses until it reaches a limit, including `max_seconds`."""
 
     def work_of(steps: int | None) -> Work:
         return count_work(

@@ -46,8 +46,8 @@ EXAMPLES = """
   rlzoo run run_dir=outputs/mine ckpt_path=last limits.max_responses=4096
   rlzoo run trainer=gpu model=Qwen/Qwen2.5-Math-1.5B data=numina_math
 """
-# A tuple of a setting's full key, its value, and a mapping from each file that explains the setting
-# to that comment or docstring.
+# A setting's (full key, value, explanations). The explanations map a file's path to the comment or
+# docstring about the setting in that file.
 Description = tuple[str, str, dict[Path, str]]
 
 
@@ -184,7 +184,7 @@ def shown(file: Path) -> Path:
 
 
 def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
-    """Yields each file that explains settings of an algorithm class, with its texts by key.
+    """Yields (file, explanations by key) for each file that documents an algorithm's settings.
 
     Base classes come first.
     """
@@ -207,7 +207,7 @@ def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
 
 
 def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
-    """Returns the scalar default arguments of a custom algorithm that the config leaves unset."""
+    """Returns a custom algorithm's scalar defaults for arguments that the config does not set."""
     algorithm = class_with_defaults(node)
     parameters = constructor_signature(algorithm).parameters if algorithm else {}
     return {

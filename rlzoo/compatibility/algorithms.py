@@ -22,8 +22,8 @@ def update_algorithm(algorithm: type) -> None:
         changes["piece_scores"] = members["policy_scores"]
     elif "piece_scores" in members:
         changes["policy_scores"] = members["piece_scores"]
-    # The old hook `units` became `select`. It alone decided which responses are trained on, and
-    # ignored `algo.rejected`. So `rejected` is fixed to "drop".
+    # The old hook `units` is the old name of `select`. That hook alone chose the responses to train
+    # on, and `algo.rejected` had no effect. So `rejected` is fixed to "drop".
     if "units" in members:
         drop = property(lambda self: "drop", lambda self, value: None)
         changes |= {"select": members["units"], "rejected": drop}
@@ -43,7 +43,7 @@ def update_algorithm(algorithm: type) -> None:
 
 
 def update_moved_members(algorithm: Any, members: dict[str, Any]) -> None:
-    """Moves the values that a class declares under former attribute names into its `traits`.
+    """Copies an algorithm class's old-style attributes into its `traits`.
 
     It warns about each such member, including those that rlzoo ignores.
     """

@@ -9,8 +9,7 @@ from typing import Any
 
 from rlzoo.compatibility.records import upgrade_run_record
 
-# Maps old field names to current ones, for the rollouts that were generated ahead and saved in a
-# checkpoint.
+# Maps old field names to current ones, for the prefetched rollouts in a checkpoint.
 RENAMED_FIELDS = {
     "num_unparsed_golds": "num_unparsed_references",
     "sampler_logprobs": "engine_logprobs",
@@ -80,7 +79,7 @@ def upgrade_data_state(state: dict[str, Any]) -> None:
 def add_data_position(
     state: dict[str, Any], steps_per_epoch: int, prompts_per_epoch: int, num_prompts: int
 ) -> None:
-    """Adds the position in the data to the state of a `RolloutDataModule`, if it is missing.
+    """Adds the data set position to a saved `RolloutDataModule` state that lacks it.
 
     The first releases did not save the position, but computed it from these sizes.
     `upgrade_data_state` cannot add it, because their checkpoints do not have the sizes either.
@@ -162,7 +161,10 @@ def upgrade_rollouts(rollouts: dict[str, Any]) -> None:
 
 
 def with_missing_keys(state: dict[str, Any], initial: dict[str, Any]) -> dict[str, Any]:
-    """Returns a state with initial values for the keys that its version did not save."""
+    """Returns `state` with any missing keys filled in from `initial`.
+
+    Keys are missing if an older version did not save them.
+    """
     return initial | state
 
 

@@ -12,8 +12,8 @@ CHANGED_SIZES = {
     "max_responses": ((9216, 10752), 7168),
     "val_every": ((8,), "auto"),
 }
-# For each setting that was added later: the value that gives the old behavior, and the current
-# default.
+# Maps each setting that older releases lacked to a pair: (value that gives the old behavior,
+# current default).
 ADDED_SETTINGS = {
     "min_val_prompts": (0, 8),
     "tools_column": (None, "auto"),
@@ -57,7 +57,7 @@ def keep_released_defaults(
 def keep_released_behavior(
     node: Any, resumed: Mapping[str, Any], given: Collection[str] = ()
 ) -> None:
-    """Keeps the old behavior of a resumed run for settings that were added after it began.
+    """Gives a resumed run its old behavior for settings that did not exist when it started.
 
     These settings are the keys of `ADDED_SETTINGS`.
 
@@ -94,7 +94,7 @@ def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> N
 
 
 def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the old algorithm defaults that a resumed run keeps instead of today's "auto".
+    """Returns the old defaults that a resumed run keeps for its "auto" algorithm arguments.
 
     They are taken from `RELEASED_ARGUMENTS`.
 
@@ -109,7 +109,7 @@ def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) 
 
 
 def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the old algorithm defaults that, in a saved run, act exactly like today's "auto".
+    """Returns the old algorithm defaults that are equivalent to "auto" for a saved run.
 
     They are taken from `RELEASED_ARGUMENTS`.
 
@@ -120,8 +120,9 @@ def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     formats = [x for key, x in settings.items() if key.endswith((".precision", ".dtype"))]
     on_cpu = settings.get("trainer.accelerator") == "cpu"
-    # The settings reliably give the precision of the transformers engine. Other engines may differ:
-    # vLLM chooses half precision on a GPU, and external servers may use any precision.
+    # For the transformers engine, the run's settings determine the precision. For other engines
+    # they may not: vLLM chooses half precision on a GPU, and external servers may use any
+    # precision.
     uses_transformers = str(settings.get("engine._target_")).endswith("TransformersEngine")
     follows_settings = uses_transformers or settings.get("engine.dtype") == "float32"
     is_known = (on_cpu or follows_settings) and not settings.get("engine.addresses")
@@ -134,7 +135,7 @@ def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def released_lr(recorded: float | str | None, declared: float | str | None) -> float | None:
-    """Returns the learning rate of a resumed run if it was an older release's default, or None.
+    """Returns the old default learning rate if a resumed run was using it, and otherwise None.
 
     Args:
         recorded: the rate in the checkpoint. Older releases did not record a constructor's default.
@@ -187,7 +188,8 @@ def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, 
 
 
 def trained_on_bare_questions(template: Mapping[str, Any] | None) -> bool:
-    """Returns whether an old SFT run trained on bare questions, ignoring its template's texts.
+    """Returns whether an old SFT run ignored its prompt template's system prompt, prefix and
+    suffix.
 
     Only older releases did so, and only they record `only_with_answer` for a supervised run.
     """

@@ -20,7 +20,7 @@ def show_warnings() -> None:
 
 
 def renamed_attribute(new: str) -> property:
-    """Returns a property for an attribute's old name, which warns and reads `new`."""
+    """Returns a property for a renamed attribute: it warns, then reads the attribute `new`."""
 
     def read(instance: object) -> Any:
         name = f"{type(instance).__name__}.{new}"

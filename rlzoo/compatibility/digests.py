@@ -29,7 +29,7 @@ def leading_values_digest(tensor: "Tensor") -> str:
 
 
 def released_part(digest: str, num_parts: int = 1) -> str:
-    """Cuts a colon-separated digest to the leading fields that an older release computed.
+    """Shortens a colon-separated digest to its first `num_parts` fields, as in older releases.
 
     See `NUM_PARTS`.
     """
@@ -87,7 +87,7 @@ def block_digest(file: Path) -> bytes:
 
 
 def has_weights_id(path: str, stored: str) -> bool:
-    """Returns whether a model has the weights hash `stored`, saved by an old evaluation.
+    """Returns whether a model's weights match the hash that an old evaluation saved (`stored`).
 
     The model may be a directory, a checkpoint or a name on the hub.
     """
@@ -108,7 +108,7 @@ def has_weights_id(path: str, stored: str) -> bool:
 
 
 def has_other_config(path: str, stored: str) -> bool:
-    """Returns whether a directory's config.json differs from an old evaluation's digest of it."""
+    """Returns whether a model's config.json has changed since an old evaluation hashed it."""
     file = Path(path).expanduser() / "config.json"
     return (
         file.is_file() and hashlib.blake2b(file.read_bytes(), digest_size=4).hexdigest() != stored

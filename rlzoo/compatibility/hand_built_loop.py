@@ -36,7 +36,7 @@ def accepts_parts(init: Callable[..., None]) -> Callable[..., None]:
 
 
 def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[object] = ()) -> None:
-    """Makes a loop use the program's `Run` instead of creating its own, and warns."""
+    """Makes a training loop use a `Run` that the user built, with a deprecation warning."""
     warnings.warn(
         f"{type(loop).__name__}(run, data, algo, ...) is deprecated. Give engine and reward to"
         " RolloutDataModule and the callbacks to the Trainer; the algorithm adds the loop.",

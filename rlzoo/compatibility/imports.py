@@ -70,7 +70,7 @@ class OldNames:
 
 
 class PresentModule(SourceFileLoader):
-    """Loads a module that still exists, and makes its renamed attributes work by old name."""
+    """Loads a module that still exists, and lets the old names of its attributes keep working."""
 
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = partial(old_attribute, module)
@@ -115,7 +115,7 @@ def run_module(old: str) -> None:
 
 
 def old_attribute(module: ModuleType, name: str, stacklevel: int = 2) -> object:
-    """Resolves an old name in a module to the current object; it is the module's `__getattr__`.
+    """Serves as a module's `__getattr__`: returns the current object for an old attribute name.
 
     Raises:
         AttributeError: the name is not a known old name.

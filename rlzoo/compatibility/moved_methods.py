@@ -31,15 +31,15 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
-    # Mark this method as having the same properties as the built-in loss, since it only forwards
-    # the call. Only a subclass's override may add terms to the loss.
+    # This method only forwards to the built-in loss, so it gets the same flags. The flags may be
+    # untrue only for a subclass's override, which can add terms to the loss.
     vars(method)["zero_without_advantage"] = True
     vars(method)["token_level"] = True
     return method
 
 
 class Moved:
-    """A descriptor for a former attribute or method, which warns and returns the new value.
+    """A descriptor for a moved attribute or method: it warns, then returns the replacement.
 
     An algorithm may still use the name for an attribute of its own.
 

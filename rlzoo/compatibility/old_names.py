@@ -76,9 +76,9 @@ MOVED: dict[tuple[str, str], str] = {
     ("rlzoo_bench", "rlzoo_bench.versions"): "main_job readability same_metrics start_checks",
 }
 
-# Modules that became packages. Each value is a pair. The first item is the submodule that holds the
-# old module's contents. The second lists each NAME whose module moved from `PACKAGE_NAME` to
-# `PACKAGE.NAME`.
+# Modules that became packages. Each maps to a pair of strings. The first is the submodule that
+# holds the old module's contents. The second lists sibling modules that moved into the package,
+# from `PACKAGE_NAME` to `PACKAGE.NAME`.
 BECAME_PACKAGES: dict[str, tuple[str, str]] = {
     "rlzoo.algos.base": ("policy_algorithm", ""),
     "rlzoo.cli.study": ("command", "changes drift evaluation output settings variants"),
@@ -275,7 +275,8 @@ NAMES: dict[str, str] = {
     "rlzoo.rewards.verifier.Scores": "rlzoo.rewards.base.Scores",
 }
 
-# Old paths of algorithms, which a user's file of conf/algo may list in `defaults`.
+# Old import paths of algorithm classes. A user's YAML file in conf/algo may still list them under
+# `defaults`.
 ALGORITHM_NODES = (
     *(f"rlzoo.distillation.{name}" for name in ("HDPO", "OPD", "OPSD", "SDPO")),
     "rlzoo.supervised.SFT",
@@ -293,8 +294,8 @@ SETTINGS: dict[str, str] = {
     "reward.seconds_per_answer": "reward.parts.accuracy.seconds_per_answer",
 }
 
-# Maps each removed boolean key to its new key, and to the new value that means true. The old value
-# false corresponds to the new key's default.
+# Maps each removed boolean setting to a pair: (new key, new value that replaces true). False
+# corresponds to the new key's default.
 SWITCHES: dict[str, tuple[str, str]] = {
     "algo.overlong_filter": ("reward.truncated", "drop"),
     "reward.truncated_is_wrong": ("reward.truncated", "wrong"),

@@ -16,21 +16,21 @@ Fields = dict[str, Any]
 
 # The checkpoint key under which older releases saved the settings of a user's own Trainer.
 TRAINER_SETTINGS = "rlzoo_settings"
-# The prefix of the `_target_` path of an object that a program passed in.
+# The prefix of the generated `_target_` path for an object that the user passed in from Python.
 LOCAL = "rlzoo.config.local."
 # Older releases identified a run by a flat dict of settings and hashes, its "fingerprint". Keys
 # with this prefix hold the hashes of files.
 FILE = "file "
-# The keys that are not settings in the flat dict (fingerprint) by which older releases identified a
-# run.
+# Older releases identified a run by a flat dict, its "fingerprint". These keys of that dict are not
+# settings.
 NOT_SETTINGS = ("rlzoo version", "rewards list their settings")
 # The name under which an old evaluation stored the digest of the model's config.
 MODEL_CONFIG = "config.json of the model"
 # The key of an old digest of a model's weight files; see `read_released_weights`.
 WEIGHT_FILES = "model.weight_files"
 LISTS = {"free_on_resume": Effect.EXECUTION, "without_effect": Effect.NOTHING}
-# Arguments that rlzoo 0.3.0 left out of its text description of a reward (`NOT_IN_VERDICTS`) and of
-# an environment (`NOT_IN_RESPONSES`).
+# rlzoo 0.3.0 saved text descriptions of rewards and environments. It omitted the arguments in
+# `NOT_IN_VERDICTS` for a reward, and those in `NOT_IN_RESPONSES` for an environment.
 NOT_IN_VERDICTS = (
     *("weight", "wrong", "seconds", "num_workers", "processes", "recycle_after"),
     *("seconds_per_answer", "memory_mb", "max_answer_chars"),
@@ -39,7 +39,7 @@ NOT_IN_RESPONSES = ("seconds", "threads", "max_episodes", "max_failures")
 
 
 def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
-    """Returns the `Effect` of each argument that a function or class lists in the old style.
+    """Returns the `Effect` of changing each argument, read from old-style declarations.
 
     The old style is an attribute, such as `free_on_resume`, that lists the arguments which may
     change. `LISTS` has the names of these attributes.
@@ -90,7 +90,10 @@ def upgrade_command_record(record: Mapping[str, Any]) -> Fields:
 
 
 def built_algorithm(configured: Mapping[str, Any], built: Mapping[str, Any] | None) -> Fields:
-    """Returns the `algo` settings, including the optimizer and schedule really used, if known."""
+    """Returns the `algo` settings that an old run was built with.
+
+    They include the optimizer and the schedule that the run used, if those are known.
+    """
     factories = ("optimizer", "scheduler", "lr")
     node = {name: x for name, x in configured.items() if name not in (*factories, "policy")}
     if built is not None:
@@ -140,14 +143,14 @@ def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fiel
 
 
 def record_of_hyperparameters(checkpoint: Mapping[str, Any]) -> Fields:
-    """Recovers settings from a checkpoint's numeric hyperparameters if it saved no others."""
+    """Recovers settings from the numeric hyperparameters of a checkpoint that has no settings."""
     arguments = checkpoint.get("hyper_parameters", {})
     numbers = {name: x for name, x in arguments.items() if isinstance(x, int | float)}
     return {"settings": {"algo": with_optimizer_lr(numbers)}}
 
 
 def with_objects(node: Mapping[str, Any], key: str, implied: list[str]) -> Fields:
-    """Replaces the generated import path of each user object with the object's saved description.
+    """Replaces the placeholder import paths of user objects with their saved descriptions.
 
     A path without a description is left out. The keys of the objects are appended to `implied`.
     """
@@ -165,7 +168,7 @@ def with_objects(node: Mapping[str, Any], key: str, implied: list[str]) -> Field
 
 
 def read_released_weights(stored: dict[str, Any], present: Mapping[str, Any], folder: Path) -> None:
-    """Replaces a checkpoint's old digest of a model's weight files, in place.
+    """Upgrades a checkpoint's old-style digest of the model's weight files, in place.
 
     If the files in `folder` still match the old digest, the current digest takes its place.
     Otherwise the old one is stored under the current key, so that the comparison finds a
@@ -184,7 +187,9 @@ def read_released_weights(stored: dict[str, Any], present: Mapping[str, Any], fo
 
 
 def upgrade_fingerprint(stored: Mapping[str, Any], present: Mapping[str, Any]) -> Fields:
-    """Converts the flat dict of settings that an old study saved for a run to a `Record`'s fields.
+    """Converts a run's old fingerprint to the fields of a `Record`.
+
+    The fingerprint is the flat dict of settings that an old study saved for the run.
 
     Args:
         present: the digests of the record that it is compared with.
@@ -255,7 +260,7 @@ def upgrade_conditions(stored: Mapping[str, Any], other: Mapping[str, Any]) -> d
 
 
 def rewrote_curated_rows(conditions: Mapping[str, Any]) -> bool:
-    """Returns whether rlzoo 0.3.0 wrote an evaluation; that version altered curated data rows."""
+    """Returns whether an evaluation was saved by rlzoo 0.3.0, which altered curated data rows."""
     return conditions.keys().isdisjoint(("reward_fingerprint", "reward_record"))
 
 
@@ -309,7 +314,7 @@ def verdict_text(reward: Mapping[str, Any], implied: list[str]) -> str:
 
 
 def node_text(node: Mapping[str, Any], key: str, implied: list[str]) -> str:
-    """Returns rlzoo 0.3.0's text for a node: its class and its explicit arguments.
+    """Formats a config node as rlzoo 0.3.0 did: its class, then its explicit arguments.
 
     The arguments in `NOT_IN_VERDICTS` or `NOT_IN_RESPONSES` are left out.
     """

@@ -51,8 +51,8 @@ def curate(cfg: DictConfig) -> None:
             if isinstance(stage, PassRate):
                 stage.source_rows = source_rows
         records = stage_records(cfg)
-        # No stage may add a column with one of these names. The names are read from the data source
-        # and not from `rows`, which lacks the columns that hold long texts or lists.
+        # A curation stage must not add a column with one of these names. They come from the data
+        # source's schema, because `rows` lacks the columns that hold long texts or lists.
         reserved = [*source_rows.schema.names, RECORDED]
         folder = reserve(run_dir, STAGES)
         remaining, results = run_stages(rows, stages, folder, records, reserved)

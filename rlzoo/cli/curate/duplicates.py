@@ -57,18 +57,18 @@ NUM_PERMUTATIONS = 128
 PAIRS_AT_ONCE = 1 << 16
 # Two questions are near duplicates only if they have the same numbers and the same operators.
 OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}
-# "-" and "^" count as operators only between two operands, so not in "x-axis" or "90^\circ". "/"
-# never counts as an operator, because a division can be written in many ways. A division is still
-# told apart from the other operations, since their operators do count.
+# "-" and "^" count as operators only between two operands, so not in "x-axis" or "90^\circ". "/" is
+# never counted, because a division can be written in many ways. "6/2" still differs from "6*2",
+# because "*" is counted.
 INFIX_OPERATORS = {"-", "^"}
 
 NGRAM = 5  # words in an n-gram
 # A question is a copy if it contains at least this share of an evaluation question's n-grams.
 COPIED = 0.5
 # A training question counts as a rewording of an evaluation question if both have the same
-# reference answer and their texts are similar. The texts are similar if the training question
-# contains this share of the evaluation question's n-grams (for example from a formula), or if they
-# reach all three thresholds below.
+# reference answer and similar texts. Texts are similar if they share enough n-grams, for example
+# from a formula: at least this fraction of the evaluation question's n-grams. They are also similar
+# if they reach all of SAME_NUMBERS, SAME_WEIGHT and MIN_WEIGHT.
 PARTLY_COPIED = 0.2
 # For one question to count as a rewording of another, at least this share of their numbers must
 # occur in both.
@@ -77,7 +77,8 @@ SAME_NUMBERS = 0.75
 # share of each question's total word weight. A word's weight is its inverse document frequency.
 SAME_WEIGHT = 0.2
 # For one question to count as a rewording of another, the weights (inverse document frequencies) of
-# their common words must sum to at least this. Words this rare coincide with a chance of e^-15.
+# their common words must sum to at least this. The probability of sharing such rare words by
+# accident is e^-15.
 MIN_WEIGHT = 15.0
 
 # About this many rows are sampled to find shared phrases and to estimate how rare each word is.
@@ -237,7 +238,7 @@ def exact_duplicates(rows: Dataset) -> list[str | None]:
 def near_duplicates(
     rows: Dataset, *, likeness: ShareAbove0 = 0.5, together: AtLeast1 = 3
 ) -> list[str | None]:
-    """Removes questions that nearly repeat an earlier one and have its numbers and answer.
+    """Removes near duplicates: later questions with similar text, equal numbers and answer.
 
     Sentences and phrases that many questions share, such as an instruction, are ignored. Similarity
     is transitive: the first question of each connected group is kept. The MinHash sketches and the
@@ -290,7 +291,9 @@ def near_duplicates(
 def warn_of_possible_copies(
     rows: Dataset, exact: Array, sentences: SharedParts, phrases: SharedParts
 ) -> None:
-    """Warns about duplicates that may have been missed since their text looks like boilerplate.
+    """Warns about questions that were kept but may be duplicates.
+
+    They may have been missed because their common text was ignored as boilerplate.
 
     Such questions have equal numbers and answers, and most of their text is in
     `SharedParts.ambiguous`.
@@ -320,7 +323,7 @@ def warn_of_possible_copies(
 
 
 def num_distinctive_words(question: Question, sentences: set[int], phrases: set[int]) -> int:
-    """Counts the words of a question that are outside the given shared sentences and phrases."""
+    """Counts a question's words, excluding the boilerplate `sentences` and `phrases`."""
     return sum(distinctive_mask(words(question.without(sentences)), phrases))
 
 
@@ -331,7 +334,7 @@ def keep_different_questions(
     shared: set[int],
     differ: Callable[[str, str], bool],
 ) -> None:
-    """Unmarks rows as duplicates if they resemble an earlier row but ask something else.
+    """Clears the duplicate mark of rows that resemble an earlier row but ask something else.
 
     It changes `first` in place.
 
@@ -358,7 +361,7 @@ def keep_different_questions(
 
 
 def differ_in_rest(first: str, second: str, together: int, likeness: float) -> bool:
-    """Returns whether two texts have sentences in common, but are dissimilar in the rest.
+    """Returns whether two texts share some sentences, while their other sentences are dissimilar.
 
     An example is one passage with two different questions about it. `together` and `likeness` are
     the arguments of `near_duplicates`.
@@ -373,7 +376,7 @@ def differ_in_rest(first: str, second: str, together: int, likeness: float) -> b
 
 
 def ngrams(tokens: Sequence[str], size: int, mask: Sequence[bool]) -> set[str]:
-    """Returns the n-grams of `size` tokens that contain a token for which `mask` is true.
+    """Returns the n-grams of `tokens` that include at least one token marked in `mask`.
 
     A text with fewer than `size` tokens is returned whole, as a single n-gram.
     """
@@ -489,7 +492,7 @@ class EvaluationIndex:
         )  # each has one entry per evaluation question
 
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
-        """Returns a 0/1 matrix [questions, features] for the n-grams, numbers and words each.
+        """Returns three 0/1 matrices [questions, features]: for n-grams, numbers and words.
 
         A matrix has a column only for the features that occur in an evaluation question.
         """
@@ -636,7 +639,9 @@ def confirm_matches(
     shared: set[int],
     phrases: set[int],
 ) -> list[Match | None]:
-    """Replaces a match by None if only boilerplate makes its two questions look alike.
+    """Discards train/test matches that are caused only by boilerplate.
+
+    A discarded match is replaced by None.
 
     Boilerplate is text that many training questions share.
 
@@ -661,9 +666,10 @@ def confirm_matches(
         replace(p, question=split_question(p.question, None).without(all_shared)) for p in prompts
     ]
     index = EvaluationIndex(own, background["question"], phrases)
-    # Each row is compared twice: with and without the boilerplate sentences that training questions
-    # share. The first comparison is needed because boilerplate is not removed from an evaluation
-    # question that consists of nothing else.
+    # Each training question is compared twice: first as a whole, then without the training set's
+    # boilerplate sentences. The first comparison is needed because an evaluation question keeps its
+    # boilerplate if it contains nothing else. In both comparisons, the evaluation set's boilerplate
+    # is removed.
     results = [find_matches(index, rows.select(matched), x) for x in (shared, all_shared)]
     confirmed: list[Match | None] = [None] * len(matches)
     for i, *pair in zip(matched, *results, strict=True):

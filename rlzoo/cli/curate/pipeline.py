@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 # The name of the column that holds the row index. It is the first column of a curation stage's
 # result file.
 ROW = "place"
-# The name of the column that says why a row was removed, or is null if the row was kept. It is the
-# second column of a curation stage's result file.
+# The name of the second column in a curation stage's result file. The column holds the reason for
+# removing each row, or null if the row was kept.
 WHY = "why"
 # The report shows this many removed rows for each stage.
 NUM_EXAMPLES = 5

@@ -26,7 +26,7 @@ FEW = 3
 # A sentence counts as boilerplate if this many questions contain it, even if all those questions
 # have the same answer.
 MANY = 20
-# Templates within a sentence are detected as repeated phrases of this many consecutive words.
+# Boilerplate inside a sentence is detected as a repeated phrase of this many consecutive words.
 PHRASE = 8
 # A phrase counts as boilerplate if this many questions contain it and their answers are not all
 # equal.
@@ -40,7 +40,10 @@ class Question(NamedTuple):
     rest: list[str]  # sentences of the last message
 
     def without(self, shared: set[int]) -> str:
-        """Returns the text without the `shared` sentences, or all of it if none would remain."""
+        """Returns the question's text with the boilerplate sentences (`shared`) removed.
+
+        If nothing would remain, the whole text is returned.
+        """
         sentences = [*self.context, *self.rest]
         own = "".join(x for x in sentences if sentence_hash(x) not in shared)
         return own if own.strip() else "".join(sentences)
@@ -50,9 +53,9 @@ class SharedParts(NamedTuple):
     """The hashes of sentences or phrases that questions share."""
 
     hashes: set[int]
-    # The subset of `hashes` for text that occurs only in questions with one and the same answer.
-    # Such text may be an instruction, or a single question that was copied many times. The text
-    # alone does not tell which.
+    # The subset of `hashes` that may not be boilerplate: all questions that contain such a text
+    # have the same answer. The text may be an instruction, or a single question that was copied
+    # many times. The text alone does not tell which.
     ambiguous: set[int]
 
 

@@ -40,7 +40,9 @@ Cells = tuple[Row, Columns]
 
 
 class SourceRows:
-    """The training rows of a source with their original columns, in the same order as `load_rows`.
+    """A data source's training rows, with all their original columns.
+
+    The rows are in the same order as those of `load_rows`.
 
     Attributes:
         schema: the Arrow schema of all columns.
@@ -65,8 +67,8 @@ class SourceRows:
         # are inferred from the cells.
         self.is_arrow = is_uniform and JSON not in schemas[0].names
         self.used = set[str]()
-        # True if a row has a chat or answer options, which a plain `question` column cannot
-        # represent.
+        # True if any row has chat messages or multiple-choice options. A text-only `question`
+        # column cannot represent those.
         self.has_more_than_text = False
         self.sizes: list[int] = []  # the number of rows in each chunk
         kinds: dict[str, set[type]] = {}
@@ -179,7 +181,10 @@ class SourceRows:
 
 
 def prompt_cells(prompt: Prompt) -> Cells:
-    """Converts a prompt from a source other than files into a row that `data=file` can read."""
+    """Converts a prompt into a row that `data=file` can read.
+
+    It is used for data sources that are not files.
+    """
     row = {
         **prompt.row,
         "prompt_id": prompt.id,
@@ -229,7 +234,7 @@ def plain_cell(cell: Any, keeps_digits: bool) -> Any:
 
 
 def kind_of(cell: Any) -> type:
-    """Returns the type of a cell, or `object` if an Arrow column of that type cannot hold it."""
+    """Returns a cell's Python type, or `object` if the value does not fit that type in Arrow."""
     if isinstance(cell, str) and not cell.isascii():
         return object if re.search("[\ud800-\udfff]", cell) else str
     return object if isinstance(cell, int) and abs(cell) > 2**53 else type(cell)

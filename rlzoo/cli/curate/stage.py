@@ -27,8 +27,8 @@ STAGE_ONLY = ("turns", "row_hash", "fault")
 # The rows that `load_rows` returns have these text columns, whatever the data source.
 TEXTS = ("prompt_id", "question", "answer", "solution", *STAGE_ONLY)
 SOURCE_ROW = "source_row"
-# Any other column of the data source is hidden from the curation stages if one of its texts has
-# more characters than this.
+# Curation stages do not see a source column if it contains a text with more characters than this.
+# The standard columns (TEXTS) are exempt.
 MAX_CELL_CHARS = 200
 
 
@@ -134,7 +134,7 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
 
 
 def column_settings(columns: Columns) -> list[Any]:
-    """Returns the column settings by which the cache file is matched to its data.
+    """Returns the data's column settings, which are used to check that a cache file matches.
 
     `parser_version` is left out, so that a curation begun by an earlier version of rlzoo can
     continue.
@@ -173,7 +173,10 @@ def without_last_nulls(description: bytes) -> bytes:
 
 
 def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
-    """Yields each row of a table with the columns in TEXTS and the source's remaining columns."""
+    """Yields each row of a table in the format that curation stages read.
+
+    A row has the standard columns (TEXTS) and the source's remaining columns.
+    """
     # The source columns that are not copied again, because the standard columns (TEXTS) already
     # hold their content. Answer options are part of the question.
     used = {
@@ -193,7 +196,10 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
 
 
 def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
-    """Converts a prompt to a row with the columns in TEXTS and the source's remaining columns."""
+    """Converts a prompt to a row in the format that curation stages read.
+
+    The row has the standard columns (TEXTS) and the source's remaining columns.
+    """
     if prompt.images is not None:
         raise UserError(
             f"Prompt {prompt.id!r} has images, which rlzoo curate does not support: it compares"

@@ -20,8 +20,8 @@ from rlzoo.utils.values import leaves
 
 # The suffix of the file beside a run directory that records the run's settings, data and code.
 FINGERPRINT = ".fingerprint.json"
-# Studies of rlzoo 0.3.0 saved only a run's overrides, in a file with this suffix, and wrote no
-# `.fingerprint.json`.
+# The suffix of the file in which a study of rlzoo 0.3.0 saved a run's overrides. That version saved
+# only the overrides, and wrote no `.fingerprint.json`.
 OVERRIDES = ".overrides"
 # `--changed rerun` moves outdated runs into this folder, beside the run directories.
 REPLACED = "replaced"
@@ -48,7 +48,9 @@ def record_start(job: Job, run_dir: Path) -> None:
 
 
 def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
-    """Describes what has changed since each run was made. Unchanged runs are left out.
+    """Lists the changes in settings, data and code since each stored run was started.
+
+    Unchanged runs are left out.
 
     For an interrupted run, only changes of files and code count, because resuming it compares the
     settings anyway.
@@ -108,7 +110,7 @@ def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:
 
 
 def changed_overrides(job: Job, run_dir: Path) -> list[str]:
-    """Describes how a finished run's overrides changed, if it has no `.fingerprint.json`."""
+    """Describes the changes in the overrides of a finished run without `.fingerprint.json`."""
     file = Path(f"{run_dir}{OVERRIDES}")
     if not has_ended(run_dir) or not file.exists():
         return []

@@ -98,7 +98,10 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
 
 
 def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
-    """Samples one response from the final policy to each of the first validation prompts."""
+    """Samples one response per validation prompt from the final policy.
+
+    Only the first NUM_PROMPTS prompts are used.
+    """
     path = config.model.path
     sizes = config.datamodule
     tokenizer = load_tokenizer(path, tokenizer_path=OmegaConf.select(config, "tokenizer"))

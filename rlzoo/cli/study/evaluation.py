@@ -46,7 +46,7 @@ class Evaluation(NamedTuple):
         return f"evaluation/study-{short_digest(content.encode())}"
 
     def continued_in(self, runs: Path) -> "Evaluation":
-        """Returns this evaluation, adapted to continue the ones already stored in `runs`.
+        """Returns this evaluation, adjusted to match the evaluations already stored in `runs`.
 
         It takes over their folder name and their way of limiting the response length.
         """
@@ -56,7 +56,7 @@ class Evaluation(NamedTuple):
         return evaluation
 
     def with_stored_folder(self, runs: Path) -> "Evaluation":
-        """Returns a copy that uses an older rlzoo version's folder name, if that exists.
+        """Returns a copy of this evaluation that reuses an older rlzoo version's folder, if any.
 
         It looks for that folder in the run directories under `runs`. The name differs between
         versions if a setting names local weights, such as those of a reward model.
@@ -83,7 +83,7 @@ class Evaluation(NamedTuple):
         return not any(suite.get("ungraded") for suite in json.loads(file.read_bytes()).values())
 
     def forget_other_request(self, run_dir: Path) -> None:
-        """Deletes the saved scores if they are for other benchmarks or another sample count k.
+        """Deletes a run's saved scores if the requested benchmarks or sample count k changed.
 
         The responses are kept.
         """

@@ -14,7 +14,7 @@ from rlzoo.evaluation.report.comparison.plotted_metric import DRIFT_KL, SCORE, c
 from rlzoo.logs.metric_table import is_built_in, metric_table, name_pattern
 from rlzoo.utils.values import leaves
 
-# The classes of these packages log only the metrics of metrics.yaml.
+# Classes from these packages log only metrics that are listed in metrics.yaml.
 KNOWN_PACKAGES = ("rlzoo.", "torch.", "transformers.", "lightning.Trainer")
 # In a metric column `val/NAME/...`, NAME is a benchmark's name unless it is one of these words.
 NO_SUITES = ("reward", "task", "source")

@@ -73,7 +73,7 @@ class StudyOutput:
         return StudyIndex(self.study.design, runs, self.evaluation.folder, self.evaluation.suites)
 
     def read_stored(self, without: Sequence[Job]) -> None:
-        """Loads earlier results from the study's CSV files, except for the jobs in `without`.
+        """Loads earlier results from the study's CSV files, skipping the jobs in `without`.
 
         Benchmark scores are dropped if they come from an evaluation with other settings.
         """
@@ -112,8 +112,8 @@ class StudyOutput:
                     read_drift(run_dir)
             self.results[job.key] = read_result(run_dir, job.variant.values)
             self.write()
-            # Warnings are printed here only while runs remain. After the last run, the final table
-            # follows at once and lists all warnings.
+            # Print warnings only while other runs are unfinished. After the last run, the final
+            # table is printed at once, and it lists all warnings.
             if any(map(self.lacks, self.jobs)):
                 self.print_new_warnings([self.results[job.key]])
 

@@ -50,7 +50,9 @@ DATA_SETTINGS = (
 
 
 class Overlap(NamedTuple):
-    """Warnings that test questions occur in a run's training data, and that data's hashes.
+    """The result of checking a run for train/test overlap: warnings and question hashes.
+
+    The hashes are those of the run's training questions.
 
     The run and its evaluation each have a list of warnings.
     """
@@ -130,7 +132,9 @@ def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
 
 
 def training_keys(cfg: DictConfig) -> Array | None:
-    """Returns the hashes of a run's training questions, like its data module's `training_keys`.
+    """Returns the hashes of a run's training questions.
+
+    They correspond to `training_keys` of the run's data module.
 
     The data module is not built, since that would load a model.
     """
@@ -150,7 +154,7 @@ def training_keys(cfg: DictConfig) -> Array | None:
 
 
 def reads_rows(cfg: DictConfig) -> bool:
-    """Returns whether the run has an environment or agent that reads the columns of a data row."""
+    """Returns whether the run's environment or agent program reads the data rows' columns."""
     return not is_supervised(cfg) and OmegaConf.select(cfg, "environment.target") is not None
 
 

@@ -70,7 +70,7 @@ def variant_devices(variant: Variant) -> int:
 
 
 def process_overrides(variant: Variant) -> list[str]:
-    """Returns the overrides that give an evaluation as many processes as the variant's runs."""
+    """Returns overrides that make an evaluation use as many processes as the variant's training."""
     try:
         settings = variant_settings(variant)
         written = variant_settings(variant, resolve=False)
