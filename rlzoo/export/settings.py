@@ -13,7 +13,9 @@ from rlzoo.models.paths import SETTINGS
 
 
 def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
-    """Returns the run that wrote a checkpoint, with empty settings if they are unknown.
+    """Returns the `StoredRun` (settings and folder) of the run that wrote a checkpoint.
+
+    Its settings are empty if they are unknown.
 
     The settings are read from the run directory, as of the last resume, or else from the
     checkpoint.
@@ -27,8 +29,8 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
     except (KeyError, TypeError, UserError):
         # Checkpoints of format 1 have no record of their settings.
         config = None
-    # rlzoo refuses to import modules from `folder`, because they came with the run. So `folder`
-    # must not be the working directory, which holds the user's own modules.
+    # `folder` is treated as untrusted, since its files came with the run: rlzoo refuses to import
+    # modules from it. So it must not be the working directory, which holds the user's own modules.
     folder = checkpoint if checkpoint.parent.resolve() == Path.cwd() else checkpoint.parent
     return StoredRun(stored_settings(config, checkpoint), folder, untrusted)
 

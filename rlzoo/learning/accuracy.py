@@ -29,7 +29,7 @@ class PromptMean(Metric):
 
     @abstractmethod
     def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
-        """Returns each prompt's score, [P], from its numbers of responses and of correct ones."""
+        """Returns each prompt's score, [P], given its response count and correct count."""
 
     def update(self, correct: Tensor, group_ids: Tensor | None = None) -> None:
         """Adds prompts, each with all of its responses.

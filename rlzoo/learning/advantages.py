@@ -60,7 +60,9 @@ def group_advantages(
     singleton: str = "zero",
     epsilon: float = 1e-6,
 ) -> Tensor:
-    """GRPO: the reward minus its group's mean, over the group's unbiased std (arXiv:2402.03300).
+    """Returns GRPO's advantages: (reward - group mean) / group std (arXiv:2402.03300).
+
+    The std is the unbiased estimate.
 
     Args:
         rewards: [N] float.
@@ -96,7 +98,9 @@ def leave_one_out_advantages(
 
 
 def shrunk_advantages(rewards: Tensor, group_ids: Tensor) -> Tensor:
-    """The reward minus a shrinkage estimate of its prompt's mean reward (James and Stein 1961).
+    """Returns each reward minus a shrinkage baseline (James and Stein 1961).
+
+    The baseline estimates the mean reward of the response's prompt.
 
     In a group of n the baseline is (1 - s) m + s M with s = v / (v + (n - 1) t). m is the mean
     reward of the group without the response itself, M the mean reward of all other groups, v the
@@ -121,7 +125,8 @@ def shrunk_advantages(rewards: Tensor, group_ids: Tensor) -> Tensor:
     # For each group, the sums over all other groups.
     count, reward, square, pairs, product = sums.sum(1, keepdim=True) - sums
     mean = reward / count.clamp(min=1)
-    # Estimates the mean of the squared group means, from pairs of rewards within a group.
+    # Estimates the average of (a group's mean reward)^2 from the products of two rewards in the
+    # same group.
     mean_square = product / pairs.clamp(min=1)
     within = (square / count.clamp(min=1) - mean_square).clamp(min=0)
     between = torch.where(pairs > 0, (mean_square - mean**2).clamp(min=0), 0.0)
@@ -164,7 +169,7 @@ class TokenAdvantages(NamedTuple):
 def generalized_advantages(
     token_rewards: Tensor, values: Tensor, mask: Tensor, *, gamma: float = 1.0, lam: float = 1.0
 ) -> TokenAdvantages:
-    """Generalized advantage estimation (arXiv:1506.02438 Eq. 16), and returns A + V.
+    """Computes GAE advantages A and critic targets A + V (arXiv:1506.02438 Eq. 16).
 
     delta_t = r_t + gamma V_{t+1} - V_t and A_t = delta_t + gamma lam A_{t+1}. The value after the
     last token of a response is 0, not that of the padding (docs/formulas.md 6.6).
@@ -233,7 +238,9 @@ def as_credit(result: Any, count: int, source: str) -> Credit:
 def of_each_response(
     values: Any, count: int, source: str, what: str, keeps_discrete: bool = False
 ) -> Tensor | Sequence[Tensor]:
-    """Checks that there is one value or tensor per response, and returns [N] or N x [L] values.
+    """Checks that `values` has one number or one tensor per response, and returns them.
+
+    The result is a tensor [N], or N tensors [L].
 
     A list of numbers becomes a float32 tensor. With `keeps_discrete`, booleans and integers keep
     their type.
@@ -253,7 +260,9 @@ def of_each_response(
 
 
 def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
-    """Returns each response's mean token advantage times its loss weight, [N] float32.
+    """Returns one advantage per response, [N] float32.
+
+    This is the mean of the response's token advantages, multiplied by its loss weight.
 
     It is 0 for a rollout that does not train, and NaN under a loss without advantages.
 

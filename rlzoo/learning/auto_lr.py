@@ -1,4 +1,4 @@
-"""`lr="auto"`: the learning rate at which a rollout step changes the policy by a set amount.
+"""Implements `lr="auto"`, which adapts the learning rate to reach a target KL per rollout step.
 
 The change is KL(policy before || policy after) per token, and its target is a fraction of the
 entropy. The KL grows with the square of the rate. So the rate starts low and jumps by the square
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from rlzoo.types import OptimizerFactory
 
 START_LR = 1e-6
-# A step's target KL, as a fraction of the entropy, is this number / (response length * sqrt(step));
-# see `target_share`.
+# Sets the target KL of a rollout step: target KL / entropy = TARGET_SCALE / (response length *
+# sqrt(step)). See `target_share`.
 TARGET_SCALE = 1.5
 TARGET_BOUNDS = (0.01, 0.25)
 # The target KL is at most this fraction of the policy's KL from the teacher.
 TEACHER_SHARE = 0.1
-# The initial search for the learning rate ends when the rate is within this factor of the rate that
-# would meet the target KL.
+# The initial learning-rate search ends once the rate is close to the one that would give the target
+# KL. Close means within this factor.
 NEAR = 2.0
 # Bounds on the factor by which one rollout step changes the learning rate during the initial search
 # for it.
@@ -47,8 +47,8 @@ FOLLOW_FACTORS = (0.5, 1.3)
 # While the measured KL is below the rounding noise, the initial search multiplies the learning rate
 # by this factor in each step.
 BLIND_FACTOR = 3.0
-# After the initial search, each step moves the learning rate only this fraction of the way to the
-# rate that would meet the target KL, on a log scale.
+# Damps the learning-rate corrections after the initial search. Each step applies only this fraction
+# of the correction that would give the target KL, on a log scale.
 FOLLOW_GAIN = 0.5
 # A policy is nearly deterministic if a whole response has less entropy than this, in nats.
 DETERMINISTIC_BELOW = 0.1
@@ -66,7 +66,8 @@ class PolicyChange(NamedTuple):
     # The KL that floating-point rounding produces even if the weights do not change.
     rounding: float = 0.0
     is_deterministic: bool = False  # see `is_nearly_deterministic`
-    # KL from the teacher before the step. Infinite unless the policy learns only from a teacher.
+    # In distillation, the KL between policy and teacher before the step. It is infinite unless the
+    # teacher is the policy's only training signal.
     teacher_kl: float = math.inf
 
 
@@ -95,7 +96,7 @@ def target_share(rollout_step: int, length: float) -> float:
 
 
 def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> float:
-    """Returns the factor on the peak learning rate that would make a step meet the target KL.
+    """Returns the factor by which to multiply the peak learning rate to reach the target KL.
 
     Args:
         share: see `target_share`.
@@ -128,8 +129,8 @@ class AutoLR:
         correction = lr_correction(change, share, schedule)
         if change.kl < change.rounding:
             # The KL is too small to measure, so raise the learning rate. After the initial search,
-            # raise it less if the schedule has scaled it down, since the KL then says little about
-            # the peak rate.
+            # the increase is smaller while the schedule is below its peak, because the KL then says
+            # little about the peak rate.
             self.lr *= BLIND_FACTOR if self.is_searching else FOLLOW_FACTORS[1] ** schedule
         elif self.is_searching:
             self.lr *= clamp(correction, *SEARCH_FACTORS)
@@ -143,7 +144,10 @@ def clamp(value: float, low: float, high: float) -> float:
 
 
 def has_auto_lr(optimizer: OptimizerFactory | None) -> bool:
-    """Returns whether a factory is a `partial` with `lr="auto"`, as the command line passes it."""
+    """Returns whether the optimizer factory is a `functools.partial` with `lr="auto"`.
+
+    The command line passes the optimizer in this form.
+    """
     return isinstance(optimizer, partial) and str(optimizer.keywords.get("lr")) == "auto"
 
 

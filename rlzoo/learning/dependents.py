@@ -1,4 +1,4 @@
-"""Finds the tensors that are computed from a given tensor, which need not require a gradient."""
+"""Tracks which tensors are computed from a given tensor, even if that tensor has no gradient."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -54,14 +54,14 @@ class Dependents(TorchFunctionMode):
         return result
 
     def follows(self, func: Callable[..., Any], args: Sequence[Any]) -> bool:
-        """Returns whether the results of a call depend on its arguments."""
+        """Returns whether to track the outputs of this torch call as depending on its inputs."""
         if torch.compiler.is_compiling():
             return False
         return torch.is_grad_enabled() and func not in WITHOUT_GRADIENT
 
 
 class Influenced(Dependents):
-    """A context that records the float tensors whose values are computed from a source.
+    """A context that records every float tensor whose values depend on a source tensor.
 
     Unlike `Dependents`, it follows values through `detach` and `no_grad`.
     """

@@ -11,8 +11,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from rlzoo.learning.optimization import advance_schedule, build_schedule
 from rlzoo.types import SchedulerFactory
 
-# The key under which checkpoints and `GroupSchedules.state_dict` store the number of updates for
-# which each parameter group was frozen.
+# The key of a counter in checkpoints and in `GroupSchedules.state_dict`. For each parameter group,
+# it counts the updates during which the group was frozen.
 FROZEN_UPDATES = "frozen_updates"
 
 

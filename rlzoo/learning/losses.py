@@ -53,7 +53,7 @@ def describe_result(result: object) -> str:
 
 
 def zero_without_advantage(method: Method) -> Method:
-    """Declares that an algorithm's method gives no gradient to responses with advantage 0.
+    """A decorator that declares that a method gives no gradient to responses with advantage 0.
 
     The trainer can then skip their forward and backward pass. An override has to declare it again.
     """
@@ -302,8 +302,8 @@ def correct_off_policy(
     """
     engine = batch.engine_logprobs
     mask = batch.response_mask
-    # If the loss has a ratio and its old log-probs are the inference engine's, that ratio already
-    # acts as the importance weight.
+    # No separate importance weight is needed if the loss's ratio is policy / inference engine,
+    # since that ratio already corrects the mismatch.
     has_weight = by_engine and has_ratio
     if has_weight and (mode == "token_truncate" or cap is None):
         return batch.replaced(old_logprobs=engine_old_logprobs(logprobs, engine, mask, cap))

@@ -1,4 +1,4 @@
-"""Splits the rollouts that train into updates, ranks and microbatches, and weights their tokens."""
+"""Splits training rollouts over updates, ranks and microbatches, and computes token weights."""
 
 import heapq
 from collections.abc import Mapping, Sequence
@@ -19,8 +19,8 @@ AGGREGATIONS = get_args(Aggregation)
 # With several ranks, a bundle holds at most 1/32 of a rank's tokens in an update, so that the ranks
 # can still be balanced.
 PARTS_OF_RANK = 32
-# The default number of tokens per microbatch. The estimate of the run's memory use may choose
-# another.
+# The default number of tokens per microbatch. rlzoo may choose another number after it has
+# estimated the run's memory use.
 AUTO_TOKENS = 16384
 
 
@@ -86,7 +86,9 @@ def update_groups(
     rollout_step: int,
     pass_: int = 0,
 ) -> list[list[int]]:
-    """Splits `groups` over the optimizer steps of one pass, and returns each step's indices.
+    """Splits groups of rollouts over the optimizer steps of one pass through them.
+
+    Returns, for each optimizer step, a list of indices into `groups`.
 
     The arguments are those of `assign_microbatches`.
     """
@@ -142,7 +144,7 @@ class Size(NamedTuple):
 
 
 def group_size(tokens: Sequence[int]) -> Size:
-    """Returns the size of a group, given the number of tokens in each of its rows."""
+    """Returns the `Size` of sequences that must share a microbatch, given their token counts."""
     return Size(len(tokens), max(tokens), sum(tokens))
 
 
@@ -182,7 +184,9 @@ def pack(
 
 
 def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
-    """Splits items into the fewest parts of at most `budget` tokens, with nearly equal sums.
+    """Splits items into as few microbatches as possible, with nearly equal token counts.
+
+    A microbatch holds at most `budget` tokens, or as many as the largest item if that is more.
 
     From the 64th part on, the search takes larger steps and may return a few parts more.
     """
@@ -197,7 +201,7 @@ def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
 
 
 def pack_by_length(sizes: Sequence[Size], budget: int) -> list[list[int]]:
-    """Groups items of similar length into parts of at most `budget` tokens, padding included."""
+    """Groups items of similar length into microbatches of at most `budget` padded tokens."""
     parts: list[list[int]] = [[]]
     rows = 0
     width = 0
@@ -241,8 +245,8 @@ def microbatches(
 class Assignment(NamedTuple):
     """The rollouts of one microbatch of this rank."""
 
-    # Each item is the index of a whole rollout, or a `Piece`: one training sequence of an episode
-    # that is too long for a microbatch.
+    # The rows of the microbatch. Each is either a rollout's index or a `Piece`. A `Piece` is one
+    # sequence of an episode that was too long for a single microbatch.
     rollouts: list[Entry]
     per_token: Tensor  # [len(rollouts)] float32, the weight of each token of a rollout
     # The loss of the whole optimizer step is its weighted sum divided by this.
@@ -313,7 +317,9 @@ def assign_microbatches(
 def microbatch(
     rollouts: Rollouts, assignment: Assignment, credit: Credit, pad_token_id: int
 ) -> RolloutBatch:
-    """Builds a padded microbatch with the weights, rewards, advantages and scores of rollouts.
+    """Builds a padded microbatch from the rollouts in `assignment`.
+
+    The batch includes their loss weights, rewards, advantages and scores.
 
     Raises a RuntimeError if a score is missing for some tokens.
     """
@@ -342,7 +348,7 @@ def microbatch(
 
 
 def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
-    """Counts the tokens of a microbatch in the way that `pack` does for its budget."""
+    """Counts a microbatch's tokens in the same way as `pack` does for its token limit."""
     lengths = batch.read_sequences().lengths
     if not padded:
         return int(lengths.sum())
@@ -350,7 +356,7 @@ def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
 
 
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
-    """Returns the lengths of the sequences that train, and of their rollouts' responses.
+    """Returns two tensors: the training sequences' lengths and the responses' lengths.
 
     A response's length counts only generated tokens.
     """

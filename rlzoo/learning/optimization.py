@@ -31,7 +31,7 @@ ABSOLUTE_RATES = ("max_lr", "min_lr", "eta_min", "lr_end", "swa_lr", "scheduler_
 LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")
 # The name of a schedule function in transformers.
 MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"
-# The first warning comes after this many consecutive updates with a gradient of 0.
+# rlzoo first warns of zero gradients after this many consecutive updates with a gradient of 0.
 EMPTY_WARNING = 10
 
 
@@ -104,7 +104,9 @@ def build_schedule(factory: Callable[[Optimizer], Any], optimizer: Optimizer) ->
 
 
 def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
-    """Returns the update at which SFT's default schedule reaches its minimum, or None for others.
+    """Returns the update at which the default SFT schedule, a cosine, reaches its minimum.
+
+    Returns None for any other schedule.
 
     transformers lets this cosine rise again. But a run ends only after a whole step, so it may
     exceed `limits.max_updates`, which is the length of the schedule.
@@ -123,12 +125,12 @@ def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
 
 
 def held_factor(factor: Callable[[int], float], end: int, update: int) -> float:
-    """Returns the schedule's factor for an update, held constant from update `end` on."""
+    """Returns the learning-rate multiplier for `update`, held constant from update `end` on."""
     return factor(min(update, end))
 
 
 class ShiftedSchedule(LambdaLR):
-    """A schedule whose warm-up is one update early, so that the first update trains.
+    """A schedule that shifts the warm-up by one update, so the first learning rate is not 0.
 
     A resumed run of format 1 or 2 keeps the schedule that it started with, in which the first
     update had a learning rate of 0. Checkpoints of these formats lack `first_update_trains`.
@@ -147,7 +149,7 @@ class ShiftedSchedule(LambdaLR):
 
 
 def shifted_factor(factor: Callable[[int], float], update: int) -> float:
-    """Returns the next update's factor during the warm-up, and this update's afterwards."""
+    """Returns the learning-rate multiplier for `update`, with the warm-up one update ahead."""
     return max(factor(update), factor(update + 1))
 
 
@@ -190,7 +192,10 @@ def learning_rates(schedule: Any, updates: int) -> list[float]:
 
 
 def schedule_problem(rates: Sequence[float], lr: float) -> str | None:
-    """Explains why a schedule's `rates` do not suit a run with this `lr`, or returns None."""
+    """Describes what is wrong with a schedule's learning rates, or returns None if nothing is.
+
+    `rates` has the rate of each update, and `lr` is the configured learning rate.
+    """
     peak = max(rates)
     if peak < lr / 10:
         return f"the learning rate never exceeds {peak:.2g} (lr={lr:.2g}): the warm-up is too long"

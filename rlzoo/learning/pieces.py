@@ -79,12 +79,12 @@ def rollout_of(entry: Entry) -> int:
 
 
 def cut_row(row: BatchRow, entry: Entry) -> BatchRow:
-    """Returns one sequence of `row` if `entry` is a `Piece`, and otherwise the whole row."""
+    """Returns the sequence of `row` that a `Piece` names, or all of `row` for a rollout index."""
     return row.sequence(entry.span) if isinstance(entry, Piece) else row
 
 
 def entry_rows(rollouts: Rollouts, entries: Sequence[Entry]) -> list[BatchRow]:
-    """Returns the rows of a microbatch whose entries are whole rollouts or single sequences."""
+    """Returns one microbatch row per entry, which is a rollout or one sequence of an episode."""
     indices = dict.fromkeys(map(rollout_of, entries))
     rows = dict(zip(indices, rollouts.rows(indices), strict=True))
     return [cut_row(rows[rollout_of(entry)], entry) for entry in entries]

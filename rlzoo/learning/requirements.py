@@ -24,7 +24,8 @@ class Requirement(NamedTuple):
 
     owner: object  # the algorithm or sampler that needs the input
     name: RequirementName
-    # The settings of `owner` that make it need this input; empty if it always does.
+    # The names of the settings that make the algorithm or sampler need this input. Empty if the
+    # input is always needed.
     switches: tuple[str, ...]
 
 

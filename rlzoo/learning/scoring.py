@@ -67,7 +67,7 @@ def scoring_batches(
 
 
 def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[Entry]]]) -> int:
-    """Counts the tokens of a forward pass that computes each prompt once per microbatch."""
+    """Counts the tokens in a scoring pass. A prompt is counted only once per microbatch."""
     tokens = 0
     for batch in itertools.chain(*batches):
         rows = [sequence for row in entry_rows(rollouts, batch) for sequence in row.sequences()]
@@ -141,7 +141,9 @@ class PackedScores(NamedTuple):
 
 
 def write_scores(rollouts: Rollouts, name: str, scores: Iterable[tuple[Entry, Tensor]]) -> None:
-    """Stores scores in `rollouts.scores[name]`, for whole rollouts or for single sequences.
+    """Stores per-token scores, such as log-probs, in `rollouts.scores[name]`.
+
+    Each tensor belongs to a whole rollout or to one sequence of an episode.
 
     The prompt tokens between the sequences of an episode get 0.
     """

@@ -10,7 +10,7 @@ from rlzoo.types import Rollouts
 
 
 def plus_minus_one(rollouts: Rollouts, right_reward: float = 1.0) -> Tensor:
-    """Subtracts `right_reward` from the rewards of wrong responses, so that 0/1 becomes -1/1.
+    """Turns 0/1 rewards into -1/1, by subtracting `right_reward` for each wrong response.
 
     Other parts of the reward are unchanged, and so is the 0 of an unverifiable response.
 
@@ -35,7 +35,7 @@ def plus_minus_one(rollouts: Rollouts, right_reward: float = 1.0) -> Tensor:
 
 
 def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
-    """Marks the wrong responses whose reward is negative because of their answer, [N] bool.
+    """Marks responses that got a negative reward for their wrong answer, [N] bool.
 
     With several reward parts, the part that judges the answer gives 1 to every correct response.
     """
@@ -65,6 +65,6 @@ def limited_lengths(rollouts: Rollouts) -> Tensor:
 
 
 def kl_penalties(rollouts: Rollouts, coef: float, estimator: str) -> list[Tensor]:
-    """Returns each token's penalty, N x [L]: `coef` times the old policy's KL to the reference."""
+    """Returns the per-token KL penalties, `coef` * KL(old policy || reference), as N x [L]."""
     pairs = zip(rollouts.scores["old_logprobs"], rollouts.scores["ref_logprobs"], strict=True)
     return [coef * kl_estimate(old, ref, estimator) for old, ref in pairs]

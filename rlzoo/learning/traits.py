@@ -10,7 +10,8 @@ class Traits(NamedTuple):
     responses_per_unit: int = 1
     # Whether a critic of the policy's size is trained as a second model.
     has_separate_critic: bool = False
-    # Whether a reference model is needed even if the algorithm does not declare `ref_logprobs`.
+    # Whether the algorithm needs a reference model even without requesting the score
+    # `ref_logprobs`.
     needs_reference_model: bool = False
     # The teachers, each given as a directory, a hub name, a server address or a function.
     teacher_models: tuple[object, ...] = ()
@@ -24,17 +25,18 @@ class Traits(NamedTuple):
     has_group_schedules: bool = False
     # Whether to load the critic from the `init_from` checkpoint. None drops it with a warning.
     loads_critic: bool | None = None
-    # Whether the loss compares whole distributions, so that teachers run in each training pass.
+    # Whether the loss compares the full next-token distributions of policy and teachers. If so, the
+    # teachers run in each training pass.
     compares_distributions: bool = False
-    # If the algorithm keeps a moving average of the policy, frozen["average"], this is the fraction
-    # of the way that the average moves towards the policy in each rollout step.
+    # The update rate of the policy's moving average, frozen["average"], if the algorithm keeps one.
+    # In each rollout step, the average moves this fraction of the way towards the policy.
     average_rate: float | None = None
     # Whether the teacher is the policy itself, or a copy of it, with hints in its prompt.
     is_own_teacher: bool = False
 
 
 class Described(Protocol):
-    """The attributes of a `PolicyAlgorithm` that the functions of this module read."""
+    """The `PolicyAlgorithm` attributes that this module's functions read."""
 
     traits: Traits
     scores: tuple[str, ...]

@@ -37,8 +37,9 @@ class EarlyEnds(NamedTuple):
     num_episodes: int
     num_early: int
     kind: Kind
-    # The cause of the early end, taken from one example episode. `num_with_cause` counts all
-    # episodes with this cause, including the same exception type with another message.
+    # The most common cause of an early end, as worded in one example episode. `num_with_cause`
+    # counts the episodes with this cause; exceptions of one type count as the same cause, whatever
+    # their messages.
     cause: str
     num_with_cause: int
 
@@ -99,7 +100,7 @@ def early_ends(episodes: Sequence[Episode | None]) -> EarlyEnds | None:
 
 
 def main_fact(episodes: Sequence[Episode | None]) -> str | None:
-    """Returns a message with cause and fix if most episodes had no result, or else None."""
+    """Explains the cause and the fix if most episodes ended without a result; else returns None."""
     ends = early_ends(episodes)
     return str(ends) if ends is not None and ends.are_most else None
 
@@ -107,7 +108,9 @@ def main_fact(episodes: Sequence[Episode | None]) -> str | None:
 def count_early_ends(
     failures: Sequence[str | None], aborts: Sequence[str | None]
 ) -> EarlyEnds | None:
-    """Summarizes the episodes without a result, given each one's failure and abort cause.
+    """Counts the episodes that ended without a result, and finds the most common cause.
+
+    `failures` and `aborts` give, for each episode, why it failed or was aborted.
 
     A rollout file stores these causes in the columns `environment_error` and `aborted_by`.
     """

@@ -1,4 +1,4 @@
-"""Assigns the values that `self.log` gets in Lightning's hooks to the right metrics row.
+"""Puts values that are logged from Lightning's hooks into the right row of metrics.
 
 There is one row per rollout step. Lightning would send such a value to the loggers again after
 every later update of the epoch, and only after the step's row has been written. So Lightning only
@@ -97,7 +97,10 @@ class HookValues:
         return take_floats(self._early)
 
     def take_late(self) -> dict[str, float]:
-        """Returns and clears values logged by hooks that may run after a step's row is written."""
+        """Returns and clears the values that were logged by late hooks.
+
+        Late hooks are those that may run after the step's metrics row has been written.
+        """
         return take_floats(self._late)
 
 

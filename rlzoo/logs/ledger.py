@@ -15,8 +15,8 @@ from rlzoo.logs.limits import Spent
 from rlzoo.logs.machine import process_peak, reset_process_peak
 from rlzoo.utils.ranks import rank_status
 
-# Responses generated for these purposes, called streams, count towards `limits`. Validation
-# responses do not.
+# Responses count towards `limits` if they were generated for training, for estimating a prompt's
+# difficulty ("pilot"), or by `extend_rollouts` ("added"). Validation responses do not count.
 PAID = ("train", "pilot", "added")
 # The phase in which the trainer computes advantages and log-probs. It is called "scoring" because
 # stored columns use that name. Rewards are computed in the phase "verifying".
@@ -29,7 +29,9 @@ TOKEN_USES = ("credit", "no_credit", "filtered")
 
 
 class Ledger:
-    """Counts a run's responses and tokens by purpose, its updates, and its seconds by phase.
+    """Counts what a run has spent: responses, tokens, updates and seconds.
+
+    Responses and tokens are counted by purpose, and seconds by phase.
 
     The purpose of a response, such as "train", "pilot" or "val", is called its stream. Phases may
     nest. Time counts only for the innermost phase, so the phases and "other" sum to the total.
@@ -53,7 +55,8 @@ class Ledger:
         self.peaks: Peaks | None = None
         self.engine_clock = EngineClock()
         self.idle_seconds = 0.0
-        # The engine's total generation time, read from `engine_clock` at the timestamp `_mark`.
+        # The inference engine's total generation time in seconds, as it stood at the time
+        # `self._mark`.
         self._engine_mark = 0.0
         self._earlier = 0.0  # seconds that the run spent before it was resumed
         self._stack: list[str] = []
@@ -90,7 +93,7 @@ class Ledger:
             self.counts["decoding_steps"] += max(lengths, default=0)
 
     def move_responses(self, stream: str, to: str, lengths: list[int]) -> None:
-        """Recounts responses and their tokens under another purpose, such as "train"."""
+        """Moves responses and their tokens to another purpose's counter, such as "train"."""
         self.counts[f"responses/{stream}"] -= len(lengths)
         self.counts[f"tokens/{stream}"] -= sum(lengths)
         self.record_responses(to, lengths)
@@ -112,7 +115,7 @@ class Ledger:
             self.counts[f"fate/{use}"] += length
 
     def token_usage(self) -> dict[str, float]:
-        """Returns the share of all generated tokens that went to each use.
+        """Returns how the generated tokens were used, as fractions of all generated tokens.
 
         The uses are `TOKEN_USES` for training tokens, partial rollouts and queued steps that have
         not been trained on yet, tokens that were discarded or that `extend_rollouts` did not
@@ -190,7 +193,7 @@ class Ledger:
         return self._earlier + time.perf_counter() - self._start
 
     def spent(self) -> dict[str, float]:
-        """Returns the seconds so far by phase, with the remainder of `seconds` as "other"."""
+        """Returns the seconds spent in each phase so far. Time outside any phase is "other"."""
         self._record_time()
         seconds = self._earlier + self._mark - self._start
         return dict(sorted(self.phases.items())) | {"other": seconds - sum(self.phases.values())}
@@ -202,7 +205,9 @@ class Ledger:
         return Spent(steps, self.responses, pilots, self.tokens, self.updates, self.seconds, added)
 
     def time_share(self, phase: str) -> float:
-        """Returns the share of the run's time spent in a phase, or on a purpose like "val".
+        """Returns the fraction of the run's time spent in `phase`.
+
+        `phase` may also be a purpose of generation (a stream), such as "val".
 
         A stream such as "pilot" includes all of its phases.
         """
@@ -276,7 +281,7 @@ class Peaks:
 
 
 def gpu_peak() -> float:
-    """Returns PyTorch's peak GPU allocation in bytes, minus the memory of a sleeping vLLM.
+    """Returns PyTorch's peak GPU allocation in bytes, minus what vLLM released to sleep.
 
     vLLM unmaps its memory while it sleeps, but PyTorch still counts that memory as allocated.
     """
@@ -285,7 +290,10 @@ def gpu_peak() -> float:
 
 
 def vllm_bytes(asleep: bool) -> int:
-    """Returns the bytes of vLLM's weights and cache: released if `asleep`, else on the GPU."""
+    """Returns the bytes of vLLM's weights and cache that are on the GPU.
+
+    With `asleep`, returns instead the bytes that vLLM has released for its sleep.
+    """
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
     allocations = [] if allocator is None else allocator.pointer_to_data.values()

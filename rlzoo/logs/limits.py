@@ -33,7 +33,8 @@ class AddedResponses(NamedTuple):
     """How many extra responses `extend_rollouts` generates per response, and how long they are."""
 
     number: float = 0.0
-    # The number of new tokens in an added response, as a share of a whole response's length.
+    # The new tokens in a response that `extend_rollouts` adds, as a fraction of the length of a
+    # normal response.
     length: float = 1.0
     trains: bool = True
 
@@ -49,15 +50,19 @@ class StepCosts(NamedTuple):
     steps_per_epoch: int = 1
     # The mean length of a response, in tokens; 0 if it is unknown.
     tokens: float = 0
-    # How many of the difficulty-estimating responses in `pilots` are also trained on. They are
-    # included in the steps' `responses`.
+    # The number of pilot responses (generated to estimate difficulty) that are also trained on.
+    # These are counted both in `pilots` and in `responses`.
     reused: int = 0
     # The number of responses that `extend_rollouts` generates in addition to `responses`.
     added: int = 0
 
     @property
     def mean_responses(self) -> float:
-        """The mean responses generated per step, including `pilots` but not `added`."""
+        """The mean number of responses generated per step.
+
+        It includes the responses that estimate difficulty (`pilots`), but not those from
+        `extend_rollouts` (`added`).
+        """
         return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
 
     def with_added(self, added: AddedResponses) -> "StepCosts":
@@ -144,7 +149,8 @@ def run_length(
     def updates(steps: int) -> int:
         return done.updates + (steps - done.steps) * costs.updates
 
-    # Each limit maps to its value, and to a function for the amount spent after a number of steps.
+    # Maps each limit's name to a pair: the limit, and a function that gives the amount spent after
+    # n steps.
     spent: dict[str, tuple[int | None, Callable[[int], float]]] = {
         "limits.max_responses": (limits.max_responses, responses),
         "limits.max_tokens": (limits.max_tokens, tokens),

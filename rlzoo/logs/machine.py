@@ -117,7 +117,10 @@ def reset_process_peak() -> None:
 
 
 def process_namespace() -> str:
-    """Returns an id that is equal for processes that share process ids, or "" if it is unknown."""
+    """Returns an id of this process's PID namespace, or "" if it is unknown.
+
+    Processes with the same id see the same process ids.
+    """
     if not IS_LINUX:
         return f"{socket.gethostname()} {psutil.boot_time():.0f}"
     with suppress(OSError):
@@ -158,7 +161,7 @@ def open_process(pid: int) -> int | None:
 
 
 def limit_process(parent: int, extra_bytes: int) -> None:
-    """Limits this forked process to `extra_bytes` of more memory, and ends it with its parent.
+    """Caps this forked process's memory growth at `extra_bytes`, and ends it with its parent.
 
     On Linux, an allocation beyond the limit fails. Elsewhere, a watchdog kills the process once it
     exceeds the limit. The watchdog is a process and not a thread, because one long arithmetic

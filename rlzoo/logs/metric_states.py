@@ -21,7 +21,8 @@ class PartState(NamedTuple):
     values: dict[str, Any]
 
 
-# The states of a metric and of the metrics that it wraps, in the order of `parts`.
+# The state of a torchmetrics metric, followed by the states of the metrics that it wraps. The
+# function `parts` gives the order.
 MetricState = list[PartState]
 
 

@@ -22,7 +22,7 @@ class Curve(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """A group of columns with one explanation: a row of a table in docs/reference/metrics.md."""
+    """One table row of docs/reference/metrics.md: metric columns that share an explanation."""
 
     names: Sequence[str]
     meaning: str
@@ -67,7 +67,7 @@ def read_metric(row: Mapping[str, Any]) -> Metric:
 
 
 def read_panels(panels: Mapping[str, Any], metrics: Sequence[Metric]) -> list[Panel]:
-    """Builds the charts, each with the curves that the metrics assign to it."""
+    """Builds the charts of metrics.yaml, and adds each metric's curves to their charts."""
     curves = [item for metric in metrics for item in metric.curves.items()]
     columns: dict[str, dict[str, str]] = {title: {} for title in panels}
     for name, curve in sorted(curves, key=lambda item: item[1].position):

@@ -16,7 +16,9 @@ class RunProgress(NamedTuple):
 
 
 class Pace:
-    """Predicts the end of a run, assuming that its steps keep their mean cost since `start`.
+    """Predicts when a run ends, assuming that future steps cost as much as past ones on average.
+
+    The average is taken over the steps since `start`.
 
     Args:
         costs: the costs of one step according to the settings. Its `steps_per_epoch` is the number
@@ -42,8 +44,8 @@ class Pace:
             step_seconds = (now.seconds - self.start.seconds) / steps
             self.measure(now)
         ends = [] if self.last_step is None else [self.last_step]
-        # Once steps have been measured, the end at `max_updates` is predicted below from the
-        # measured updates per step. That can be less than 1, since skipped updates do not count.
+        # Once steps have been measured, `max_updates` is handled separately below, using the
+        # measured updates per step. This rate can be below 1, since skipped updates do not count.
         limits = replace(self.limits, max_updates=None) if steps else self.limits
         if length := run_length(limits, self.costs, done=self.measured_until):
             ends.append(length[0])
@@ -60,9 +62,9 @@ class Pace:
         spent = Spent._make(x - before for x, before in zip(now, self.start, strict=True))
         self.costs = self.costs._replace(tokens=spent.tokens / max(1, spent.responses))
         if self.costs.pilots and now.steps % self.costs.steps_per_epoch:
-            # Update the mean responses per step only when the sampler is about to estimate
-            # difficulties again. Until then, it spreads a fixed total of responses unevenly over
-            # the steps.
+            # The sampler spreads a fixed total of responses unevenly over the steps between two
+            # difficulty estimates. So the mean number of responses per step is updated only at the
+            # end of such a period.
             return
         self.measured_until = now
         self.costs = self.costs._replace(

@@ -15,7 +15,7 @@ COSTS = {
     "time/seconds": "seconds",
     "rollout_step": "rollout steps",
 }
-# Maps the name by which an option chooses the x-axis, such as "seconds", to its column.
+# Maps each choice of x-axis, such as "seconds", to its column in metrics.csv.
 COST_COLUMNS = {column.removeprefix("time/"): column for column in COSTS}
 
 
@@ -53,7 +53,7 @@ def tensorboard_layout() -> dict[str, dict[str, list[object]]]:
 
 
 def filled_panels(runs: Sequence[Metrics]) -> list[Panel]:
-    """Returns the charts that have data, with their patterns replaced by the matching columns.
+    """Returns the charts that have data, with column patterns expanded to column names.
 
     The reward chart is left out if the reward equals the accuracy. So is a chart whose values are
     all equal, such as the budgets of `sampler=uniform`. Each column that the user has logged gets

@@ -1,4 +1,4 @@
-"""Finds the settings of each of a run's reward functions, by its name in the metrics."""
+"""Finds the config key and weight of each reward function, given a run's settings."""
 
 import re
 from collections.abc import Mapping
@@ -7,8 +7,9 @@ from typing import Any, NamedTuple
 from rlzoo.types.sources import source_keys
 from rlzoo.utils.values import unescape
 
-# Both patterns match the start of a dotted config key: SOURCE_KEY in the reward of one data set,
-# and PART_KEY in one reward function of any reward.
+# SOURCE_KEY matches config keys under `reward_by_source.SOURCE`, the reward of one data set.
+# PART_KEY matches keys under `parts.PART`, one reward function within that reward or the main
+# `reward`. Both match at the start of a dotted key.
 SOURCE_KEY = re.compile(r"reward_by_source\.(?P<source>[^.]+)(?=\.)")
 PART_KEY = re.compile(rf"(?:reward|{SOURCE_KEY.pattern})\.parts\.(?P<part>[^.]+)")
 
@@ -20,7 +21,9 @@ class PartSetting(NamedTuple):
 
 
 def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
-    """Returns each reward function's settings, by its name in metrics and rollout files.
+    """Maps each reward function's name to its config key and weight.
+
+    The names are those used in metrics and rollout files.
 
     A name is `PART`, or `SOURCE.PART` for the reward of one data source.
 
@@ -34,14 +37,14 @@ def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
             match[0], config.get(f"{match[0]}.weight", 1.0)
         )
         for match in matches
-        # Skip a reward function that was set to null. In that case its key holds a value instead of
-        # further keys.
+        # Skip a reward function that was set to null. Its key then appears in `config` itself, and
+        # not only as a prefix of longer keys.
         if match and match[0] not in config
     }
 
 
 def source_prefixes(config: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the prefix of the metric columns of each data source that has its own reward.
+    """Returns the metric-name prefix for each data set that has its own reward.
 
     The result is keyed by the source's key in the settings.
     """

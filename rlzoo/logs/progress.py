@@ -40,8 +40,8 @@ DURATION = "duration"
 # 5-16.
 BUDGETS = "budgets"
 LABEL_WIDTH = 12  # the width of the labels in the table at the start of a run
-# Maps each title in the table of steps to its source (a column of metrics.csv or a field of
-# RunProgress), its width and its format. A line fits into 80 characters.
+# The columns of the terminal's table of steps, as title: (source, width, format). The source is a
+# column of metrics.csv or a field of RunProgress. A line fits into 80 characters.
 TABLE = {
     "step": ("rollout_step", 5, "{:.0f}"),
     "of": ("total_steps", 4, "{:.0f}"),
@@ -123,7 +123,10 @@ def format_cell(metrics: Mapping[str, float], column: str, style: str) -> str:
 
 
 def logged_parts(columns: Iterable[str]) -> list[str]:
-    """Returns the names of the reward functions that have a training or validation column."""
+    """Returns the names of the reward functions that appear in the metric `columns`.
+
+    Both training and validation columns count.
+    """
     matches = (PART_COLUMN.fullmatch(column) for column in columns)
     return [match[1] for match in matches if match]
 
@@ -179,7 +182,8 @@ class ProgressBars:
     def __init__(self, enabled: bool = True, console: Console | None = None) -> None:
         self.enabled = enabled
         self.k = 8  # the k of the table's avg@k column; the run sets it
-        self.has_verdicts = True  # whether the table has accuracies
+        # Whether the table of steps shows accuracy columns.
+        self.has_verdicts = True
         # Whether the table shows the number of responses per prompt.
         self.has_budgets = False
         self._console = console or Console()

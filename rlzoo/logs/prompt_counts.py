@@ -23,7 +23,7 @@ NO_SOURCE = ""
 
 
 class DataShape(NamedTuple):
-    """The sizes that determine how often uniform sampling would train on each prompt.
+    """The data and batch sizes needed to predict the prompt counts of uniform sampling.
 
     Attributes:
         sizes: the number of training prompts of each source.
@@ -71,7 +71,7 @@ class PromptCounts:
         self.shape = shape
 
     def figures(self) -> dict[str, Any] | None:
-        """Returns the entry `prompts` of summary.json, or None if the counts are not known."""
+        """Returns the statistics for `prompts` in summary.json, or None if counts are unknown."""
         if self.shape is None or not self.is_complete:
             return None
         sizes = self.shape.sizes
@@ -117,7 +117,9 @@ class PromptCounts:
 def mean_shares(
     earlier: dict[str, float] | None, latest: dict[str, float] | None, weight: float
 ) -> dict[str, float] | None:
-    """Updates the running mean of the sources' shares, giving `latest` the weight `weight`.
+    """Updates the running mean of each data set's share of the prompts.
+
+    The new shares, `latest`, enter the mean with the weight `weight`.
 
     The shares can change when a run is resumed.
     """
@@ -160,8 +162,8 @@ def histogram_figures(histogram: Histogram) -> dict[str, float]:
     num_groups = times @ num_prompts
     return {
         "trained_share": float(num_trained / histogram.sum()),
-        # The largest number of times that a prompt was trained on. An expected histogram holds
-        # fractions of prompts, so the threshold is half a prompt.
+        # The largest number of times that any prompt was trained on. An expected histogram has
+        # fractional prompt counts, so a count is accepted if at least half a prompt reaches it.
         "max_times_trained": int(times[at_least >= 0.5].max(initial=0)),
         "top_tenth_share": float(times @ in_top_tenth / num_groups) if num_groups else 0.0,
     }
@@ -183,7 +185,9 @@ def uniform_histograms(shape: DataShape, num_responses: int) -> dict[str, Histog
 
 
 def uniform_histogram(num_prompts: int, num_groups: float, at_once: float) -> Histogram:
-    """Returns the expected histogram of uses per prompt, after `num_groups` shuffled draws.
+    """Returns how many prompts uniform sampling is expected to use 0, 1, 2, ... times.
+
+    In total, `num_groups` prompts are taken from the shuffled data.
 
     A pass over the data takes `at_once` prompts at a time, and skips the remainder. So the number
     of whole passes that include a given prompt is binomial, and the unfinished last pass may add

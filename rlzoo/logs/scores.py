@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from statistics import fmean
 from typing import Any, NamedTuple
 
-# The name of the column for the reward that an agent returns itself. It is stored beside the
-# columns of the reward functions, and has a weight of 1.
+# The column name for a reward that the user's agent program returns directly. This column is stored
+# beside those of the reward functions, and has a weight of 1.
 AGENT = "agent"
 
 

@@ -147,7 +147,10 @@ class StepMetrics:
         self.calls[name].append(call)
 
     def mark(self) -> Callable[[], None]:
-        """Returns a function that undoes all later `self.log` calls and their metric updates."""
+        """Takes a snapshot of the logged values, and returns a function that restores it.
+
+        The function undoes all later `self.log` calls and their metric updates.
+        """
         counts = {name: len(calls) for name, calls in self.calls.items()}
         metrics = dict(self.metrics)
         states = [(metric, save_state(metric)) for metric, _ in metrics.values()]
@@ -164,7 +167,7 @@ class StepMetrics:
         return undo
 
     def take(self) -> dict[str, Logged]:
-        """Returns each name's value, reduced over all ranks' calls since the last `take`.
+        """Returns one value per name, reduced over all ranks, and clears the logged calls.
 
         All ranks must call it.
         """
@@ -221,8 +224,8 @@ class StepMetrics:
                 name: x for name, x in self.epoch_values().items() if name not in unfinished
             }
             values |= of_epoch
-            # If the run writes no row per rollout step, Lightning logs the epoch's values itself,
-            # after `report_epoch`.
+            # Add the epoch's values to this row only if the run writes a metrics row per rollout
+            # step. Otherwise Lightning logs them itself, after `report_epoch`.
             if self.has_rows:
                 columns |= {name: float(x.value) for name, x in of_epoch.items() if x.logger}
         # The values are given to the Trainer directly, because `module.log` would refuse `on_step`

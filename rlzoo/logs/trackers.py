@@ -69,7 +69,7 @@ class TensorBoard(TensorBoardLogger):
 
 @checked
 class Tracker(RunLogger):
-    """A base class for experiment trackers that continue one run across resumes.
+    """A base class for experiment trackers. A resumed run keeps logging to the same tracker run.
 
     It stores the id of the tracker's run, and sends each step only once.
 
@@ -82,7 +82,8 @@ class Tracker(RunLogger):
         UserError: the library is not installed.
     """
 
-    library: str  # the module to import, which is also the name of rlzoo's extra
+    # The tracker's Python module. The pip extra that installs it has the same name.
+    library: str
 
     def __init__(
         self, run_dir: PathText | Path, title: Text | None = None, rollouts_every: AtLeast0 = 10
@@ -142,7 +143,7 @@ class Tracker(RunLogger):
 
     @rank_zero_only
     def log_metrics(self, metrics: dict[str, Any], step: int | None = None) -> None:
-        """Sends the finite numbers of a row, unless its step was already sent before a resume.
+        """Sends a row's finite values, unless that step was already sent before a resume.
 
         The extra validation after a resume is always sent, although it has the checkpoint's step.
         """

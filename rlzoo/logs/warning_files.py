@@ -103,8 +103,8 @@ def recording_warnings() -> Iterator[None]:
         recorder.warnings.update(outer.warnings)
     handlers: list[logging.Handler] = [recorder]
     if not logging.getLogger("rlzoo").hasHandlers():
-        # Also add a handler that prints. Python prints warnings by default only if there is no
-        # handler at all, and the recorder counts as one.
+        # Add a handler that prints the warnings. Python's default printing applies only if there
+        # are no handlers, so adding the recorder turns it off.
         handlers.append(logging.StreamHandler())
     root = logging.getLogger()
     for handler in handlers:

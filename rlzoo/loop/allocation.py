@@ -37,8 +37,8 @@ def allocate(loop: RolloutLoopBase) -> None:
         prompt_ids = [prompt.id for prompt in prompts]
         budgets = sampler.allocate(prompt_ids, data.responses_per_allocation)
         data.set_budgets(dict(zip(prompt_ids, budgets, strict=True)))
-    # A `per_step` sampler gives prompts more responses in later generation rounds. So its responses
-    # per prompt are logged after the step, not here.
+    # A `per_step` sampler may give a prompt more responses later in the step. So for such a
+    # sampler, the response counts are logged after the step and not here.
     if not sampler.per_step:
         table = budget_table(sampler, prompts, budgets, data.upcoming_step)
         loop.rollout_log.write_budgets(data.allocation_index, table)

@@ -64,7 +64,7 @@ class Boundary:
             loop.run.last_row |= loop.step_metrics.report(loop.algo)
 
     def close(self) -> None:
-        """Raises the first error that was held back, or calls `on_validation_end` if due.
+        """Raises the first postponed error, or calls `on_validation_end` after a validation.
 
         In that hook, EarlyStopping may end the run and ModelCheckpoint may save. The step's metrics
         row must be logged before this call.

@@ -28,8 +28,8 @@ class NoLogprobCheck(Callback):
 class EngineChecks:
     """Checks the inference engine's log-probs and sampled tokens against the trainer."""
 
-    # The engine whose sampled tokens were found to follow the policy's distribution, in this `fit`
-    # or an earlier one.
+    # The inference engine that passed the sampling test, in this `fit` or an earlier one. The test
+    # checks that sampled tokens follow the policy's distribution.
     tested_engine: Engine | None = None
 
     def setup(self, loop: LoopCallback[RolloutDataModule, PolicyAlgorithm], stage: str) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class EngineControl:
-    """Syncs stale weights to the engine, and offloads the trainer if the GPU is too full.
+    """Keeps the inference engine's weights current, and offloads the trainer to make GPU room.
 
     Attributes:
         is_synced: whether the engine has the policy's current weights.
@@ -122,8 +122,8 @@ class EngineControl:
         except RuntimeError as error:
             if isinstance(error, ServerError) or not is_gpu_full(error, loop.run.engine):
                 raise
-            # Re-raise the error unchanged: `loop.memory` has found settings that may fit at the
-            # next start, and reports them itself.
+            # Re-raise the error unchanged if `loop.memory` has found memory-saving settings for the
+            # next start, since it reports those settings itself.
             if loop.memory.failure and loop.memory.failure.reductions:
                 raise
             raise cannot_wake(loop.run, loop.algo.trainer) from error

@@ -41,7 +41,7 @@ def updates_left(trainer: Trainer) -> int | None:
 
 
 def progress_after(num_updates: int, epoch_length: int) -> dict[str, Any]:
-    """Returns the counters of Lightning's fit loop as they are saved at the end of an update.
+    """Returns Lightning's fit-loop counters, as a checkpoint stores them after an update.
 
     Args:
         num_updates: the number of updates that the run has made, at least 1.
@@ -80,7 +80,9 @@ def restore_epochs(
 
 
 def correct_progress(trainer: Trainer) -> None:
-    """Corrects Lightning if it mistakes a resume between epochs for a mid-epoch resume.
+    """Fixes Lightning's restart state after a resume at the end of an epoch.
+
+    Lightning may mistake such a resume for one in the middle of an epoch.
 
     Otherwise later checkpoints would have wrong progress counters, and a resume from them would
     accumulate the microbatches of two updates.

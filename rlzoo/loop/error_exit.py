@@ -67,7 +67,7 @@ class Loop(Protocol):
 
 
 class ValidationStage(Enum):
-    """How far a validation has got, which shows if its hooks may have swapped the weights.
+    """The stage of a validation. It shows whether a callback may have swapped the weights.
 
     Lightning's WeightAveraging is a callback that swaps them.
     """
@@ -107,7 +107,7 @@ class ErrorExit:
 
     @property
     def may_be_preempted(self) -> bool:
-        """Whether the run may exit as preempted after a signal, and not as failed.
+        """Whether a run that was stopped by a signal may report "preempted" and not "failed".
 
         It may if all its updates are saved, or if it has no `Checkpoint` callback.
         """
@@ -171,7 +171,9 @@ class ErrorExit:
                 raise
 
     def finish_trained_step(self, trainer: Trainer, error: BaseException) -> None:
-        """Finishes a step whose last update came just before the error, so it can be saved.
+        """Finishes a rollout step if an error came right after its last update.
+
+        The step can then be saved.
 
         This happens when another callback's `on_train_batch_end` fails before the loop's hook runs.
         """
@@ -238,8 +240,8 @@ class ErrorExit:
         data = self.loop.data
         data.rollout_step = step.rollout_step
         if self._is_ranked or run.last_row.get("rollout_step") != step.rollout_step:
-            # Drop the metrics row. Otherwise its score would compete for the best checkpoint a
-            # second time, or be credited to the weights of another step.
+            # Drop the metrics row if its score was already ranked for the best checkpoint, or if
+            # the row belongs to another step and so to other weights.
             run.last_row = {}
         self.loop.drop_spoiled_rewards()
         checkpoint.save_if_due(run, data, trainer, preempted=True)
@@ -301,7 +303,7 @@ def share_errors_between_ranks(trainer: Trainer) -> None:
 
 
 def end_failed_validation(trainer: Trainer) -> None:
-    """Calls the end hooks of a failed validation, so that they undo what its start hooks did."""
+    """Calls the end hooks after a validation has failed, to undo the effects of its start hooks."""
     algo = trainer.lightning_module
     for start, end in VALIDATION_HOOK_PAIRS:
         for owner in [*get_callbacks(trainer), algo]:

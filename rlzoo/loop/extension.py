@@ -36,7 +36,9 @@ RESERVED = {*RolloutBatch.ALWAYS, "rewards", "correct", "old_logprobs", "given_m
 def extend(
     own: Rollouts, algo: PolicyAlgorithm, generator: ResponseGenerator, run: Run
 ) -> Rollouts:
-    """Calls the hook `extend_rollouts`, which may add responses, and returns all to train on.
+    """Calls the hook `extend_rollouts`, and returns the rollouts to train on.
+
+    The hook may add responses.
 
     All ranks must call it.
     """
@@ -63,7 +65,8 @@ def extend(
     rollouts.added_mask = rollouts.is_added
     complete_attached(rollouts)
     assert rollouts.serial_numbers is not None, "see check_result"
-    # The index of each returned response among all responses that the hook received.
+    # For each response that the hook returned, its index among all responses that the hook
+    # received.
     positions = rollouts.serial_numbers % SERIALS_PER_STEP
     compared = (positions, rollouts.group_ids, sorted(rollouts.attached))
     require_same_call(f"returns {len(rollouts)} responses from {hook}", compared)
@@ -115,7 +118,9 @@ def check_result(returned: object, rollout_step: int, hook: str) -> None:
 
 
 def complete_attached(rollouts: Rollouts) -> None:
-    """Converts extra scores from `extend_rollouts` to float32, per response or per token.
+    """Converts the extra scores that `extend_rollouts` attached to float32 tensors.
+
+    A score has one value per response or one per token.
 
     The shapes are [N] and N x [L].
 
@@ -145,7 +150,9 @@ def completed_values(name: str, values: Sequence[Any], sizes: Sequence[int]) -> 
 def score_joined_groups(
     rollouts: Rollouts, positions: Tensor, first_rewards: Tensor, run: Run
 ) -> None:
-    """Rescores the groups that `extend_rollouts` changed, if the reward compares responses.
+    """Recomputes rewards for the groups that `extend_rollouts` changed.
+
+    This is done only for a reward that compares the responses within a group.
 
     Rewards that the hook assigned itself are kept.
 

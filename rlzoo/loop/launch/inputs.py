@@ -33,7 +33,8 @@ def check_start(cfg: DictConfig) -> None:
     """Raises a UserError if settings, run directory, model or data cannot be used."""
     check_settings(cfg)
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
-    # Automatic sizes adapt to the data later, so only sizes that the user set can be checked here.
+    # Check the epoch size only if the user set all its sizes. Automatic sizes are adapted to the
+    # data later.
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:
         check_epoch(*sizes)
     if cfg.get("environment") is not None:
@@ -88,8 +89,8 @@ def check_files(cfg: DictConfig, data: DictConfig) -> None:
         source.require(solution=supervised and not cfg.datamodule.get("corpus"))
         for split in ("train", "val"):
             _, reader = source.open_split(split if source.is_separate(split) else "train")
-            # Load the rows now to check them, except in two cases. For supervised data,
-            # `SFTDataModule` checks them by other rules. For data with images, the model decides
-            # whether that column is used.
+            # Load the rows now to check them. Supervised data is skipped, since `SFTDataModule`
+            # checks it by other rules. Data with an image column is skipped too, since the model
+            # decides whether that column is used.
             if not supervised and not reader.layout.unused_images:
                 source.load(split)

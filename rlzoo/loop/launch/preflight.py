@@ -64,7 +64,7 @@ def check_supervised_replay(cfg: DictConfig) -> None:
 
 
 def warn_of_replaced_passes(cfg: DictConfig) -> None:
-    """Warns if `sizes.max_responses` is set in passes over the data, but has no effect.
+    """Warns if `sizes.max_responses=${passes:N}` (N passes over the data) has no effect.
 
     That setting is only a default, which any other limit replaces.
     """
@@ -144,7 +144,7 @@ def describe_settings(node: DictConfig) -> str:
 
 
 def check_optimizer(cfg: DictConfig) -> Any:
-    """Checks that optimizer and scheduler can be built, and returns the test scheduler.
+    """Builds the optimizer and scheduler on dummy parameters, and returns the scheduler.
 
     Raises a UserError if either cannot be built.
     """

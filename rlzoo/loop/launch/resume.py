@@ -107,7 +107,7 @@ def saved_record(checkpoint: Path, state: dict[str, Any]) -> Record | None:
 
 
 def check_changes(cfg: DictConfig, before: Record, now: Record, checkpoint: Path) -> list[str]:
-    """Compares the run's settings with those in a checkpoint, and returns the warnings.
+    """Compares the run's settings with a checkpoint's, and returns warnings about changes.
 
     A checkpoint that a plain Trainer wrote is compared by the rules for a Trainer, since a program
     may describe the same reward or tools in another way than the command line.
