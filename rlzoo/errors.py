@@ -118,14 +118,18 @@ def install_command(extra: str) -> str:
     packages = extra_packages(extra)
     # Without this variable, DeepSpeed's setup.py fails on a machine with a GPU but no nvcc.
     variable = "DS_IGNORE_CUDA_DETECTION=1 " if extra in ("deepspeed", "train") else ""
-    # The extra is unknown if rlzoo's checkout is not installed, or is newer than its installation.
+    # The packages of the pip extra are unknown if rlzoo is not installed, or if the checkout is
+    # newer than the installation.
     if not packages:
         return f"{variable}pip install -e '.[{extra}]'"
     return f"{variable}pip install {' '.join(packages)}"
 
 
 def extra_packages(extra: str) -> list[str]:
-    """Returns the quoted requirements of an extra, including those of nested extras."""
+    """Lists the requirements of one of rlzoo's pip extras, quoted for the shell.
+
+    The list includes the requirements of nested extras.
+    """
     try:
         requirements = metadata.requires("rlzoo-llm") or []
     except metadata.PackageNotFoundError:

@@ -56,7 +56,10 @@ class GuessNumber:
     """A game: the policy guesses a number from 1 to 100 and gets hints."""
 
     def reset(self, question: str, **row: Any) -> str:
-        """Derives the number from the question, so all responses to a prompt get the same one."""
+        """Picks the secret number from the question's text.
+
+        All responses to a prompt thus get the same number.
+        """
         self.number = 1 + derive_seed(question) % 100
         self.guesses = 0
         self.won = False

@@ -68,7 +68,10 @@ class Instances:
         return instance
 
     def find_shared(self, instance: Any) -> dict[int, Any]:
-        """Finds the lists, dicts etc. that two environment objects share, keyed by `id`."""
+        """Finds the containers that two instances of the environment class share.
+
+        These are lists, dicts etc. The result is keyed by their `id`.
+        """
         containers = State(instance, {}).containers
         if not containers:
             return {}
@@ -92,7 +95,9 @@ class Instances:
 
 
 class State(pickle.Pickler):
-    """A snapshot of the plain data in an instance's attributes; other objects are not copied.
+    """A snapshot of an environment instance's attributes, for restoring them later.
+
+    Only plain data is copied. Other objects are kept by reference.
 
     Args:
         shared: containers, keyed by `id`, that are not copied either.
@@ -113,7 +118,10 @@ class State(pickle.Pickler):
         self.data = buffer.getvalue()
 
     def persistent_id(self, value: Any) -> int | None:
-        """Returns an index into `objects` for a value that is not copied, or else None."""
+        """Tells pickle which values to keep by reference instead of copying them.
+
+        For such a value, it returns an index into `objects`. For any other value, it returns None.
+        """
         if type(value) in DATA and id(value) not in self.shared:
             size = value.size if isinstance(value, np.ndarray) else length_hint(value)
             if size <= MAX_COPIED:
@@ -126,8 +134,8 @@ class State(pickle.Pickler):
     def restore(self, instance: Any) -> None:
         unpickler = pickle.Unpickler(io.BytesIO(self.data))
         unpickler.persistent_load = self.objects.__getitem__  # type: ignore[method-assign]
-        # Attributes that are not plain data keep their current values, since `reset` may need to
-        # close a connection that an earlier `reset` opened.
+        # Only plain data is restored. Other attributes keep their current values, since `reset` may
+        # need to close a connection from the previous episode.
         attributes = getattr(instance, "__dict__", {})
         others = {name: v for name, v in attributes.items() if type(v) not in DATA}
         attributes.clear()

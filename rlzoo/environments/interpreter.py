@@ -69,8 +69,8 @@ class PythonInterpreter(Environment):
         self.pools: LifoQueue[WorkerPool] = LifoQueue()
         for _ in range(threads):
             self.pools.put(sandbox_pool(1, seconds))
-        # The timeout for a tool call is longer than the pool's own timeout, so that the pool's
-        # comes first.
+        # A tool call has a longer timeout than the sandbox's worker pool, so that the pool times
+        # out first.
         call_seconds = 2 * MAX_SLOWDOWN * (seconds + SPARE_SECONDS)
         super().__init__(
             tools=[*tools, self.python], seconds=call_seconds, threads=threads, **shared
@@ -89,7 +89,7 @@ class PythonInterpreter(Environment):
         return "\n".join(filter(None, [output.rstrip(), error])) or "The program printed nothing."
 
     def run(self, program: str) -> bytes:
-        """Runs a program in the sandbox, and returns its report.
+        """Runs a program in the sandbox, and returns the sandbox's report of the result.
 
         See `rlzoo.rewards.code.sandbox.grade` for the report.
         """

@@ -1,4 +1,4 @@
-"""The order in which an engine and tools serve the calls of episodes."""
+"""Prioritizes the generation requests and tool calls of episodes that run concurrently."""
 
 import heapq
 import itertools

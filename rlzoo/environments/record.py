@@ -26,7 +26,8 @@ class PolicyCall:
 
     prompt_ids: Tensor  # [P] int32
     response: Response
-    reward: float | None = None  # the reward of this call alone; see `Turn`
+    # The reward for this turn alone, not for the whole episode; see `Turn`.
+    reward: float | None = None
     state: str | None = None
 
     @property
@@ -36,13 +37,14 @@ class PolicyCall:
 
 
 class MergedCalls(NamedTuple):
-    """The calls of an episode, merged into one entry of `Rollouts`."""
+    """All turns of an episode, merged into a single response for `Rollouts`."""
 
     # The tokens of all turns of the episode, concatenated. Tokens that the policy did not sample
     # have log-prob 0.
     response: Response
     generated: Tensor  # [L] bool, True for the tokens that the policy sampled
-    turns: tuple[Turn, ...]  # one for each call, in the order of the calls
+    # The details of each turn of the policy, in order.
+    turns: tuple[Turn, ...]
 
 
 def as_ids(token_ids: Sequence[int]) -> Tensor:
@@ -50,7 +52,7 @@ def as_ids(token_ids: Sequence[int]) -> Tensor:
 
 
 def turn_seed(seed: int, turn: int) -> int:
-    """Returns the sampling seed for one turn of a conversation, derived from its first seed.
+    """Derives the sampling seed of a conversation's turn from the seed of its first turn.
 
     Turns are counted from 1.
     """
@@ -98,8 +100,8 @@ def merge_calls(
     position = 0
     for chain in sorted(chains, key=lambda chain: chain is not first):
         context = None if chain is first else position
-        # The number of leading tokens of this chain of calls that are already in the prompt or in
-        # `parts`.
+        # The number of leading tokens to skip, because the prompt or the merged response (`parts`)
+        # already contains them.
         known = len(prompt) if chain is first else 0
         for call in chain:
             read = call.prompt_ids[known:]
@@ -123,7 +125,7 @@ def only_read(token_ids: Tensor) -> Response:
 
 @dataclass(eq=False)
 class EpisodeRecord:
-    """The record of one episode: its calls of the policy, its messages and its statistics."""
+    """Collects the policy's turns, the chat messages and the statistics of one episode."""
 
     prompt: Prompt
     calls: list[PolicyCall] = field(default_factory=list)

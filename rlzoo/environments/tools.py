@@ -1,4 +1,7 @@
-"""Runs the tools of a policy: functions, and methods of an environment class as in TRL."""
+"""Runs the tools that the policy calls.
+
+A tool is a function or, as in TRL, a method of an environment class.
+"""
 
 import inspect
 import logging
@@ -46,8 +49,11 @@ class EnvironmentFailure(Exception):
 class ToolResult(NamedTuple):
     name: str  # the name of the tool
     text: str  # the result as the policy reads it
-    returned: Any = None  # the content that TRL would give the message, if it differs from `text`
-    error: str | None = None  # describes the tool's exception, which `text` then reports too
+    # The tool's result as TRL would put it in a chat message. It is set only if it differs from
+    # `text`.
+    returned: Any = None
+    # A description of the exception, if the tool raised one. `text` then reports the error too.
+    error: str | None = None
 
     @property
     def raised(self) -> bool:
@@ -129,7 +135,7 @@ class ToolRunner:
         return getattr(self.target, "__name__", "tools")
 
     def create(self) -> Any:
-        """Returns a new or restored instance of the environment class, or None without one."""
+        """Returns a new or reused environment instance, or None if no class is configured."""
         return self.instances.take() if self.instances else None
 
     def release(self, instance: Any, failed: bool = False) -> None:
@@ -166,8 +172,8 @@ class ToolRunner:
         if self.target is None:
             return None, None
         prompt = copy_prompt(prompt)
-        # The row's columns are passed unchanged, even one named `answer`, since classes written for
-        # TRL parse them.
+        # The data set's columns are passed unchanged, because environment classes written for TRL
+        # parse them. This includes a column named `answer`.
         row = {"question": prompt.question, "answer": prompt.answer, **prompt.row}
         row["prompt"] = [*(prompt.turns or ({"role": "user", "content": prompt.question},))]
         instance = None
@@ -218,7 +224,10 @@ class ToolRunner:
         return ToolResult(name, text, content, error=reason)
 
     def count_error(self, name: str, reason: str) -> None:
-        """Counts a tool's error, and warns once if all of its first calls have raised."""
+        """Counts a tool's exception, and warns if the tool seems to be broken.
+
+        The warning comes once, when the tool has raised `MIN_ERRORS` times without ever returning.
+        """
         with COUNTING:
             self.num_errors[name] += 1
             is_broken = self.num_errors[name] == MIN_ERRORS and name not in self.working
@@ -230,7 +239,7 @@ class ToolRunner:
             )
 
     def shorten(self, result: ToolResult) -> ToolResult:
-        """Replaces a result with an error saying that it is too long for the response.
+        """Replaces a tool's result with the error message that the result is too long.
 
         A result that is shorter than this error text is kept.
         """

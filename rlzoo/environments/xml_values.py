@@ -48,7 +48,10 @@ def unquote(value: Any, schema: Any) -> Any:
 
 
 def is_text_for_flag(value: Any, schema: Any) -> bool:
-    """Returns whether a boolean parameter would get a string, of which even "no" is truthy."""
+    """Returns whether a string is passed to a boolean parameter.
+
+    Such a string is misleading, since even "no" is truthy.
+    """
     is_flag = bool in allowed_types(schema)
     return is_flag and isinstance(value, str) and not takes_text(schema, value)
 
@@ -56,7 +59,8 @@ def is_text_for_flag(value: Any, schema: Any) -> bool:
 def takes_text(schema: Any, text: str) -> bool:
     """Returns whether a parameter accepts this text as a string."""
     types = allowed_types(schema)
-    # A schema may name no known JSON type, as when an agent's tool declares the type "str".
+    # A schema may have no valid JSON type. For example, the user's agent program may declare a
+    # tool's parameter as "str".
     is_unknown = types <= {type(None)}
     return is_unknown or str in types or text in listed(schema, "enum")
 

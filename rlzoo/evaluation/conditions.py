@@ -25,8 +25,8 @@ from rlzoo.utils.values import value_at
 
 Conditions = Mapping[str, Any]
 
-# The file in each benchmark's folder that stores the settings its responses depend on, such as
-# model, sampling and reward.
+# The name of a file in each benchmark's folder. It stores the settings that the responses depend
+# on, such as model, sampling and reward.
 CONDITIONS = "_about.json"
 # The key in `_about.json` under which the reward's settings are stored. Rescoring replaces this
 # entry.
@@ -38,7 +38,7 @@ TASK_SOURCE = r"rlzoo\.[\w.]+\.ReasoningGymPrompts"
 
 
 def as_record(conditions: Conditions, other: Conditions) -> Record:
-    """Merges the settings stored with a benchmark's responses into one comparable `Record`.
+    """Converts a benchmark's stored settings to a `Record`, so that they can be compared.
 
     Args:
         other: the conditions that they will be compared with. These are needed to interpret the
@@ -72,7 +72,7 @@ def read_conditions(evaluation: Path, suite: str) -> dict[str, Any]:
 
 
 def stored_values(evaluation: Path, key: str) -> list[Any]:
-    """Returns the non-empty values that a setting had at each start of an evaluation.
+    """Returns every non-empty value that a setting had when an evaluation was started.
 
     Resumes count as starts.
     """
@@ -97,7 +97,7 @@ def has_only_tasks(evaluation: Path, suite: str) -> bool:
 
 
 def check_rescorable(evaluation: Path) -> None:
-    """Raises a UserError if the responses of an evaluation are episodes of an agent."""
+    """Raises a UserError if an evaluation cannot be rescored because it ran an agent program."""
     for suite in evaluated_suites(evaluation):
         environment = as_record(read_conditions(evaluation, suite), {}).settings.get("environment")
         if isinstance(environment, Mapping) and is_agent_node(environment):

@@ -35,7 +35,10 @@ Verify = Callable[[Sequence[str], Sequence[str]], Sequence[Verdict]]
 def suite_metrics(
     responses: SuiteResponses, verify: Verify, by: Sequence[str] = ()
 ) -> dict[str, Any]:
-    """Computes all metrics of a benchmark: scores with intervals, shares, and token lengths.
+    """Computes all metrics of a benchmark.
+
+    These are scores with confidence intervals, response lengths in tokens, and fractions such as
+    that of truncated responses.
 
     Each score is an `Estimate` as a dictionary. If the reward does not say which responses are
     correct, the mean `reward` replaces the accuracies.
@@ -92,7 +95,10 @@ def has_recorded_answers(responses: SuiteResponses) -> bool:
 
 
 def group_metrics(responses: SuiteResponses, column: str) -> dict[str, dict[str, Any]]:
-    """Returns the number of questions and avg@k (or mean reward) for each value of a column."""
+    """Groups the questions by a data set column, and returns each group's size and score.
+
+    The score is avg@k, or the mean reward if correctness is not graded.
+    """
     groups: dict[str, list[int]] = {}
     for i, row in enumerate(responses.rows):
         groups.setdefault(str(row.get(column)), []).append(i)
@@ -160,7 +166,10 @@ def merge_equal_answers(votes: Sequence[Counter[str]], verify: Verify) -> None:
 
 
 def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Formats each benchmark's metrics as Markdown, also grouped by the columns in `by`."""
+    """Formats the metrics of all benchmarks as Markdown tables.
+
+    The tables include the scores grouped by the data set columns in the metric `by`.
+    """
     with_rewards = {name: metrics for name, metrics in suites.items() if "reward" in metrics}
     others = {name: metrics for name, metrics in suites.items() if name not in with_rewards}
     tables = [reward_table(with_rewards)] if with_rewards else []
@@ -176,7 +185,10 @@ def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def reward_table(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Formats a table of each benchmark's mean reward, with a row for each group in `by`."""
+    """Formats the mean reward of each benchmark as a table.
+
+    Each group of questions in the metric `by` also gets a row.
+    """
     head = ["suite", "questions", "k", "mean reward", "95% interval"]
     rows = [[*head, "tokens", "truncated", "unverifiable"]]
     for name, metrics in suites.items():
@@ -197,7 +209,11 @@ def reward(metrics: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def accuracy_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
-    """Formats a table of benchmark accuracies in percent, and one more per column in `by`."""
+    """Formats the accuracies of the benchmarks as Markdown tables, in percent.
+
+    The first table has all benchmarks. Another follows for each data set column by which a
+    benchmark's questions are grouped.
+    """
     head = ["suite", "questions", "k", "avg@k", "95% interval", "one response", "pass@k", "maj@k"]
     rows = [[*head, "tokens", "truncated", "unverifiable"]]
     groups = []

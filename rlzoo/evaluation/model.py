@@ -137,7 +137,9 @@ def candidate(
     environment: Environment | None = None,
     unchecked: Sequence[Prompt] = (),
 ) -> Iterator[RolloutGenerator]:
-    """Starts an engine with the configured model; yields a generator of scored responses.
+    """Starts an inference engine with the model to evaluate, and yields a `RolloutGenerator`.
+
+    The generator samples responses and scores them.
 
     Args:
         cfg: has `model`, `engine`, `reward` and `seed`, as conf/evaluate.yaml.
@@ -170,8 +172,8 @@ def candidate(
             if reads_images(policy) and (follow := capabilities(engine).follow):
                 follow(policy)
             engine.wake()
-            # The check for speculative decoding is repeated here, since a server reveals that it
-            # uses it only after the engine has woken up.
+            # Check for speculative decoding again: a server reveals this setting only after the
+            # engine has woken up.
             refuse_drafts(engine, NO_SAMPLING_TEST)
             engine.load_weights(merged_weights(policy), 0)
             del policy  # The engine has its own copy of the weights.

@@ -65,15 +65,16 @@ log = logging.getLogger(__name__)
 # A file holds about this many responses per rank. If the process is killed, the responses whose
 # file is not yet written are lost.
 PER_FILE = 1024
-# Sampling seeds are derived under the label "val", as in validation, so they differ from the seeds
-# of training responses and of a sampler's pilot responses.
+# Evaluation derives its sampling seeds from the label "val", as validation does. The seeds thus
+# differ from those of training responses, and of responses that a sampler generates to estimate
+# difficulty.
 STREAM = "val"
 
 T = TypeVar("T")
 
 
 class SuiteResponses(NamedTuple):
-    """The first k responses to each of Q questions."""
+    """The responses to a benchmark: the first k for each of its Q questions."""
 
     ids: list[str]  # [Q]
     rows: list[Mapping[str, Any]]  # [Q] each question's row in the data set
@@ -126,7 +127,8 @@ class StoredResponses(NamedTuple):
     next_file: int  # the number for the name of the next file
 
 
-# A question, the number of its missing responses, and the index of the first missing one.
+# The responses still to generate for one question: (question, number of missing responses, index of
+# the first missing response).
 Missing = tuple[Prompt, int, int]
 
 
@@ -248,7 +250,9 @@ def replace_ungraded(
     path: Path,
     ungraded: Sequence[Ungraded],
 ) -> None:
-    """Generates a file's ungraded responses again with the same seeds. All ranks must call it.
+    """Regenerates the ungraded responses in a file, with the same seeds.
+
+    All ranks must call this function.
 
     Scoring the stored text again is not enough: an environment's episode is gone, or has failed.
 
@@ -370,7 +374,7 @@ def rescore(
 
 
 def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:
-    """Reattaches the grader to each prompt of a file that is a reasoning-gym task.
+    """Restores `grader` on the stored prompts that are reasoning-gym tasks.
 
     A task's grader may evaluate the question or reference answer as Python. So a prompt's data row,
     which may come from any file, never decides whether the prompt is a task.
@@ -406,13 +410,18 @@ def read_episodes(path: Path) -> list[Episode]:
 def response_conditions(
     params: SamplingParams, seed: int, about: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Collects everything that responses depend on besides their prompts."""
+    """Collects the settings that affect responses, such as sampling parameters and the seed.
+
+    The result has everything that the responses depend on, apart from their prompts.
+    """
     stop = None if params.stop is None else params.stop.strings
     return {**about, **params._asdict(), "stop": stop, "seed": seed}
 
 
 def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
-    """Summarizes a folder's stored responses, after checking that its conditions still hold.
+    """Summarizes the responses that are already stored in a folder.
+
+    It first checks that they were generated under the current settings, `conditions`.
 
     In a new folder, it stores the conditions.
     """

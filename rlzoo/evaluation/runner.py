@@ -138,8 +138,8 @@ def evaluate_model(cfg: DictConfig) -> None:
         warn_of_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
         save_warnings(run_dir, lasting_warnings(run_dir))
         if is_first():
-            # Rank 0 reserves `responses/` before the other ranks write there, since they first wait
-            # at the collective call below.
+            # Rank 0 registers `responses/` as rlzoo's folder. The other ranks cannot write there
+            # earlier, because they wait for rank 0 at the collective call below.
             reserve(run_dir, "responses")
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         generate_responses(cfg, suites, tokenizer, bars, environment)
@@ -166,7 +166,9 @@ def check_folder(run_dir: Path) -> None:
 
 
 def lasting_warnings(run_dir: Path) -> list[LoggedWarning]:
-    """Returns the earlier warnings to keep on a restart: those about the stored responses.
+    """Selects the saved warnings to keep when an evaluation restarts.
+
+    Only warnings about the stored responses are kept.
 
     The others are dropped, since each start repeats its checks and may have different suites.
     """
@@ -247,7 +249,9 @@ def generate_responses(
 
 
 def reward_of_run(run: StoredRun) -> DictConfig | None:
-    """Returns the reward that a model was trained with, or None if it is unknown or not allowed.
+    """Returns the config of the reward that a model was trained with.
+
+    The result is None if that reward is unknown or may not be loaded.
 
     A refused reward only causes a warning, since questions with reference answers do not need it.
     """
@@ -270,8 +274,8 @@ def choose_reward(
         UserError: reference answers are missing, and the run has no reward that works without them.
     """
     if not reads_answers(cfg.reward) or all(
-        # `ground_truth` is set if the reference answer is an object or a list. Such an answer
-        # counts as missing here, since it is meant for the training run's reward.
+        # A reference answer that is an object or a list is stored in `ground_truth`. It counts as
+        # missing here, because it is meant for the reward that the model was trained with.
         prompt.answer.strip() and prompt.ground_truth is None
         for suite in suites.values()
         for prompt in suite.prompts
@@ -345,7 +349,10 @@ def write_metrics(
 
 
 def warn_of_default_reward(cfg: DictConfig) -> None:
-    """Warns if `rescore=` without `reward=` would replace another reward by the default one."""
+    """Warns if rescoring uses the default reward, but the responses had a different one.
+
+    This happens if the user sets `rescore=` without `reward=`.
+    """
     source = Path(cfg.rescore).expanduser()
     old = read_conditions(source, evaluated_suites(source)[0])
     differences = changed_conditions(old, reward_conditions(cfg))

@@ -42,8 +42,10 @@ class ResponseRange(NamedTuple):
 
 
 class Ungraded(NamedTuple):
-    response: ResponseRange  # the ungraded response alone
-    group: ResponseRange  # the whole group with which the response was scored
+    # The range that contains only the ungraded response.
+    response: ResponseRange
+    # The range of the whole group in which the response was scored.
+    group: ResponseRange
 
 
 def suite_folder(run_dir: Path, suite: str) -> Path:
@@ -70,7 +72,10 @@ def response_files(folder: Path) -> list[Path]:
 
 
 def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> pyarrow.Table:
-    """Reads `columns` of all responses in a folder, plus the `optional` ones that any file has."""
+    """Reads the given columns from all response files in a folder.
+
+    An `optional` column is included if at least one file has it.
+    """
     tables = []
     for path in response_files(folder):
         try:
@@ -99,7 +104,10 @@ def read_graded(folder: Path, *columns: str) -> pyarrow.Table:
 
 
 def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[Ungraded]]:
-    """Lists, by file, the ungraded responses among the first k to each question in `ids`."""
+    """Finds the ungraded responses in a folder, and groups them by file.
+
+    Only the first k responses to each question in `ids` are considered.
+    """
     rows = iter(read_graded(folder, "prompt_id").to_pylist())
     # For each question, the number of its responses that have been read so far.
     earlier = Counter[str]()
@@ -144,7 +152,10 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
 
 
 def scores_of_question(rows: Sequence[dict[str, Any]], has_verdicts: bool) -> dict[str, float]:
-    """Computes each kind of `Scores` for one question. A mean without scored responses is NaN."""
+    """Computes one question's scores, such as its mean reward and its accuracy.
+
+    `Scores` lists the kinds of scores. A mean is NaN if no response was scored.
+    """
     unverifiable = np.array([row["verdict"] == "unverifiable" for row in rows])
     reward = scored_mean(np.array([row["reward"] for row in rows], float), unverifiable)
     if not has_verdicts:

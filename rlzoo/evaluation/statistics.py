@@ -25,7 +25,10 @@ QUANTILE = (1 + CONFIDENCE) / 2
 
 
 class Estimate(NamedTuple):
-    """A mean over questions with its uncertainty, of either scores in [0, 1] or rewards."""
+    """A mean over questions, with its 95% interval and standard error.
+
+    The averaged values are either scores in [0, 1] or rewards.
+    """
 
     value: float
     low: float  # `low` and `high` bound the 95% interval.
@@ -43,7 +46,9 @@ class Difference(NamedTuple):
 
 
 def question_scores(correct: Tensor) -> dict[str, Tensor]:
-    """Computes avg@k and pass@j for each question, as [Q] float64 in [0, 1] by metric name.
+    """Computes avg@k and pass@j for each question.
+
+    The result maps each metric's name to [Q] float64 values in [0, 1].
 
     Args:
         correct: [Q, k] 1 for a correct response, 0 for a wrong one, and NaN for an ungraded one. A
@@ -237,7 +242,9 @@ def seed_interval(values: ArrayLike) -> tuple[float, float]:
 
 
 def interval_name(seeds: Iterable[int]) -> str:
-    """Returns the legend text that describes `seed_interval` for these numbers of seeds.
+    """Returns the legend text for a plot's error bands, given each curve's number of seeds.
+
+    The bands are those of `seed_interval`.
 
     The text is empty if every number is 1.
     """

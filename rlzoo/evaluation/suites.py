@@ -192,7 +192,11 @@ class Suite:
         return prompts
 
     def group_columns(self, prompts: Sequence[Prompt]) -> tuple[str, ...]:
-        """Returns the columns to group results by: `by`, or `data_source` for a mixture."""
+        """Returns the data set columns by which the results are grouped.
+
+        These are the columns in `by`. Without `by`, a mixture of data sets is grouped by
+        `data_source`.
+        """
         has_sources = prompts[0].source is not None and SOURCE_COLUMN in prompts[0].row
         return self.by or ((SOURCE_COLUMN,) if has_sources else ())
 

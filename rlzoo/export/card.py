@@ -52,8 +52,8 @@ def write_card(
         name: the hub name or path with which the card's example code loads the model.
     """
     card = model_card(config, summary, name)
-    # The card's path relative to the run directory, where rlzoo keeps its list of the files that it
-    # wrote. That list is not in `policy/`, because people upload that folder.
+    # rlzoo keeps a list of the files it has written, with paths relative to the run directory. The
+    # list is stored outside `policy/`, because people upload that folder.
     card_name = "policy/README.md"
     if folder.name != "policy" or not has_record(folder.parent):
         (folder / "README.md").write_text(card, encoding="utf-8")

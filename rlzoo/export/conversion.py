@@ -54,7 +54,8 @@ def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: boo
         checkpoint_format(checkpoint)
     except ValueError as error:
         raise UserError(f"{error}, so there is nothing to export.") from error
-    # Ignore the folder of unfinished files, which is all that a killed export leaves behind.
+    # A killed export leaves only its folder of unfinished files behind. That folder is ignored when
+    # checking that `out` is empty.
     if out.is_file() or any(path.name != UNFINISHED for path in out.glob("*")):
         raise UserError(f"{out} is not empty. Name a new directory.")
     write(checkpoint, out, model, untrusted=untrusted)
@@ -87,8 +88,8 @@ def write(
         check_base_model(checkpoint, path, trust, is_given=model is not None)
         policy = described_model(path, trust, origin.get("images", False))
         if files:
-            # Replace the temporary folder's path by the model's name, which adapters record as
-            # their base.
+            # Adapters record `name_or_path` as their base model, so it must be the model's name
+            # instead of the temporary folder's path.
             policy.name_or_path = name or ""
         weights = matching_weights(checkpoint, policy)
         tokenizer = trained_tokenizer(origin, path, trust)
@@ -102,7 +103,8 @@ def write(
         save_policy(policy, tokenizer, out, weights, origin, adapter_folder)
     if not run.value("algo"):
         return
-    # A Trainer without rlzoo's data module saves no rollout step, and then gets no model card.
+    # The model card is skipped if the checkpoint has no rollout step. This happens if the Trainer
+    # did not use rlzoo's data module.
     with suppress(UserError):
         step = data_state(state)["rollout_step"]
         write_card(out, run.settings, summary_at(checkpoint.parent.parent, step))
@@ -122,7 +124,7 @@ def check_base_model(checkpoint: Path, path: str, trust_remote_code: bool, is_gi
 
 
 def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> Origin:
-    """Adds the run's settings to the model and tokenizer details that a checkpoint stores."""
+    """Completes a checkpoint's model and tokenizer metadata from the run's settings."""
     origin = recorded.copy()
     if is_model_given:
         origin["model_files"] = None
@@ -136,7 +138,7 @@ def complete_origin(recorded: Origin, run: StoredRun, is_model_given: bool) -> O
 
 
 def model_of_trainer(state: Mapping[str, Any]) -> str | None:
-    """Returns the model name in a checkpoint from a plain Lightning Trainer, or None."""
+    """Reads the model's name from a plain Lightning checkpoint, or returns None."""
     name = state.get(ORIGIN, {}).get("model") or state.get("hyper_parameters", {}).get("policy")
     return name if isinstance(name, str) else None
 

@@ -1,4 +1,6 @@
-"""The HTML report of runs: metrics, diagnosis, rollouts, budgets and a comparison.
+"""The HTML report of training runs.
+
+It shows metrics, a diagnosis, rollouts, the number of responses per prompt, and a comparison.
 
 Begin with `runs.py`, which reads a run directory, then `html.py`.
 """

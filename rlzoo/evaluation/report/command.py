@@ -79,7 +79,7 @@ def write_page(
     folders = expand_folders(folders)
     comparison = None
     if len(folders) > 1:
-        # There is nothing to compare while no run of a study has finished.
+        # If no run has finished yet, the report has no comparison.
         with suppress(NoResults):
             comparison = compare_folders(folders, **choices)
     paths = [folder.path for folder in folders]
@@ -100,7 +100,10 @@ def page_version(folders: Sequence[Folder]) -> str:
 def page_server(
     folders: Sequence[Folder], out: Path, port: int, **choices: Any
 ) -> ThreadingHTTPServer:
-    """Returns a server that has the report at `/` and its `page_version` at `/stamp`."""
+    """Creates an HTTP server for the report.
+
+    It serves the page at `/`, and the result of `page_version` at `/stamp`.
+    """
 
     @functools.lru_cache(maxsize=1)
     def page(version: str) -> bytes:

@@ -33,13 +33,13 @@ LAST = 5
 LARGE_KL = 0.1
 # If the validation score has fallen, this stricter KL threshold is used instead of `LARGE_KL`.
 SUSPECT_KL = 0.01
-# No change of the learning rate is advised if this ratio is within the range: the rate that
-# `lr=auto` would choose, divided by the run's rate.
+# The acceptable range for the ratio (learning rate that `lr=auto` would choose) / (the run's
+# learning rate). Within this range, the diagnosis advises no change.
 SOUND_CORRECTIONS = (0.4, 2.5)
-# If the validation score has fallen, a lower learning rate is advised sooner: this value replaces
-# the lower bound of `SOUND_CORRECTIONS`.
+# If the validation score has fallen, this value replaces the lower bound of `SOUND_CORRECTIONS`.
+# The diagnosis then advises a lower learning rate more readily.
 SUSPECT_CORRECTION = 0.6
-# A finding is reported if at least this fraction of episodes ends without a result.
+# The diagnosis reports a problem if at least this fraction of episodes ends without a result.
 SOME_EARLY = 0.1
 # The sum of these metrics is the fraction of episodes that ended without a result.
 EARLY_COLUMNS = ("tools/failed", "agent/errors", "agent/limit_reached")
@@ -118,7 +118,10 @@ def episodes_without_result(run: Run) -> Iterator[Finding]:
 
 
 def shares_without(run: Run, name: str, part: str) -> list[float]:
-    """Returns the metric `name` minus the metric `part` for each rollout step, clipped at 0."""
+    """Subtracts the metric `part` from the metric `name` at each rollout step.
+
+    Negative differences become 0.
+    """
     shares = run.metrics.get(name, [])
     parts = run.metrics.get(part, [None] * len(shares))
     pairs = zip(shares, parts, strict=True)
@@ -135,7 +138,11 @@ def cut_off_shares(run: Run) -> list[float]:
 
 
 def misleading_reward(run: Run) -> Iterator[Finding]:
-    """Reports if reward rose while accuracy fell, and reward functions that harm accuracy."""
+    """Reports signs that the reward works against accuracy.
+
+    One sign is that the reward rose while accuracy fell. Another is a reward function that harms
+    accuracy.
+    """
     explanation = explain(run)
     # Maps the name of each harmful reward function to the evidence and the fix.
     harmful: dict[str, tuple[str, str]] = {}
@@ -231,9 +238,8 @@ def response_problems(run: Run) -> Iterator[Finding]:
     """Reports a high share of truncated or unverifiable responses."""
     lengths = run.values("length/mean")
     truncated = mean_of_last(cut_off_shares(run))
-    # A reward that checks no answer may be meant for responses that run to the length limit. With
-    # such a reward, truncation counts as intended until it is twice as frequent as in the first
-    # step.
+    # If the reward does not grade correctness, responses may be meant to run to the length limit.
+    # Truncation then counts as intended until it is twice as frequent as in the first step.
     is_intended = not run.has_verdicts and truncated < 2 * sum(run.values("truncated")[:1])
     if truncated >= 0.1 and not is_intended and not never_ends(run):
         yield Finding(
@@ -327,7 +333,10 @@ def has_fallen(run: Run) -> bool:
 
 
 def learning_rate(run: Run) -> Iterator[Finding]:
-    """Reports a learning rate that changes the policy far more or less than `lr=auto` would."""
+    """Reports a learning rate that is far from the one that `lr=auto` would choose.
+
+    The rate is judged by how much each rollout step changes the policy.
+    """
     names = "step_kl", "step_entropy", "rollout_step", "length/mean"
     shares = []
     targets = []
@@ -453,7 +462,10 @@ def idle_steps(run: Run) -> Iterator[Finding]:
 
 
 def damaged_files(run: Run) -> Iterator[Finding]:
-    """Reports unreadable files of rollouts, validations and budgets, which the report omits."""
+    """Reports the unreadable parquet files in `rollouts/`, `validation/` and `budgets/`.
+
+    The HTML report omits these files.
+    """
     files = (run.folder.glob(f"{name}/*.parquet") for name in ("rollouts", "validation", "budgets"))
     if damaged := [path for paths in files for path in sorted(paths) if damage(path)]:
         names = ", ".join(f"{path.parent.name}/{path.name}" for path in damaged)

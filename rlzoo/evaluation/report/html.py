@@ -41,8 +41,8 @@ from rlzoo.logs.status import read_status
 from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
-# The report's text for each estimate that a sampler makes about a prompt, keyed by the column's
-# name in the files of `budgets/`.
+# A prompt sampler stores estimates about each prompt in `budgets/`. This maps each estimate's
+# column name to its format string in the report.
 ESTIMATES = {
     "accept_rate": "predicted pass rate {:.2f}",
     "grad_norm": "gradient norm {:.2g}",
@@ -111,7 +111,7 @@ def page_data(runs: Sequence[Run], comparison: Comparison | None = None) -> dict
     return {
         "about": run_description(runs),
         "provenance": provenance(runs),
-        # The x-axis can be set only to measures of cost that some run has counted. Supervised
+        # The x-axis offers only the cost measures that at least one run has recorded. Supervised
         # training, for example, generates no responses.
         "costs": {
             cost: label
@@ -178,7 +178,9 @@ def run_data(run: Run, page_share: float) -> dict[str, Any]:
 
 
 def trained_prompts(run: Run) -> list[list[str]]:
-    """Returns the rows of the table of trained prompts: for all data, and then for each source.
+    """Builds the table that shows how much of the data set a run has trained on.
+
+    The first row covers all prompts, and each data source gets another row.
 
     The table is empty if `summary.json` lacks these statistics, or if the run was resumed after it
     was written.
@@ -192,7 +194,7 @@ def trained_prompts(run: Run) -> list[list[str]]:
 
 
 def prompt_cells(figures: dict[str, Any]) -> list[str]:
-    """Formats the statistics on which prompts were trained, as table cells.
+    """Formats statistics on how evenly the prompts were used in training, as table cells.
 
     If known, each cell also gives the value for uniform sampling, where all prompts get equally
     many responses.
@@ -210,7 +212,10 @@ def prompt_cells(figures: dict[str, Any]) -> list[str]:
 
 
 def run_description(runs: Sequence[Run]) -> str:
-    """Returns a line with the seeds and the cost, and for a single run its directory's name."""
+    """Returns one line that states the runs' seeds, total tokens and total time.
+
+    For a single run, the line begins with the name of its directory.
+    """
     tokens = sum(max(run.values("tokens"), default=0) for run in runs)
     seconds = sum(max(run.values("time/seconds"), default=0) for run in runs)
     parts = [
@@ -221,7 +226,10 @@ def run_description(runs: Sequence[Run]) -> str:
 
 
 def provenance(runs: Sequence[Run]) -> list[str]:
-    """Describes the first run's hardware and versions, and the command if it is the only run."""
+    """Describes the hardware and software versions of the first run.
+
+    If there is only one run, it adds the run's command line.
+    """
     environment = runs[0].environment
     gpus = environment.get("gpus") or [f"{environment.get('cpus', '?')} CPU cores"]
     parts = [
@@ -258,7 +266,9 @@ def objective_data(run: Run) -> dict[str, Any] | None:
 
 
 def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
-    """Collects which prompts got responses, and how accurate the sampler's estimates were.
+    """Collects the report's data on how the sampler allocated responses to prompts.
+
+    The data also shows how accurate the sampler's estimates were.
 
     Args:
         prompts: the entry `prompts` of `rollout_data`, which has the questions by id.

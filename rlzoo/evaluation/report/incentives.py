@@ -19,10 +19,11 @@ MAX_TEXT = 20_000  # Examples are cut to this many characters.
 
 
 class Conflict(NamedTuple):
-    """A stretch of a run in which the reward rose and the accuracy fell."""
+    """A period of a training run in which the reward rose and the accuracy fell."""
 
     split: str  # "validation" or "training"
-    rewards: tuple[float, float]  # the mean reward at the beginning and at the end of the stretch
+    # The mean reward at the start and at the end of the period.
+    rewards: tuple[float, float]
     accuracies: tuple[float, float]
     part: str | None  # the reward function that rose most; None if the functions are unknown
 

@@ -26,8 +26,8 @@ from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
 NUM_RESAMPLES = 200  # number of bootstrap resamples
-# The weight that training gives to prompts of some accuracy is estimated only if at least this
-# share of all prompts has about that accuracy.
+# The training weight of prompts at a given accuracy is estimated only if enough prompts are near
+# that accuracy. This is the minimum fraction of all prompts.
 MIN_SHARE = 0.002
 # The plot and the report show how training weights prompts by accuracy only if the run has at least
 # this many groups.
@@ -38,7 +38,9 @@ MIN_REGULAR = 0.95
 
 
 class PromptWeights(NamedTuple):
-    """How strongly training weights a prompt, at each of K accuracies (`rates`).
+    """The weight that training gives a prompt, as a function of the prompt's accuracy.
+
+    The function is evaluated at K accuracies, `rates`.
 
     Every tensor is [K].
 
@@ -46,8 +48,10 @@ class PromptWeights(NamedTuple):
     """
 
     rates: Tensor
-    prompts: Tensor  # the share of the prompts whose accuracy is near each rate
-    weights: Tensor  # NaN where there are hardly any prompts
+    # The fraction of prompts whose accuracy is near each value of `rates`.
+    prompts: Tensor
+    # The estimated weight at each accuracy. It is NaN if too few prompts have that accuracy.
+    weights: Tensor
     low: Tensor  # `low` and `high` bound the 95% interval, by a bootstrap over groups.
     high: Tensor
     # The weights that the algorithm should give in theory, if all prompts got equally many
@@ -56,7 +60,9 @@ class PromptWeights(NamedTuple):
 
 
 class Groups(NamedTuple):
-    """A run's groups of responses, merged into G kinds with equal counts and advantages.
+    """Statistics of a run's response groups.
+
+    Groups with equal counts and advantages are merged, which leaves G distinct entries.
 
     Every tensor is [G] float64.
     """
@@ -71,7 +77,7 @@ class Groups(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The number of correct responses and the summed advantages of one group in training."""
+    """Summarizes one group of responses: how many are correct, and their summed advantages."""
 
     size: int
     num_correct: int
@@ -118,7 +124,7 @@ def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
 
 
 def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
-    """Reads the groups of all rollout steps, and counts how often each result occurs.
+    """Reads the response groups of all rollout steps, and counts groups with equal statistics.
 
     The `Groups` include the sampler's pilot responses, and the `Outcome`s do not.
     """
@@ -181,7 +187,10 @@ def advantages_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] |
 
 
 def objective_if_known(run_dir: Path) -> PromptWeights | None:
-    """Returns the result of `objective`, or None if the run has too few groups or no advantages."""
+    """Estimates how training weights prompts by accuracy, or returns None if it cannot.
+
+    That happens if the run has too few groups or no advantages. See `objective`.
+    """
     try:
         return objective(run_dir, MIN_GROUPS)
     except UserError:

@@ -23,7 +23,8 @@ ORANGE = "#e07b28"
 GREY = "#8a8f98"
 # With several runs, these line styles distinguish the metrics within a panel.
 STYLES = ("solid", "dotted", "dashed", "dashdot")
-# Up to this many runs, each panel has a legend. With more, the figure has a single one.
+# With at most this many runs, each panel has its own legend. With more runs, the whole figure has
+# one legend.
 MAX_IN_PANELS = 8
 EDGE_INCHES = 0.05  # the gap between the top of a figure and its title
 MARGIN_INCHES = 0.7  # the margin above and below the panels
@@ -72,7 +73,9 @@ def save_figure(figure: Figure, path: Path, dpi: int = 100) -> None:
 # Names of columns and runs may contain `$`, which matplotlib would parse as math.
 @rc_context({"text.parse_math": False})
 def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
-    """Plots the panels that `rlzoo/logs/metrics.yaml` defines, for (name, metrics) of each run.
+    """Plots the metrics of runs in the panels that `rlzoo/logs/metrics.yaml` defines.
+
+    `runs` has a pair (name, metrics) for each run.
 
     With one run, each column gets its own color. With several, each run does.
     """
@@ -113,7 +116,7 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
 
 
 def fix_layout(figure: Figure) -> None:
-    """Gives the panels of one run fixed margins, and tick labels that fit into them.
+    """Sets fixed margins and compact tick labels for the figure of a single run.
 
     Every run plots this figure at its end, and matplotlib's constrained layout would take most of
     the plotting time.

@@ -34,7 +34,7 @@ COLUMNS = (
 )
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means", "origin")
 MAX_PREVIEWS = 200  # A report shows the images of at most this many prompts.
-# The scores of each reward function are in a column named this prefix plus the function's name.
+# The prefix of the columns that hold each reward function's scores: `reward/NAME`.
 PART = "reward/"
 ROUNDING = 1e-5  # the tolerance for rounding errors in float32 rewards
 

@@ -31,8 +31,8 @@ from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.utils.values import leaves
 
-# Maps each of these Hydra config groups to the setting that shows which option a run chose. Each
-# option comes with its own further settings.
+# Maps a Hydra config group to the setting that identifies the chosen option. Choosing an option
+# also changes other settings.
 CHOICES = {
     "algo": "algo._target_",
     "sampler": "sampler._target_",
@@ -41,10 +41,10 @@ CHOICES = {
 }
 # `model=hf` and `data=file` stand for any model or file, so titles show the path's name instead.
 NAMED_BY_PATH = (("model", "hf"), ("data", "file"))
-# The choice of a model also sets these settings.
+# Choosing a model config also sets these top-level settings.
 MODEL_KEYS = ("lr", "critic_lr", "limits", "val_every")
-# Maps a nested setting to the top-level setting that supplies its default. The nested value is the
-# one in effect. If two nested settings share a top-level one, the later entry takes precedence.
+# Maps a nested setting to the top-level setting from which it takes its default. The run uses the
+# nested value. If two entries have the same top-level setting, the later entry wins.
 READ_BY = {
     "algo.lr": "lr",
     "algo.optimizer.lr": "lr",
@@ -85,7 +85,9 @@ def _damage(path: Path, modified: int) -> str:
 
 
 class Fork(NamedTuple):
-    """The point at which a run branched off from a checkpoint of another run, its trunk.
+    """The point at which a run branched off from another run's checkpoint.
+
+    The other run is called the trunk.
 
     Up to this step, the branch's metrics.csv has the trunk's rows.
     """
@@ -109,7 +111,7 @@ class Run(NamedTuple):
 
     @property
     def fork(self) -> Fork | None:
-        """Where the run branched off, or None if it did not start from another run's checkpoint."""
+        """The run and step that this run branched off from, or None if it is not a branch."""
         fork = self.environment.get("fork")
         if not fork:
             return None
@@ -161,7 +163,9 @@ class Run(NamedTuple):
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
 
     def comparable_values(self, name: str) -> list[float]:
-        """Returns a column's values, without early ones that are not comparable to the last.
+        """Returns the values of a metric that are comparable to its latest value.
+
+        Early values may be left out.
 
         Those are the values before a resume that changed the column's meaning.
         """
@@ -183,7 +187,10 @@ class Run(NamedTuple):
         return score_history(steps, scores)
 
     def result(self, labels: Labels) -> Result:
-        """Collects the costs and scores of the validations in `history`, for a comparison."""
+        """Collects the cost and the score of each validation, for comparing runs.
+
+        It uses the same validations as `history`.
+        """
         first = first_comparable_row(self.metrics, self.score())
         cells = zip(self.metrics["rollout_step"], self.metrics.get(self.score(), []), strict=False)
         by_step = {step: i for i, (step, x) in enumerate(cells) if i >= first and x is not None}
@@ -344,7 +351,10 @@ def run_labels(runs: Sequence[Run]) -> list[str]:
 
 
 def setting_labels(runs: Sequence[Run]) -> list[str]:
-    """Labels runs by their first few differing settings, as many as make the labels distinct."""
+    """Labels each run by the settings in which the runs differ.
+
+    A label has the first few of these settings, and more if they are needed to tell runs apart.
+    """
     columns = []
     for key, values in differing_settings(runs).items():
         name = key.removesuffix("._target_").rpartition(".")[2]

@@ -17,8 +17,8 @@ from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.panels import phase_columns
 
 CHOICES = (1, 3, 7)  # the values of `max_staleness` that may be advised
-# The smallest `max_staleness` is advised whose time saving is at least this share of the saving
-# from the largest choice.
+# The advice is the smallest `max_staleness` that saves enough time. "Enough" is this fraction of
+# the time that the largest value in `CHOICES` saves.
 MOST_OF_GAIN = 0.8
 # Rollout steps must become this many times as fast to justify training on stale tokens.
 MIN_SPEEDUP = 1.25
@@ -37,11 +37,12 @@ class StepSeconds(NamedTuple):
     engine: float
     idle: float  # the time in which neither the engine nor the trainer works
     trainer: float
-    # The seconds that tools or agents would take if as many episodes as allowed were always running
-    # in parallel.
+    # The seconds that the step's tool calls or agent episodes would take at the maximum allowed
+    # concurrency.
     tools: float = 0.0
     rewards: float = 0.0  # the idle seconds spent computing rewards after the last response
-    drains: bool = False  # whether the step must wait until all older steps have trained
+    # Whether generation for this step must wait until training on all earlier steps has ended.
+    drains: bool = False
 
     @classmethod
     def from_row(cls, row: Mapping[str, Any], capacity: int | None) -> "StepSeconds":
@@ -73,7 +74,9 @@ class Prediction(NamedTuple):
 
 
 def is_part_of_step(phase: str) -> bool:
-    """Returns whether a timed phase counts in the denominator of `time/idle_share`.
+    """Returns whether a timed phase counts as part of a rollout step's duration.
+
+    That duration is the denominator of `time/idle_share`.
 
     The phase "other" does not, since it is mostly the start of the run.
     """

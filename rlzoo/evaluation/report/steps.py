@@ -1,4 +1,6 @@
-"""Reads the file of a rollout step: the origin of each response, and each group's results.
+"""Reads the parquet file of a rollout step.
+
+It finds where each response came from, and computes the statistics of each group.
 
 The policy's "own" responses are those that `extend_rollouts` did not add. Accuracies count only
 these, while costs count all responses that the policy generated.
@@ -35,7 +37,9 @@ class Group(NamedTuple):
     prompt_id: str
     num_correct: int
     size: int
-    num_generated: int  # includes responses that the policy generated for `extend_rollouts`
+    # The number of generated responses. It includes extra responses that the algorithm requested in
+    # its `extend_rollouts` hook.
+    num_generated: int
     correct_advantage: float  # sum of the advantages of correct responses, 0 if unknown
     wrong_advantage: float  # summed advantages of the responses that are not correct
 
@@ -47,7 +51,10 @@ def read_columns(path: Path, *names: str) -> pyarrow.Table:
 
 
 def read_own(path: Path, *names: str) -> pyarrow.Table:
-    """Reads columns like `read_columns`, without the responses that `extend_rollouts` added."""
+    """Reads columns of a rollout file, without the extra responses added by the algorithm.
+
+    An algorithm adds such responses in `extend_rollouts`. See also `read_columns`.
+    """
     table = read_columns(path, *names, ADDED)
     return table.filter(own_mask(table))
 
@@ -99,7 +106,9 @@ def read_groups(path: Path) -> list[Group]:
 
 
 def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.bool_]:
-    """Marks the wrong responses in which the reward looked for an answer and found none, [N].
+    """Returns an [N] mask of the wrong responses from which no answer could be extracted.
+
+    It covers only responses whose reward looks for an answer.
 
     Most rewards record no answers. A reward is assumed to record them if it is the math verifier,
     or if it has recorded any in this table.
@@ -108,8 +117,8 @@ def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.
         config: the settings of the run by dotted key.
     """
     verdicts, answers, sources, graders = (column_values(table, x) for x in ANSWER_COLUMNS)
-    # Identifies each response's reward by its data source and its task's grader, since each such
-    # pair may use a different reward.
+    # Different responses may be scored by different rewards. The pair (data source, task's grader)
+    # identifies the reward.
     rewards = [*zip(sources, graders, strict=True)]
     recording = {reward for reward, answer in zip(rewards, answers, strict=True) if answer}
     if verifies_all_sources(config):
@@ -121,6 +130,9 @@ def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.
 
 
 def verifies_all_sources(config: Mapping[str, Any]) -> bool:
-    """Returns whether all data sources share one reward that includes the math verifier."""
+    """Returns whether the math verifier grades the responses of every data source.
+
+    This is true if all sources share one reward, and that reward includes the verifier.
+    """
     targets = (str(config.get(f"{part.key}._target_")) for part in part_settings(config).values())
     return any(x.endswith(VERIFIERS) for x in targets) and not any(map(SOURCE_KEY.match, config))

@@ -78,7 +78,9 @@ def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
 
 
 def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
-    """Returns how many times cheaper a variant reaches the reference's final score.
+    """Returns the training cost of the reference divided by that of a compared variant.
+
+    Both costs are measured up to the point at which the reference's final score is reached.
 
     The ratio is the cost of the reference's mean curve divided by that of the variant's. It is NaN
     if either curve starts at that score or never reaches it.

@@ -51,7 +51,9 @@ def named_folders(paths: Sequence[Any] | Mapping[Any, Any]) -> list[Folder]:
 
 
 def compare_folders(folders: Sequence[Folder], **choices: Any) -> Comparison:
-    """Compares all runs and evaluations in some folders, or the stored results of a study.
+    """Compares all runs and evaluations in the given folders.
+
+    For a study's folder, it can use the study's stored results instead.
 
     Args:
         choices: overrides for fields of `Design`. None keeps the study's value, or the default.
@@ -109,7 +111,9 @@ def expand_folders(folders: Sequence[Folder]) -> list[Folder]:
 
 
 def results_in(folder: Path) -> list[Path]:
-    """Returns the run or evaluation that `folder` is, or else those below it.
+    """Finds the directories of runs or evaluations in `folder`.
+
+    If `folder` is itself a run or an evaluation, it is the only result.
 
     If there are both runs and evaluations below it, only the runs are returned.
     """
@@ -123,14 +127,20 @@ def results_in(folder: Path) -> list[Path]:
 
 
 def owner(path: Path) -> Path:
-    """Returns the run directory whose `evaluation/` contains `path`, or else `path` itself."""
+    """Returns the run directory that an evaluation belongs to.
+
+    If `path` is not an evaluation inside a run directory, it returns `path` itself.
+    """
     path = path.resolve()
     is_inside = is_evaluation(path) and (path.parent.parent / "metrics.csv").exists()
     return path.parent.parent if is_inside else path
 
 
 def study_of(path: Path) -> StudyIndex | None:
-    """Returns the `study.json` of the study that made a run or an evaluation, or None."""
+    """Reads the `study.json` of the study that `path` belongs to, or returns None.
+
+    `path` is the directory of a run or of an evaluation.
+    """
     run_dir = owner(path)
     index = read_index(run_dir.parent)
     if index is None or run_dir.name not in index.runs:
@@ -246,7 +256,9 @@ def training_seed(evaluation: Path) -> int | None:
 
 
 def number_seeds(results: Sequence[Result]) -> list[Result]:
-    """Gives a variant's evaluations the seeds 0, 1, ... if any of them lacks a seed.
+    """Numbers the evaluations of each variant 0, 1, ... as a substitute for missing seeds.
+
+    If any evaluation of a variant lacks a seed, all of that variant's evaluations are numbered.
 
     A variant with only one evaluation is left unchanged.
     """

@@ -106,7 +106,9 @@ def all_pairs(comparison: Comparison) -> dict[str, Any]:
 
 
 def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, Any]]:
-    """Maps each benchmark to its mean as JSON: `value`, `low`, `high` and one more key.
+    """Converts each benchmark's mean to a dictionary for JSON.
+
+    The dictionary has `value`, `low`, `high` and one more key.
 
     That key is `last_key`, which is `stderr` or `p_value`.
     """
@@ -277,7 +279,10 @@ def ratio_text(ratio: Mean | None) -> str:
 
 
 def notes(comparison: Comparison) -> list[str]:
-    """Returns the table's footnotes: how to read it, then remarks and the variants they concern."""
+    """Returns the footnotes of the comparison table.
+
+    The first ones explain how to read the table. Remarks follow, with the variants they concern.
+    """
     variants = dict[str, list[str]]()
     for row in comparison.rows:
         for note in dict.fromkeys(row.notes):

@@ -35,7 +35,7 @@ class Mean(NamedTuple):
 def pair_seeds(
     variant: Mapping[int | None, Value], reference: Mapping[int | None, Value]
 ) -> list[tuple[Value, Value]]:
-    """Pairs the values of a variant and its reference that have the same seed.
+    """Pairs the values of a variant with those of the reference variant, by seed.
 
     A model without a seed, such as the untrained one, is paired with every seed.
     """
@@ -45,13 +45,16 @@ def pair_seeds(
 
 
 def mean_over_seeds(values: Sequence[float]) -> Mean:
-    """Averages scores over seeds. With three or more seeds, it adds the `seed_interval`."""
+    """Averages scores over seeds, with a 95% interval if there are three or more seeds."""
     low, high = statistics.seed_interval(values) if len(values) > 2 else (math.nan, math.nan)
     return Mean(fmean(values), len(values), low, high, min(values), max(values))
 
 
 def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
-    """Averages `first - second` over pairs of runs, and tests the mean if the values vary."""
+    """Returns the mean score difference of paired runs, with a paired t-test.
+
+    The difference is `first - second`. There is no test if all differences are equal.
+    """
     first, second = np.transpose(pairs)
     if np.ptp(first - second) < ROUNDING:
         return Mean(fmean(first - second), len(pairs))

@@ -40,7 +40,7 @@ class PlottedMetric(NamedTuple):
 
 
 class Source(NamedTuple):
-    """One way to read a metric from a run, with the axis label and the factor for its values."""
+    """A function that reads a metric from a run, with the metric's axis label and scale factor."""
 
     label: str
     scale: float
@@ -98,7 +98,7 @@ def column_of(name: str, k: int | None = None) -> str:
 
 
 def sources_of(name: str, k: int | None, cost: str) -> list[Source]:
-    """Lists the sources from which a metric may be read, the preferred one first."""
+    """Lists the ways in which a metric can be read from a run, in order of preference."""
     logged = functools.partial(logged_points, name, cost)
     stored = functools.partial(stored_points, name, cost)
     if name == "entropy":
@@ -129,7 +129,9 @@ def describe_column(column: str) -> tuple[str, float]:
 
 
 def logged_points(name: str, cost: str, result: Result) -> Points:
-    """Reads a column of metrics.csv, without early rows that are not comparable to the last.
+    """Reads a metric and the training costs from a run's metrics.csv.
+
+    For validation metrics and rewards, it skips early rows that are not comparable to the last.
 
     Those are the rows before a resume that changed the column's meaning.
     """
@@ -190,7 +192,10 @@ def sampled_entropy(path: Path, modified: int) -> float:
 
 
 def make_curve(points: Points, scale: float) -> Curve | None:
-    """Builds a curve from the points with a known cost and value, or returns None without any."""
+    """Builds a curve from the points whose cost and value are both known.
+
+    It returns None if there is no such point, or if there are several and all have a cost of 0.
+    """
     costs, values = (np.array([*numbers], float) for numbers in points)
     is_known = np.isfinite(costs + values)
     if not is_known.any() or (is_known.sum() > 1 and not costs[is_known].any()):
@@ -200,7 +205,10 @@ def make_curve(points: Points, scale: float) -> Curve | None:
 
 
 def describe_missing(name: str, results: Iterable[Result], cost: str) -> str:
-    """Returns the error message for a metric that no run has, with the available alternatives."""
+    """Returns the error message for a metric that no run has logged.
+
+    The message suggests other metrics.
+    """
     run_dirs = [result.run_dir for result in results if result.run_dir]
     problem = f"--metric {name}: no run has values of it against its {COST_NAMES[cost]}."
     if not run_dirs:

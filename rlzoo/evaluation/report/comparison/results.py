@@ -57,7 +57,10 @@ class Design:
     title: str | None = None
 
     def column(self, name: str) -> str:
-        """Returns a value's column name, prefixed with `run/` if an axis has the same name."""
+        """Returns the column name for a value in the results table.
+
+        The name gets the prefix `run/` if one of the compared factors (`axes`) has the same name.
+        """
         return f"run/{name}" if name in self.axes else name
 
 
@@ -71,10 +74,13 @@ class Benchmark(NamedTuple):
 
 @dataclass
 class Result:
-    """The scores and costs of a run, of an evaluation, or of a run and its policy's evaluation."""
+    """The scores and costs of one training run or one evaluation.
+
+    A run and the evaluation of its policy can share one `Result`.
+    """
 
     labels: Labels
-    # The training seed. It is None for a model that exists only once, such as the untrained one.
+    # The training seed, or None for a model without one, such as the untrained model.
     seed: int | None
     # Maps each cost and score column to its values, one for each validation.
     curve: dict[str, list[float]] = field(default_factory=dict)
@@ -83,7 +89,8 @@ class Result:
     totals: dict[str, float] = field(default_factory=dict)
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True
-    # For each benchmark, the stored settings that its responses depend on besides the model.
+    # For each benchmark, the settings under which its responses were generated and scored, apart
+    # from the model.
     conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
     # For each benchmark, a checksum of every question; see `read_questions`.
     questions: dict[str, dict[str, int]] = field(default_factory=dict)

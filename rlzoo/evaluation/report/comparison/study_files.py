@@ -31,7 +31,8 @@ class StudyIndex(NamedTuple):
     """The content of `study.json`, which tells other commands how to compare a study's results."""
 
     design: Design
-    # Maps the name of each run directory next to `study.json` to its variant, in the study's order.
+    # Maps the name of each run directory to the run's variant, in the study's order. The
+    # directories are next to `study.json`.
     runs: dict[str, Labels]
     # The folder of the study's evaluation, relative to each run directory.
     evaluation: str | None = None
@@ -59,7 +60,7 @@ def read_index(folder: Path) -> StudyIndex | None:
 
 
 def write_results(folder: Path, results: Sequence[Result], design: Design) -> None:
-    """Writes a row of `results.csv` for each run, and one of `curves.csv` for each validation."""
+    """Writes `results.csv` with one row per run, and `curves.csv` with one row per validation."""
     tables: dict[str, list[dict[str, Any]]] = {"results.csv": [], "curves.csv": []}
     for result in results:
         labels = {**dict(zip(design.axes, result.labels, strict=True)), "seed": result.seed}

@@ -1,4 +1,7 @@
-"""Lists each warning of the compared runs and evaluations once, with the variants that had it."""
+"""Summarizes the warnings that the compared runs and evaluations have logged.
+
+Each warning is listed once, with the variants that logged it.
+"""
 
 import re
 from collections import Counter
@@ -34,7 +37,9 @@ def warning_notes(results: Sequence[Result]) -> dict[str, str]:
 
 
 def describe_warning(occurrences: Sequence[tuple[Result, str]], num_runs: Counter[str]) -> str:
-    """Names the variants that had a warning, and quotes the first run's message.
+    """Formats a warning as one note that names the variants which logged it.
+
+    The note quotes the message of the first such run.
 
     Args:
         occurrences: each result that had the warning, with its message.
