@@ -125,7 +125,7 @@ class ToolFormat:
             lines = "\n".join(json.dumps(schema["function"]) for schema in self.schemas)
             self.instructions = INSTRUCTIONS.format(schemas=lines) if self.describe else ""
         # The tool schemas to pass to the chat template, which lists them in the prompt. The list is
-        # empty if the template does not support tools, or if `describe` is off.
+        # empty if the template does not support tools, or if `describe` is False.
         self.described = self.schemas if self.describe and self.native else []
         self.check()
 

@@ -441,7 +441,9 @@ def cast_buffers_if_needed(model: PreTrainedModel) -> None:
 
 
 def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
-    """Returns whether to use `CpuDecoder` for this model.
+    """Returns whether `CpuDecoder` is the faster decoder and also gives correct results.
+
+    `CpuDecoder` is tested in the model's current dtype.
 
     That decoder must be faster, and must give correct results in the model's current dtype.
 

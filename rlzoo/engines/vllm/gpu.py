@@ -100,7 +100,10 @@ def workers_in(error: BaseException) -> set[Any]:
 
 
 def has_alibi(worker: Any) -> bool:
-    """Returns whether a worker's model uses ALiBi; weight syncs do not restore its slopes."""
+    """Returns whether a worker's model uses ALiBi position biases.
+
+    A weight sync does not restore the ALiBi slopes.
+    """
     backends = (getattr(module, "impl", None) for module in worker.get_model().modules())
     return any(getattr(backend, "alibi_slopes", None) is not None for backend in backends)
 

@@ -152,8 +152,8 @@ class Agent:
         ended = [episode for episode in episodes if episode is not None]
         self._check_results(ended)
         # As long as every episode fails, failures are added up over consecutive steps. Otherwise a
-        # run with few episodes per step could never reach MIN_FAILURES, the count needed to stop
-        # it.
+        # run with few episodes per step could never reach MIN_FAILURES, the minimum for stopping
+        # the run.
         have_all_failed = all(episode.failed for episode in ended)
         self.failed_in_a_row = [*self.failed_in_a_row, *ended] if have_all_failed else []
         check_failures(self.failed_in_a_row or episodes, self.max_failures)

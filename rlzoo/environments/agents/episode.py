@@ -100,8 +100,7 @@ class Sampling(NamedTuple):
     request: Request
     completion: Completion
     choice: int
-    # If this request extends an earlier call of the policy and reuses its tokens, that call.
-    # Otherwise None.
+    # The earlier policy call whose tokens this request extends, or None if there is none.
     after: PolicyCall | None
 
 

@@ -140,7 +140,7 @@ class Renderer:
         self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
 
     def has_made(self, prompt: Prompt) -> bool:
-        """Returns whether encoding `prompt` with this renderer's template gives its tokens."""
+        """Returns whether this renderer's template reproduces the prompt's token ids."""
         try:
             (encoded,) = self.template.encode([prompt], self.tokenizer, ANY_LENGTH)
         except UserError:
