@@ -1,4 +1,4 @@
-"""Restricts what a command may import and call from a saved run's settings (docs/trust.md).
+"""Restricts which code a saved run's config may import and call (docs/trust.md).
 
 Plain values are never built into objects. A saved import path is imported and called in only three
 cases: it names one of rlzoo's components, it is in one of the user's modules outside the run's
@@ -68,7 +68,9 @@ class StoredRun:
         return value
 
     def component(self, key: str) -> dict[str, Any] | None:
-        """Returns the node at a dotted key once it is checked as safe to build, or None.
+        """Checks that the config node at a dotted key is safe to instantiate, and returns it.
+
+        Returns None if there is no such node.
 
         Raises:
             UserError: the node names something that must not be called, or that cannot be imported.
@@ -125,7 +127,9 @@ class StoredRun:
             raise self.refusal(key, name, f"is no {place.noun}, nor in a module of your own")
 
     def may_call(self, target: Any, place: Place) -> bool:
-        """Returns whether `target` is safe to call as the kind of component `place`.
+        """Returns whether `target` is safe to call.
+
+        `place` says what kind of component it must be.
 
         The check uses the module that defines the target, not its import path, because a module
         also exposes every name that it imports.
@@ -157,7 +161,7 @@ def mappings_in(key: str, value: Any) -> Iterator[tuple[str, Mapping[str, Any]]]
 
 
 def names_in(key: str, node: Mapping[str, Any]) -> Iterator[tuple[str, Any, Place]]:
-    """Yields (key, import path, kind of component) for each import that a config node causes.
+    """Yields each import path in a config node, as (key, path, expected kind of component).
 
     Nested nodes are ignored.
     """
@@ -169,14 +173,15 @@ def names_in(key: str, node: Mapping[str, Any]) -> Iterator[tuple[str, Any, Plac
     if target is not None and not is_node(target):
         yield f"{key}.target", target, AGENT if is_agent_node(node) else ENVIRONMENT_CLASS
     tools = node.get("tools") or []
-    # If `tools` is not a list, it is wrapped twice so that `check_name` rejects it.
+    # If `tools` is not a list, it is yielded inside a list. `check_name` then rejects it, since a
+    # list is not an import path.
     for tool in tools if isinstance(tools, list) else [[tools]]:
         if not is_node(tool):
             yield f"{key}.tools", tool, TOOL
 
 
 def why_not_imported(path: str, folder: Path | None) -> str | None:
-    """Explains why a module along an import path must not be imported, or returns None.
+    """Returns the reason to refuse an import path, or None if its modules may be imported.
 
     Each package is checked before it is imported. Modules that are already imported are always
     allowed.

@@ -29,13 +29,14 @@ from rlzoo.utils.targets import target_of
 
 # The run always passes these arguments to an algorithm that accepts them.
 RUN_VALUES = ("temperature", "max_response_tokens", "seed")
-# A user's class gets its own default scheduler only together with its own default optimizer,
-# because an algorithm that is given an optimizer does not use its default schedule.
+# These two arguments are linked: an algorithm that is given an optimizer does not use its default
+# scheduler. So a user's class keeps its default scheduler only if it also keeps its default
+# optimizer.
 OPTIMIZATION = ("optimizer", "scheduler")
 
 
 def keep_only_set_arguments(cfg: DictConfig) -> None:
-    """Removes inherited defaults from `algo`, so that a user's class can apply its own."""
+    """Removes inherited defaults from the `algo` config, so that a subclass's defaults apply."""
     algorithm = class_with_defaults(cfg.get("algo"))
     # An override that starts with `+algo={` shows that `--config` is repeating a saved run.
     is_repeated = any(text.startswith("+algo={") for text in overrides_given())
@@ -59,7 +60,7 @@ def keep_only_set_arguments(cfg: DictConfig) -> None:
 
 
 def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
-    """Returns whether to drop a key of `algo`, so that the user's class applies its own default.
+    """Returns whether to drop a key from the `algo` config, so that the class's default applies.
 
     `key` must be a key whose value equals the default of the parent class.
 
@@ -75,13 +76,18 @@ def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
 
 
 def inherited_keys(node: DictConfig, algorithm: type) -> set[str]:
-    """Returns the node's keys whose values equal the defaults of the class's nearest ancestor."""
+    """Returns the config keys that still have the default value of the algorithm's parent class.
+
+    The parent is the nearest ancestor that is described in conf/.
+    """
     inherited = class_node(nearest_class(algorithm))
     return {key for key, value in written_values(node).items() if (key, value) in inherited.items()}
 
 
 def optimization_of_class(algorithm: type, unset: set[str]) -> set[str]:
-    """Returns which of "optimizer" and "scheduler" to leave to the algorithm class's defaults.
+    """Decides whether the algorithm class keeps its own default optimizer and scheduler.
+
+    Returns the keys to drop from the config, out of "optimizer" and "scheduler".
 
     Only the keys in `unset` are considered.
     """
@@ -114,7 +120,7 @@ def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) 
 
 
 def class_with_defaults(node: Any) -> type | None:
-    """Returns the class of the `algo` node if it is a user's algorithm with its own defaults.
+    """Returns the class that the `algo` config names, if it is a user's class with new defaults.
 
     Such a class defines a constructor, a `default_optimizer` or a `default_scheduler`.
 
@@ -134,18 +140,20 @@ def class_with_defaults(node: Any) -> type | None:
 
 
 def has_constructor(algorithm: type) -> bool:
-    """Returns whether a class has a constructor whose defaults are not described in conf/."""
+    """Returns whether the `__init__` of an algorithm comes from a class that conf/ does not
+    list.
+    """
     owner = next(base for base in algorithm.__mro__ if "__init__" in vars(base))
     return not is_listed(class_path(owner))
 
 
 def overridden_defaults(algorithm: type) -> set[str]:
-    """Returns the keys of `OPTIMIZATION` whose hook, such as `default_optimizer`, is overridden."""
+    """Returns "optimizer" and/or "scheduler", if the class overrides their `default_*` hooks."""
     return {name for name in OPTIMIZATION if overrides(algorithm, f"default_{name}")}
 
 
 def is_set(cfg: DictConfig, rate: str) -> bool:
-    """Returns whether the user has set the learning rate named `rate`.
+    """Returns whether the user has set a learning rate. `rate` is its key, such as "lr".
 
     It counts as set if an override names it, or if a file gives it a value other than the model's
     default.
@@ -158,7 +166,9 @@ def is_set(cfg: DictConfig, rate: str) -> bool:
 
 
 def omit_unknown_discount(cfg: DictConfig) -> None:
-    """Removes the default `discount` of `sampler=auto` if the user's class does not accept it.
+    """Removes `discount` from the sampler's config if the user's sampler class does not take it.
+
+    It is removed only if it still has the default value of `sampler=auto`.
 
     Subclasses that were written for earlier rlzoo versions accept only `pool` and `power`.
     """

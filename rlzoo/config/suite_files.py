@@ -38,7 +38,7 @@ def is_path(item: str) -> bool:
 
 
 def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
-    """Yields the overrides that add several files as benchmarks, beside those from conf/eval."""
+    """Yields the Hydra overrides that add `files` as benchmarks, next to the built-in `suites`."""
     names = [suite_name(file) for file in files]
     yield f"eval=[{','.join(suites)}]"
     for name, file in zip(names, files, strict=True):

@@ -44,10 +44,12 @@ class JobLoader(ConfigLoaderImpl):
         cfg = super().load_sweep_config(master_config, expanded)
         job = cfg.hydra.job
         listed = OverridesParser.create().parse_overrides(sweep_overrides)
-        # Name the job's folder after the overrides as the user wrote them, not the expanded ones.
+        # Name the job's folder after the overrides that the user typed, not after their expanded
+        # form.
         with read_write(cfg.hydra):
             job.override_dirname = get_overrides_dirname(listed, **job.config.override_dirname)
-            # A search may try the same values twice, so add the trial's number.
+            # A hyperparameter search may try the same values twice, so add the trial number to the
+            # folder name.
             if is_search(cfg.hydra.sweeper):
                 job.override_dirname = f"trial=${{hydra.job.num}},{job.override_dirname}"
         return cfg

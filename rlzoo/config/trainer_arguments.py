@@ -18,8 +18,8 @@ class Fixed(NamedTuple):
     in_programs: bool = False
 
 
-# The `trainer` node must have these keys, because Lightning's defaults for them do not work with
-# rlzoo.
+# The `trainer` config must have these keys. Lightning's defaults for these arguments do not work
+# with rlzoo.
 REQUIRED = (
     "strategy",
     "accelerator",

@@ -22,7 +22,7 @@ DYNAMIC = {ALL, "globals", "eval", "exec"}
 
 
 def used_code(import_paths: Iterable[str]) -> dict[str, str]:
-    """Returns the source that the given classes and functions use, by module.
+    """Returns the user's source code that the given classes and functions depend on, by module.
 
     Comments and formatting are removed.
 
@@ -52,7 +52,7 @@ def used_code(import_paths: Iterable[str]) -> dict[str, str]:
 
 
 class ModuleCode:
-    """Collects the top-level statements of a module that the requested names depend on.
+    """Finds the top-level statements of a module that given functions or classes depend on.
 
     A statement that may do more than define a name is always included, except in the running
     script.
@@ -62,7 +62,8 @@ class ModuleCode:
         self.source = source
         self.statements = parse(source)
         self.used: set[int] = set()
-        # The indices of the statements not yet used, by the name that they define.
+        # Maps a name to the indices of the statements that define it. An entry is removed once its
+        # statements are marked as used.
         self.unused: dict[str | None, list[int]] = {}
         for index, statement in enumerate(self.statements or ()):
             name = defined_name(statement)
@@ -71,7 +72,7 @@ class ModuleCode:
             self.unused.setdefault(name, []).append(index)
 
     def use(self, name: str) -> Iterator[ast.stmt]:
-        """Marks the statements that `name` depends on as used; yields those newly marked."""
+        """Marks the statements that `name` depends on, and yields each newly marked statement."""
         pending = [None, name]
         while pending:
             needed = pending.pop()
@@ -132,7 +133,7 @@ def split_path(path: str, find: Callable[[str], Path | None]) -> tuple[str, Path
 
 
 def find_top_module(name: str) -> Path | None:
-    """Returns the file or folder of a top-level user module or package, and None for others."""
+    """Locates a top-level module or package of the user's; returns None if it is not user code."""
     if name in ("rlzoo", SCRIPT) or not name.isidentifier():
         return None
     try:
@@ -169,7 +170,7 @@ def split_statement(statement: ast.stmt) -> list[ast.stmt]:
 
 
 def defined_name(statement: ast.stmt) -> str | None:
-    """Returns the name that a statement defines, or None if it may also have side effects.
+    """Returns the name that a statement defines, or None if the statement may have side effects.
 
     For example, a decorator may register the function that it decorates.
     """

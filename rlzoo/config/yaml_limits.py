@@ -34,8 +34,8 @@ def check_yaml(content: str | bytes, file: Path) -> None:
     """
     # For each anchor: its levels of nesting, its number of values and its size.
     anchors: dict[str | None, tuple[int, int, int]] = {}
-    # A stack of the lists and mappings that are still open. Each entry has the YAML anchor, and the
-    # running totals of values and size at the point where it opened.
+    # A stack of the YAML lists and mappings that are still open. Each entry is (anchor,
+    # `num_values`, `size`), as they were when that list or mapping began.
     opened: list[tuple[str | None, int, int]] = []
     # The greatest depth so far, in the whole document and in each open list or mapping.
     deepest = [0]

@@ -63,7 +63,7 @@ IMAGE_TYPE = re.compile(r"""["']type["']\s*:\s*["'](?:input_)?image""")
 _SPACED = re.compile("(?<=[0-9])[\u00a0\u2009\u202f](?=[0-9]{3}(?![0-9]))")
 
 
-# Text and numbers
+# Functions that convert cells to text and normalize numbers
 
 
 def is_filled(cell: Any) -> bool:
@@ -78,7 +78,10 @@ def is_filled(cell: Any) -> bool:
 
 
 def filled_columns(names: Sequence[str], rows: Sequence[Row]) -> list[str]:
-    """Returns the non-empty columns among `names`, in that order, ignoring case."""
+    """Finds the columns listed in `names` that have content in at least one row.
+
+    Column names are matched regardless of case. The result has the order of `names`.
+    """
     columns = {column.lower(): column for column in column_names(rows)}
     matches = [columns[name] for name in names if name in columns]
     return [name for name in matches if any(is_filled(get_cell(row, name)) for row in rows)]
@@ -96,7 +99,7 @@ def texts(cell: Any) -> Iterator[str]:
 
 
 def is_copied(name: str, question: Sequence[str], rows: Sequence[Row]) -> bool:
-    """Returns whether every row's `question` columns already contain the text of column `name`."""
+    """Returns whether the text of column `name` is already part of the question in every row."""
     for row in rows:
         cells = [get_cell(row, column) for column in question]
         copy = "\n".join([*map(str, cells), *texts(cells)])
@@ -380,7 +383,7 @@ def final_answer(text: str) -> str:
 
 
 def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
-    """Returns the texts from which a column's answer format is detected.
+    """Prepares the cells of an answer column for detecting their answer format.
 
     These are the cells without their `<think>` reasoning. Cells with an `<answer>` element are left
     out, since they fit any format.
@@ -403,7 +406,7 @@ def has_work(value: Any, parser_version: int) -> bool:
 
 
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
-    """Detects the answer format of a column, with the format `any` as an optional fallback.
+    """Detects the answer format of a column. With `accepts_any`, it may fall back to `any`.
 
     With `accepts_any`, the result is `any` if `detect_answer_format` fails, if no value can be
     parsed in the detected format, or if the values are lists that a reward function may interpret
@@ -468,7 +471,10 @@ def detect_answer_format(values: Sequence[Any], column: str) -> str:
 
 
 def bare_answer(value: Any) -> str:
-    """Strips lists, worked solutions and dollar signs from an answer, to compare two columns."""
+    """Reduces a cell to its final answer as plain text, so that two columns can be compared.
+
+    List brackets, worked solutions and dollar signs are removed.
+    """
     for convert in (all_elements, hashes, boxed, plain):
         try:
             return convert(value).strip("$ ")
@@ -600,7 +606,7 @@ def is_answer(message: Any) -> bool:
 
 
 def detect_chat(rows: Sequence[Row]) -> tuple[str, str | None] | None:
-    """Detects the chat column, and returns its name and the path of the worked solution.
+    """Detects the chat column, and returns (column name, dotted path to the worked solution).
 
     The solution is the last message if the chats end with the assistant, and otherwise None.
     Without a chat column, the result is None.

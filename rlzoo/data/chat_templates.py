@@ -24,7 +24,7 @@ PLAIN_TEXT = (
     "{% if message.role == 'assistant' %}{{ eos_token }}{% endif %}"
     "{% if not loop.last %}{{ '\\n\\n' }}{% endif %}{% endfor %}"
 )
-# Other spellings of true and false that a user may give for a chat template's argument.
+# Maps the words that a user may write for a boolean chat template argument to True or False.
 SWITCHES = {
     **dict.fromkeys(("0", "no", "off", "false", "disabled"), False),
     **dict.fromkeys(("1", "yes", "on", "true", "enabled"), True),
@@ -50,7 +50,7 @@ def template_variables(source: str) -> set[str]:
 
 
 def with_date(source: str, date: datetime.datetime) -> str:
-    """Returns a chat template in which `strftime_now` always gives `date`.
+    """Fixes the date in a chat template, so that its `strftime_now` always formats `date`.
 
     The replacement is a Jinja macro, since transformers passes only data to a template, and no
     functions.
@@ -110,7 +110,7 @@ def tokenize(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[
 
 
 def tokenize_plain(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[int]]:
-    """Tokenizes texts without a chat template, with one BOS token if the tokenizer adds one.
+    """Tokenizes texts without a chat template. Adds a missing BOS if the tokenizer uses BOS.
 
     The token is prepended as an id. As text, it would change how some tokenizers split the first
     word (Mistral 0.3).

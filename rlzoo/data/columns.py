@@ -15,9 +15,11 @@ from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
 
 AUTO = "auto"
-# As the answer column, this value means: detect the column, but accept data without one.
+# With `answer_column=optional`, the answer column is detected, but data without answers is accepted
+# too.
 OPTIONAL = "optional"
-# As the solution column, this value means: detect the column, and fail without one (for SFT).
+# With `solution_column=required` (for SFT), the solution column is detected, and data without
+# solutions is an error.
 REQUIRED = "required"
 # The usual names of a column with worked solutions. Names other than "solution" are used only if
 # the run requires solutions.
@@ -30,7 +32,8 @@ PARTS = (*CONTEXTS, "starter_code", "input")
 # names.
 TOOLS = "tools"
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
-# `rlzoo curate` adds this column to its output. It stores each row's `Columns` as JSON.
+# `rlzoo curate` adds this column to the files that it writes. Each cell is JSON that says which
+# columns hold the row's question, answer and other fields.
 RECORDED = "rlzoo_columns"
 # The log line that describes a table's columns lists at most this many unused columns.
 MAX_NAMED = 12
@@ -60,8 +63,9 @@ class Columns(NamedTuple):
     template_arguments: str | None = None
     # The image columns. Each cell holds an image or a list of images.
     image: str | tuple[str, ...] | None = None
-    # For the output of `rlzoo curate`, in which each row stores its column names as JSON in the
-    # column `RECORDED`. If set, this `Columns` applies only to rows that store this string.
+    # Set only for files written by `rlzoo curate`, where each row stores its column names as a JSON
+    # string (in the column `RECORDED`). This `Columns` then applies only to the rows that store
+    # exactly this string.
     record: str | None = None
     parser_version: int = PARSER_VERSION
 
@@ -101,7 +105,9 @@ class Columns(NamedTuple):
         return has_text and (not options or any(map(is_filled, options)))
 
     def is_part(self, name: str) -> bool:
-        """Returns whether `name` is an optional part of the question, such as a context."""
+        """Returns whether column `name` is an optional addition to the question, such as a
+        passage.
+        """
         return len(self.question) > 1 and name.lower() in PARTS
 
     def description(self) -> str:
@@ -184,7 +190,7 @@ def quoted(names: Iterable[str]) -> str:
 
 
 def missing_column(name: str, key: str, rows: Sequence[Row]) -> InvalidRow:
-    """Returns the error for a column that `data.{key}` names but the rows do not have."""
+    """Builds the error for a missing column. `data.{key}` is the setting that names the column."""
     columns = sorted(column_names(rows))
     solutions = {*CHOICE_ANSWERS, *SOLUTIONS, "query"} if key == "question_column" else {}
     questions = [column for column in columns if column.lower() not in solutions]

@@ -78,7 +78,7 @@ def with_answer(prompt: Prompt, answer: str) -> Prompt:
 def replace_cells(
     row: Mapping[str, Any], names: tuple[str, ...], old: str, new: str
 ) -> dict[str, Any]:
-    """Returns a copy of a row with `new` in every cell that is in `names` or equals `old`."""
+    """Copies a row, and writes `new` into the columns `names` and into cells that equal `old`."""
     cells = dict(row)
     for name, cell in row.items():
         if name in names or (old and isinstance(cell, str) and cell == old):

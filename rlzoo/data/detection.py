@@ -87,8 +87,8 @@ log = logging.getLogger(__name__)
 # Matches column names such as generated_solution and r1_solution_1.
 OTHER_SOLUTION = re.compile(r"(?!has|is)\w+_solution(_1)?")
 TOLERANCES = ("tolerance", "error")
-# Patterns of the column names to also look for beyond a table's first rows. In a mixture of data
-# sets, such columns may be filled only in later rows.
+# Columns that match these patterns are searched for in the whole table, not only in its first rows.
+# In a mixture of data sets, they may be filled only in later rows.
 LATER = (
     *PARTS,
     *SYSTEMS,
@@ -102,15 +102,18 @@ LATER = (
 
 
 class Proposal(NamedTuple):
-    """The columns detected for some rows. Image columns with unusual names are added later."""
+    """The result of column detection for a group of rows.
+
+    Image columns with unusual names are added later.
+    """
 
     columns: Columns
-    # The fields from `name` on serve to check a file's rows for warnings. They are set only in the
-    # first `Proposal` of each file.
+    # The following fields are used to inspect a file's rows and warn of problems. They are set only
+    # in the first `Proposal` of each file.
     name: str = ""  # the file's name, for messages
     settings: Columns | None = None  # the column settings that apply to the file
-    # The file's first rows, followed by later rows that fill further columns (see
-    # `later_questions`).
+    # A sample of the file: its first rows, plus later rows in which additional columns are filled
+    # (see `later_questions`).
     rows: Sequence[Row] = ()
     num_first: int = 0
 
@@ -160,7 +163,7 @@ def has_questions(table: Table, rows: Sequence[Row]) -> bool:
 
 
 def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Proposal]:
-    """Detects the columns of a table, once for each group of rows that uses different columns."""
+    """Detects a table's columns. Groups of rows that use different columns get a result each."""
     proposals = [Proposal(columns) for columns in recorded_columns(table, settings)]
     ends = [*(file.start for file in table.files[1:]), len(table)]
     for file, end in zip(table.files, ends, strict=False):
@@ -230,8 +233,8 @@ def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
         columns = settings._replace(**fields, is_prompt=is_prompt, record=record)
         sampled = range(len(table))[:NUM_SAMPLED]
         rows = dict_rows(table, sampled)
-        # The column names that `rlzoo curate` saved never include the image column, which it keeps
-        # but does not read. So detect that column here.
+        # `rlzoo curate` saves column names with each row, but not the name of the image column,
+        # because it only copies images and does not read them. So detect the image column here.
         if settings.image in (AUTO, ANY):
             later = later_questions(table, IMAGES, columns, rows, sampled)
             columns = columns._replace(image=usual_image_column([*rows, *later]))
@@ -257,7 +260,7 @@ def read_record(record: str, table: str) -> Columns:
 def later_questions(
     table: Table, patterns: Sequence[str], settings: Columns, rows: Sequence[Row], sampled: range
 ) -> list[Row]:
-    """Returns rows from further down the table that fill columns that the first rows lack.
+    """Samples later rows of a table, to find columns that are empty in its first rows.
 
     These are the `later_rows` whose question is in the same column as in the sampled rows.
     """
@@ -274,7 +277,7 @@ def later_questions(
 
 
 def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) -> Columns:
-    """Adapts the columns detected in an earlier file to the answer format of a later file.
+    """Updates the answer format in `columns` if a later file writes its answers differently.
 
     `rows` are rows of the later file.
     """
@@ -296,7 +299,7 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
 def columns_of_other_rows(
     columns: Columns, settings: Columns, rows: Sequence[Row], name: str
 ) -> Iterator[Columns]:
-    """Detects columns again for rows whose multiple-choice options do not fit `columns`.
+    """Repeats column detection for rows whose multiple-choice options are not in `columns`.
 
     Yields each further set of columns.
 
@@ -373,7 +376,7 @@ def check_columns(columns: Columns, settings: Columns, rows: Sequence[Row], name
 
 
 def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """Detects the question columns, and the solution if it is the last message of a chat."""
+    """Detects the question columns. In a chat, a final assistant message may be the solution."""
     if settings.question != (AUTO,):
         return settings
     chat = None if filled_columns(QUESTIONS, rows) else detect_chat(rows)
@@ -443,11 +446,13 @@ def undetected_format(settings: Columns) -> str:
     return ANY if settings.answer_format == ANY else AUTO
 
 
-# Detection of single columns
+# Functions that each detect one column, such as the question or the answer
 
 
 def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
-    """For each column in `patterns`, returns 200 row indices, starting at its first filled row.
+    """Finds the first filled row of each column, and returns the indices of 200 rows from there.
+
+    Only columns whose names match `patterns` are considered.
 
     A mixture of data sets may have options, or a context, only after thousands of other rows.
     """
@@ -467,7 +472,10 @@ def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
 
 
 def rows_with(batch: pyarrow.RecordBatch, names: str) -> Iterable[tuple[int, Any]]:
-    """Returns (index, cells) of rows that may have a filled column matching the regex `names`."""
+    """Finds rows that may have a value in certain columns, and returns (index, cells) pairs.
+
+    `names` is a regex for the names of those columns.
+    """
     if JSON not in batch.schema.names:
         columns = [name for name in batch.schema.names if re.fullmatch(names, name.lower())]
         return enumerate(parse(batch.select(columns)) if columns else ())
@@ -526,7 +534,7 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
 
 
 def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
-    """Returns the question column together with the columns to join to it, in order.
+    """Lists the columns whose texts are joined to form the full question, in reading order.
 
     A context goes before the question; Alpaca's `input` and starter code go after it. Nothing is
     joined to a chat, and a column is skipped if the question already contains its text.
@@ -539,7 +547,10 @@ def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
 
 
 def detect_system(columns: Columns, rows: Sequence[Row]) -> str | None:
-    """Detects the system prompt column, unless it is already in use or the prompts are raw text."""
+    """Detects the column with system prompts, or returns None.
+
+    A column that already has another use is skipped. Raw text prompts get no system prompt.
+    """
     used = {column for _, column in columns.names()}
     for name in filled_columns(SYSTEMS, rows):
         is_text = any(isinstance(get_cell(row, name), str) for row in rows)

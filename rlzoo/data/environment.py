@@ -31,17 +31,20 @@ class Episodes(FollowUps, Protocol):
     def add(self, request: int, index: int, response: Response) -> None: ...
     def responses(self) -> list[Response]: ...
     def record(self, rollouts: Rollouts, keys: Sequence[tuple[int, int]] | None = None) -> None:
-        """Stores the data of the finished episodes `keys` (default: all) in `rollouts`."""
+        """Writes the data of finished episodes into `rollouts`.
+
+        `keys` selects them (default: all).
+        """
 
 
 class Environment(Protocol):
     """The object that the setting `environment=` builds: tools, a game or an agent."""
 
-    # The environment class or agent, which receives the data's columns. None if there are only tool
-    # functions.
+    # The user's environment class or agent program, which receives each data row's columns. None if
+    # the environment consists only of tool functions.
     target: Any
     tools: Mapping[str, Any]  # tool name -> tool
-    # The most tokens, prompt plus answer, that the engine accepts in one call. The run sets it.
+    # The inference engine's limit on prompt plus response tokens in one call. It is set by the run.
     max_context_tokens: int
     # The context limit during validation, which applies if it exceeds `max_context_tokens`.
     val_context_tokens: int

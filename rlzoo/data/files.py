@@ -175,9 +175,9 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     }
     visible = [file for file in folder.rglob("*") if not is_metadata(file.relative_to(folder))]
     tables = sorted(filter(file_format, visible))
-    # For a folder with images, rlzoo assigns the table files to splits itself. `datasets` would
-    # either treat the image files as the rows, or find only the tables that are named after a
-    # split.
+    # If the folder contains images, rlzoo assigns its table files to splits without `datasets`.
+    # That library would either treat each image file as a row, or miss the tables that are not
+    # named after a split.
     lacks_train = "train" not in splits and not (folder / "README.md").exists()
     has_images = any(re.fullmatch(IMAGE_ENDINGS, file.suffix[1:].lower()) for file in visible)
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)
@@ -238,7 +238,10 @@ def file_format(file: Path) -> str | None:
 
 
 def choose_split(splits: Sequence[str], name: str | None, purpose: str, setting: str) -> str:
-    """Returns the split called `name`, or else the usual split for `purpose` or the only split."""
+    """Chooses the split to read: `name` if it is given, or else a default.
+
+    The default is the usual split for `purpose`, or else the only split that the data has.
+    """
     wanted = name or SPLIT_NAMES[purpose]
     if wanted in splits:
         return wanted
@@ -276,7 +279,7 @@ def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:
 
 
 def cached_arrays(key: object, size: int, make: Callable[[], dict[str, Array]]) -> dict[str, Array]:
-    """Returns the cached result of `make`, which scans a table of `size` rows.
+    """Calls `make` to scan a table, and caches the result. `size` is the table's number of rows.
 
     The cache is on disk for at least LARGE rows, and otherwise in memory. It is needed because a
     run reads its data several times: to check it, to choose default sizes, and to train.

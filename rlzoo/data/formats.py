@@ -36,7 +36,8 @@ COMPRESSED = {  # magic bytes -> fsspec's name of the compression
     b"\x28\xb5\x2f\xfd": "zstd",
     b"PK\x03\x04": "zip",
 }
-# Maps the first bytes of a file that is not a table to a description and advice for the error.
+# File types that are not tables. Maps a regex for a file's first bytes to the text of the error
+# message: what the file is, and what to do.
 NO_TABLES = {
     rb"%PDF": "a PDF document. Copy its table into a CSV file",
     rb"\s*<(?:!doctype|html|table|\?xml)": "a web page or XML. Download the data, or convert it",
@@ -133,7 +134,8 @@ def detect_content(path: Path, expected: str = "auto") -> Content:
     encoding = json.detect_encoding(head)
     kind = detect_kind(path, head, encoding)
     if expected not in ("auto", kind):
-        # The user may override the detection among text formats, since any text file could be one.
+        # `data.file_format` may override the detected format only among JSON, CSV and plain text,
+        # since any text file could be in any of these formats.
         if not {expected, kind} <= {"jsonl", "csv", "text"}:
             raise UserError(
                 f"{path} is {kind}, but data.file_format={expected}. Set data.file_format=auto."
@@ -329,11 +331,14 @@ def table_lines(text: str) -> list[str]:
 
 
 def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
-    """Returns the rows of a JSON object that is a table in a layout such as pandas', or else []."""
+    """Converts a table that is stored as one JSON object, as pandas writes it, to a list of rows.
+
+    Returns [] if the object is not a table.
+    """
 
     def has_question(row: Any) -> bool:
-        # A key named `input` does not mark a row with a question here, since test cases have that
-        # key too.
+        # Do not count `input` as a question column here, since the test cases of coding tasks have
+        # an `input` key too.
         names = {*QUESTIONS} - {"input"}
         return isinstance(row, dict) and any(name.lower() in names for name in row)
 

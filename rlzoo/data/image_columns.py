@@ -52,7 +52,9 @@ NUM_ELEMENTS = 4
 
 
 def image_cells(cell: Any) -> list[Any]:
-    """Returns the non-empty images of a cell as a list. The cell holds one image or a list.
+    """Returns the images in a cell as a list, without empty entries.
+
+    The cell holds one image or a list of images.
 
     Raises:
         InvalidRow: a list that is written as text cannot be read.
@@ -126,7 +128,7 @@ def column_values(name: str, rows: Iterable[Row]) -> list[Any]:
     return values
 
 
-# Image placeholders
+# Functions that match image placeholders, such as `<image 1>`, to columns
 
 
 def mark_key(name: str) -> str:
@@ -135,7 +137,7 @@ def mark_key(name: str) -> str:
 
 
 def marked_columns(text: str, names: Iterable[str]) -> list[str]:
-    """Returns the column that each placeholder in a text, such as `<image 1>`, refers to.
+    """Finds placeholders such as `<image 1>` in a text, and returns the column of each.
 
     If the text has only plain `<image>` placeholders, the result is empty: each of them stands for
     the next image, not for a column.
@@ -177,7 +179,9 @@ def usual_image_column(rows: Sequence[Row]) -> str | None:
 def image_columns(
     names: Iterable[str], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[str, ...]:
-    """Returns the columns among `names`, or their nested fields, that hold mostly images."""
+    """Returns the columns in which most values are images, out of `names` and their nested
+    fields.
+    """
 
     def holds_images(name: str) -> bool:
         values = column_values(name, rows)
@@ -194,7 +198,9 @@ def image_columns(
 def choose_images(
     table: Table, variants: Sequence[Columns], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[list[Columns], list[Row]]:
-    """Searches the unused columns for images, for each set of columns that has no image yet.
+    """Searches a table's unused columns for images, and adds the result to each of `variants`.
+
+    A variant that already has an image column keeps it.
 
     Args:
         rows: the first rows of the table. They are returned too, extended by later rows in which
@@ -221,7 +227,10 @@ def pick_images(
     folders: Sequence[str],
     table: str,
 ) -> str | tuple[str, ...] | None:
-    """Picks the image columns that the prompts' placeholders refer to, or the only candidate."""
+    """Chooses which of the candidate image columns to use in the prompts.
+
+    These are the columns that the prompts' placeholders refer to, or else the only candidate.
+    """
     if marked := {name for text in prompts for name in marked_columns(text, candidates)}:
         return tuple(name for name in candidates if name in marked)
     # Prefer columns with readable images. Another column may only hold their original names or
@@ -267,7 +276,7 @@ def warn_of_unused_images(layout: Layout, rows: Sequence[Row], table: str) -> No
 
 
 def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
-    """Finds, for each column, the first rows that have an image in it.
+    """Searches the whole table for the first rows that have an image, separately for each column.
 
     These are the first row whose prompt has a placeholder for the column, and the first without.
 
@@ -275,8 +284,8 @@ def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
     """
 
     def find() -> dict[str, Any]:
-        # Maps (image column, whether the prompt refers to it by a placeholder) to the index of the
-        # first row with that combination.
+        # The index of the first row for each pair (image column, has placeholder). The flag says
+        # whether the row's prompt has a placeholder for that column.
         first: dict[tuple[str, bool], int] = {}
         for index, row in rows_near_images(table):
             names = [name for name in column_names([row]) if names_image(row, name)]

@@ -47,7 +47,9 @@ IMAGE_KEYS = (*CELL_KEYS, "type", "media_type", "mime_type")
 def warn_of_unused_parts(
     rows: Sequence[Row], columns: Columns, settings: Columns, table: str
 ) -> None:
-    """Warns of each column that is named like a part of a prompt but does not reach the policy."""
+    """Warns if the prompts leave out a column whose name suggests prompt text, such as
+    `context`.
+    """
     used = {column for _, column in columns.names()}
     systems = SYSTEMS if settings.system == AUTO else ()
     for_template = {TOOLS: settings.tools, TEMPLATE_ARGUMENTS: settings.template_arguments}
@@ -88,11 +90,13 @@ def warn_of_unused_options(rows: Sequence[Row], columns: Columns, table: str) ->
                 return
 
 
-# Keys inside of cells
+# Functions that warn of ignored keys inside a cell's dicts
 
 
 def unused_keys(row: Row, columns: Columns) -> Iterator[tuple[str, str]]:
-    """Yields (column, key) for each ignored key in a row's image dicts and message parts.
+    """Finds the dict keys that rlzoo ignores in a row's images and message contents.
+
+    Yields (column, key) pairs.
 
     Keys of the messages themselves are not checked, since the chat template may read them.
     """
@@ -105,7 +109,7 @@ def unused_keys(row: Row, columns: Columns) -> Iterator[tuple[str, str]]:
 
 
 def content_parts(cell: Any) -> Iterator[dict[str, Any]]:
-    """Yields the parts of each message in a chat cell whose `content` is a list of parts."""
+    """Yields the content parts (dicts such as `{"type": "text", ...}`) of a chat's messages."""
     if isinstance(cell, str) and "type" in cell and is_chat(cell):
         # A cell that fails to parse may still be valid: joined with other columns, it is plain
         # text.
@@ -118,7 +122,7 @@ def content_parts(cell: Any) -> Iterator[dict[str, Any]]:
 
 
 def other_keys(cell: Any, known: Sequence[str]) -> Iterator[str]:
-    """Yields the non-empty keys of a dict that are not `known`, searching below known keys too."""
+    """Yields a dict's unknown keys that have a value, and recurses into the `known` keys."""
     for key, value in cell.items() if isinstance(cell, dict) else ():
         if key in known:
             yield from other_keys(value, known)
@@ -143,8 +147,8 @@ def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
 NUM_SEARCHED = 2**14
 SPECIAL_TOKENS = r"<\|\w+\|>|<｜.+?｜>|\[/?INST\]|<(?:start|end)_of_turn>|<think>\s*\Z"
 IMAGE_MARKS = r"<image ?\w*>|<\|?vision_start|!\[[^\]]*\]\("
-# Maps a regex for garbled text to the end of its warning. The warning begins with a count, such as
-# "12 of the first 200 rows".
+# Maps a regex for garbled text to the warning about that text. Each warning is prefixed with a
+# count, such as "12 of the first 200 rows".
 DAMAGE = {
     # With a single backslash, JSON reads the start of \frac, \beta, \theta and \rho as an escape.
     r"\x0c(?=rac|orall|lat)|\x08(?=ar\b|eta|egin|inom|oxed|ig|mod)|\r(?=ight|ho\b|angle)"

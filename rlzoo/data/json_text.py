@@ -38,7 +38,10 @@ class Scanner:
         self.is_escaped = False
 
     def scan(self, piece: bytes) -> int | None:
-        """Scans the next piece, and returns where the first top-level value ends, or None."""
+        """Scans the next chunk of JSON. If a top-level value ends in it, returns the end offset.
+
+        The offset is that of the first such value. Without one, the result is None.
+        """
         if self.is_escaped:
             piece = b" " + piece[1:]
         piece = piece.replace(b"\\\\", b"  ").replace(b'\\"', b"  ")
@@ -65,7 +68,10 @@ class Scanner:
 
 
 def json_excess(text: bytes | memoryview) -> Excess | None:
-    """Returns the limit on a row's depth or size that a JSON text exceeds, or None."""
+    """Checks a JSON text against the depth and size limits for a row.
+
+    Returns the exceeded limit, or None.
+    """
     scanner = Scanner()
     for start in range(0, len(text), PIECE):
         scanner.scan(bytes(text[start : start + PIECE]))
@@ -75,7 +81,9 @@ def json_excess(text: bytes | memoryview) -> Excess | None:
 
 
 def suspect_texts(codes: NDArray[np.uint8], offsets: NDArray[Any]) -> NDArray[Any]:
-    """Returns the indices of the JSON texts that have enough bytes or brackets to exceed a limit.
+    """Quickly finds the JSON texts that may be too large or too deep, and returns their indices.
+
+    It looks only at the number of bytes and brackets in each text.
 
     Args:
         codes: the bytes of all texts, one after the other.
@@ -193,7 +201,9 @@ def read_element(start: str, blocks: Iterator[str], number: int) -> tuple[str, s
 
 
 def check_element(element: str) -> Excess | None:
-    """Returns the limit that a JSON element exceeds, or None.
+    """Checks an element of a JSON array against the depth and size limits for a row.
+
+    Returns the exceeded limit, or None.
 
     An element within the limits is parsed, which raises a JSONDecodeError if it is invalid.
     """

@@ -60,7 +60,7 @@ class SourceIndex(NamedTuple):
 
     @classmethod
     def from_names(cls, sources: Sequence[Any]) -> "SourceIndex | None":
-        """Builds the index from each prompt's source name. Returns None if any name is missing."""
+        """Builds the index from each prompt's data set name. Returns None if a name is missing."""
         codes = {name: i for i, name in enumerate(dict.fromkeys(sources))}
         if not codes or None in codes:
             return None
@@ -70,7 +70,7 @@ class SourceIndex(NamedTuple):
         return self._replace(codes=self.codes[indices])
 
     def indices(self) -> dict[str, Array]:
-        """Returns the prompt indices of each source, and omits sources without prompts."""
+        """Maps each data set's name to the indices of its prompts, and omits empty data sets."""
         members = {name: np.flatnonzero(self.codes == i) for i, name in enumerate(self.names)}
         return {name: indices for name, indices in members.items() if len(indices)}
 
@@ -81,7 +81,8 @@ class LazyPrompts(Sequence[Prompt]):
 
     hashes: PromptIndex  # one entry per prompt
     create: Callable[[Array], Iterable[Prompt]]  # builds the prompts at the given indices
-    sources: SourceIndex | None = None  # None unless the data has several sources
+    # Says which data set each prompt comes from. None unless the data mixes several data sets.
+    sources: SourceIndex | None = None
     has_images: bool = False  # whether any prompt of the data has an image
     # The hashes of all prompts, including those that tokenization dropped as too long. None if no
     # prompt was dropped.
@@ -304,7 +305,7 @@ def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> l
 def check_changes(
     changes: Sequence[str], newest_parser: int = PARSER_VERSION, has_images: bool = False
 ) -> None:
-    """Raises a UserError if `changes` lists any difference from the data that a run began with.
+    """Raises a UserError if the data of a resumed run has changed, as listed in `changes`.
 
     Args:
         newest_parser: the default of `data.parser_version` when the checkpoint was saved.

@@ -7,7 +7,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def without_data_log() -> Iterator[None]:
-    """Suppresses data warnings and info logs, for a read that the data module will repeat."""
+    """Temporarily silences the data loader's warnings and info messages.
+
+    Use it when the data module will read the same data again, and log them then.
+    """
     logger = logging.getLogger("rlzoo.data")
     level = logger.level
     logger.setLevel(logging.ERROR)

@@ -1,4 +1,7 @@
-"""Applies `datamodule.on_too_long` to rows and prompts, without fully tokenizing huge texts."""
+"""Handles rows and prompts that are too long, as `datamodule.on_too_long` specifies.
+
+Huge texts are not fully tokenized.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,15 @@ if TYPE_CHECKING:
 
 # A text with more characters than this may be tokenized only in part.
 MAX_COUNTED = 2**20
-# The first prefix of a huge text that is tokenized has at least this many characters.
+# Of a huge text, only a prefix is tokenized at first. That prefix has at least this many
+# characters.
 FIRST_PART = 2**16
 # A safety margin: cutting a text in the middle of a word adds fewer tokens than this.
 CUT_TOKENS = 1024
 
 
 class LeadingTokens(tuple[int, ...]):
-    """The tokens of a prefix of a huge text, which alone already exceed the token limit."""
+    """The first tokens of a huge text. They already exceed the limit, so the rest was skipped."""
 
 
 class PromptTooLong(UserError):
@@ -36,7 +40,10 @@ class PromptTooLong(UserError):
 def leading_tokens(
     text: str, tokenizer: PreTrainedTokenizerBase, max_tokens: int
 ) -> LeadingTokens | None:
-    """Returns the first tokens of a huge text if they exceed a limit; None if the text may fit."""
+    """Tokenizes only the start of a huge text, to see whether it exceeds `max_tokens`.
+
+    If so, returns the tokens of that prefix. Returns None if the text may fit.
+    """
     size = max(FIRST_PART, 8 * max_tokens)
     while len(text) > max(MAX_COUNTED, 2 * size):
         (token_ids,) = tokenize([text[:size]], tokenizer)

@@ -13,7 +13,8 @@ from rlzoo.utils.input_limits import load_json
 Message = dict[str, Any]
 # A function that applies a chat template, with its arguments already bound.
 Render = Callable[[list[Message]], str]
-# OpenAI, ms-swift and slime use these keys of a message. The value 0 excludes it from the loss.
+# The message keys that OpenAI, ms-swift and slime use for loss masking. A message with the value 0
+# is excluded from the loss.
 LossKey = Literal["weight", "loss", "step_loss_mask"]
 
 # These keys of a message may hold its reasoning. Each chat template reads only some of them.
@@ -66,7 +67,10 @@ def parse_arguments(message: Message) -> Message:
 
 
 def further_keys(message: Message) -> set[str]:
-    """Returns a message's extra non-empty keys, which matter only if the template reads them."""
+    """Returns a message's non-empty keys other than standard keys such as `role` and `content`.
+
+    These extra keys matter only if the chat template reads them.
+    """
     known = ("role", "content", *LOSS_KEYS, *(LINK_KEYS if message["role"] == "tool" else ()))
     return {key for key, value in message.items() if key not in known and value not in ("", [], {})}
 
@@ -87,7 +91,7 @@ def without_spaces(text: str) -> str:
 
 
 def missing_part(messages: Sequence[Message], text: str, render: Render) -> str | None:
-    """Returns the name of anything in a chat that the chat template leaves out, or else None.
+    """Checks that the chat template renders all of a chat; returns what is missing, or None.
 
     Templates shorten earlier assistant turns on purpose, so only the tool calls of those turns are
     checked. Tool calls, reasoning and tool results may be escaped or reformatted, so they are
@@ -98,8 +102,8 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
     """
     characters = cache(partial(without_spaces, text))
     position = 0  # the end of the last message found in `text`
-    # Maps each dummy text that is inserted into the chat to the name of the content that it
-    # replaces.
+    # Unique markers stand in for content such as tool calls, to test whether the template renders
+    # it. This dict maps each marker to the name of that content.
     names: dict[str, str] = {}
 
     def is_written(content: str) -> bool:

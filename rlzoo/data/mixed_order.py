@@ -87,13 +87,16 @@ class SourceOrder(PromptOrder):
     """The prompt order within one data set of a mixture, which is reshuffled on its own."""
 
     name: str
-    indices: Array  # the indices of this source's prompts among all training prompts
+    # the positions of this data set's prompts among all training prompts
+    indices: Array
 
     def permutation(self, *key: int | str) -> Array:
         return self.select(self.indices[shuffled(len(self.indices), self.seed, *key, self.name)])
 
     def read(self, count: int, sampler: Sampler) -> list[tuple[int, Prompt]]:
-        """Returns the next `count` (index, prompt) pairs, repeating a small source if needed."""
+        """Returns the next `count` (index, prompt) pairs, and repeats a small data set if
+        needed.
+        """
         size = len(self.select(self.indices))
         chosen = list[tuple[int, Prompt]]()
         while len(chosen) < count:
@@ -110,7 +113,7 @@ class SourceOrder(PromptOrder):
 
 @dataclass(eq=False, kw_only=True)
 class MixedOrder(PromptOrder):
-    """Interleaves the prompts of several sources according to their shares.
+    """Interleaves the prompts of several data sets in the proportions of the mixture.
 
     A sampler chooses among the prompts of one source at a time, so it cannot change the shares.
 

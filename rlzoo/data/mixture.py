@@ -1,4 +1,4 @@
-"""Combines several prompt sources into one, each with its own template (docs/data.md)."""
+"""Mixes several data sets, each with its own prompt template (docs/data.md)."""
 
 from __future__ import annotations
 
@@ -57,37 +57,40 @@ class Mixture:
         self.template: PromptTemplate = TemplateBySource(template or templates[names[0]], templates)
 
     def require(self, solution: bool = False, row: bool = False) -> None:
-        """Calls `FilePrompts.require` on every source that has this method."""
+        """Forwards `require` to each data set that supports it; see `FilePrompts.require`."""
         for source in self.sources.values():
             if hasattr(source, "require"):
                 source.require(solution=solution, row=row)
 
     def drop_long_rows(self, drop: bool = True) -> None:
-        """Calls `FilePrompts.drop_long_rows` on every source that has this method."""
+        """Tells each file-based data set whether to drop rows that exceed the size limits."""
         for source in self.sources.values():
             if hasattr(source, "drop_long_rows"):
                 source.drop_long_rows(drop)
 
     def locate(self, prompt: Prompt) -> str | None:
-        """Returns the file and line of a prompt, or None if its source cannot tell."""
+        """Returns the file and line that a prompt comes from, or None if they are unknown."""
         source = self.sources.get(prompt.source or "")
         return source.locate(prompt) if source and hasattr(source, "locate") else None
 
     def look_for_images(self) -> None:
-        """Calls `FilePrompts.look_for_images` on every source that has this method."""
+        """Tells each file-based data set to search all its columns for images.
+
+        See `FilePrompts.look_for_images`.
+        """
         for source in self.sources.values():
             if hasattr(source, "look_for_images"):
                 source.look_for_images()
 
     def load(self, split: str) -> Sequence[Prompt]:
-        """Returns the prompts of a split from all sources, concatenated."""
+        """Loads a split from every data set, and concatenates the prompts."""
         parts = self.read_each(split, lambda source: source.load(split))
         joined = self.join({name: as_lazy(prompts) for name, prompts in parts.items()})
         is_lazy = any(isinstance(prompts, LazyPrompts) for prompts in parts.values())
         return joined if is_lazy else joined[:]
 
     def encode(self, split: str, *arguments: Any) -> LazyPrompts:
-        """Tokenizes a split of each source with `encode_split`, and concatenates the results.
+        """Tokenizes a split of every data set with `encode_split`, and concatenates the results.
 
         Only large sources are rendered lazily, on access.
         """
@@ -103,7 +106,7 @@ class Mixture:
         return parts
 
     def join(self, parts: Mapping[str, LazyPrompts]) -> LazyPrompts:
-        """Concatenates the prompts of all sources.
+        """Concatenates the prompts of all data sets.
 
         The id hashes stay those of the original ids, without the source's prefix.
         """
@@ -121,7 +124,7 @@ class Mixture:
         return joined
 
     def create(self, creators: Sequence[Any], starts: Array, indices: Array) -> list[Prompt]:
-        """Creates the prompts at `indices` of the concatenated sources.
+        """Creates the prompts at `indices`, which count across the concatenated data sets.
 
         `starts` holds the index at which each source begins.
         """
@@ -139,7 +142,7 @@ class Mixture:
 
 
 def check_built(name: str, source: Source) -> None:
-    """Raises a UserError if a source has arguments that `Mixture` cannot apply."""
+    """Raises a UserError if a data set is passed with arguments that `Mixture` does not support."""
     others = source.arguments.keys() - {"data", "weight", "name"}
     if others or not hasattr(source.data, "load"):
         raise UserError(
@@ -156,7 +159,7 @@ def check_built(name: str, source: Source) -> None:
 
 
 class TemplateBySource(PromptTemplate):
-    """A prompt template that renders each prompt with the template of its source.
+    """A prompt template for mixtures: it renders each prompt with its data set's template.
 
     Its attributes are copied from `main`, which also renders prompts that have no source.
     """

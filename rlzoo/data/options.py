@@ -20,9 +20,9 @@ from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
-# The ways in which the data can identify the correct option. The last two are only detected and
-# cannot be configured. With `mark`, the correct option has a flag. With `first_option`, it always
-# comes first.
+# The ways in which multiple-choice data can identify the correct option. With `mark`, the correct
+# option has a flag. With `first_option`, it always comes first. These two formats are only
+# detected, and cannot be configured.
 CHOICE_FORMATS = ("letter", "index", "index_from_1", "option", "mark", "first_option")
 # The usual names of a column that lists all multiple-choice options. The first two names also allow
 # a single string such as "A) 1 B) 2".
@@ -98,7 +98,8 @@ class Options(NamedTuple):
             matches = [i for i, text in enumerate(self.texts) if text in names]
             position = matches[0] if len(matches) == 1 else -1
         elif answer_format == "letter":
-            # The letter may be one of the data's labels, or one that the prompt shows.
+            # Look up the answer letter in the data's option labels first, and otherwise in the
+            # letters that the prompt shows.
             labels = self.labels if label in self.labels else [*self.letters]
             position = labels.index(label) if label in labels else -1
         elif answer_format.startswith("index") and re.fullmatch("[0-9]{1,2}", answer):
@@ -162,8 +163,8 @@ def parse_options(cell: Any) -> Options:
         matches = [_LABEL.match(text) for text in texts]
         letters = [mark[1].upper() for mark in matches if mark]
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
-        # Leading letters count as option labels only if they skip at most one letter of the
-        # alphabet. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
+        # Treat the options' leading letters as labels only if they run A, B, C, ... with at most
+        # one letter missing. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
         if has_all and max(letters, default="A") <= LETTERS[len(letters)]:
             pairs = zip(texts, matches, strict=True)
             labels = [mark[1] if mark else "" for mark in matches]
@@ -225,10 +226,10 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
     key = next(iter(filled_columns(CHOICE_ANSWERS, rows)), "")
     lists = [name for name in filled if _ANSWERS.fullmatch(name)]
     pairs = ((str(get_cell(row, key)), [get_cell(row, name) for name in lists]) for row in rows)
-    # Columns such as `answers` or `answer_1` may hold multiple-choice options, or other spellings
-    # of the answer. An answer column with a name such as `label` or `answerkey` means multiple
-    # choice. Otherwise they are options only if each row's answer is a single letter or digit that
-    # is not itself in those columns.
+    # Columns such as `answers` or `answer_1` are ambiguous: they hold either multiple-choice
+    # options or other spellings of the answer. They count as options if the answer column has a
+    # name such as `label` or `answerkey`. They also count as options if every row's answer is a
+    # single letter or digit that does not appear in them.
     if not key or key.lower() in ANSWERS:
         if not all(re.fullmatch("[A-J0-9]", x) and repr(x) not in repr(y) for x, y in pairs):
             filled = [name for name in filled if name not in lists]
@@ -270,7 +271,7 @@ def count_matches(rows: Sequence[Row], names: Sequence[str], answer: str, format
 
 
 def is_first_marked(cell: Any) -> bool:
-    """Returns whether a cell's options have no letter labels and the first is marked correct.
+    """Returns whether the first option is flagged as correct and the options have no letters.
 
     Args:
         cell: the options with their flags, or just the list of flags.

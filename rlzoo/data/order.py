@@ -21,7 +21,7 @@ Position = tuple[int, int]  # (pass over the data, index within that pass's shuf
 
 
 class ChosenPrompts(NamedTuple):
-    """A batch of prompts among which the sampler distributes responses at one time."""
+    """A batch of prompts, over which the sampler distributes its budget of responses."""
 
     # The number of this batch of prompts, counted from the start of the run. It is -1 before the
     # first batch.
@@ -62,13 +62,16 @@ class PromptOrder:
         return chosen
 
     def permutation(self, *key: int | str) -> Array:
-        """Returns the indices of the selected prompts, shuffled with the seed and `key`."""
+        """Returns the shuffled indices of the prompts that `select` keeps.
+
+        The order depends on the seed and on `key`.
+        """
         return self.select(shuffled(len(self.prompts), self.seed, *key))
 
     def cut(
         self, count: int, sampler: Sampler, data_pass: int, start: int
     ) -> tuple[dict[int, Prompt], Position]:
-        """Reads the next `count` prompts from `start` in the given pass over the data.
+        """Reads `count` prompts, beginning at position `start` of pass number `data_pass`.
 
         Returns the prompts, keyed by index, and the new position.
 
@@ -118,7 +121,7 @@ class PromptOrder:
         rollout_step: int,
         sampler: Sampler | None = None,
     ) -> list[Prompt]:
-        """Returns one extra prompt for each entry of `sources`, skipping the ids in `used`.
+        """Returns `len(sources)` additional prompts whose ids are not in `used`.
 
         In a mixture, each prompt comes from the data set that its entry names. There are fewer if
         the data runs out. If a sampler is given, it chooses among the candidates.
@@ -147,7 +150,7 @@ class PromptOrder:
             )
 
     def check_available(self, expected: int, available: int) -> None:
-        """Raises a UserError if there are fewer prompts than the sampler takes at once."""
+        """Raises a UserError if too few prompts are available to fill one batch of the sampler."""
         if available >= expected:
             return
         total = len(self.prompts)
@@ -163,7 +166,7 @@ class PromptOrder:
         )
 
     def sizes_for(self, num_prompts: int) -> str:
-        """Returns the settings to suggest in an error if only `num_prompts` prompts exist.
+        """Suggests batch settings that work with only `num_prompts` prompts, for an error message.
 
         They make each epoch a single rollout step.
         """

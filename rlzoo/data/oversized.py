@@ -15,7 +15,7 @@ from rlzoo.data.formats import JSON, json_batch
 from rlzoo.data.json_text import json_excess, suspect_texts
 from rlzoo.utils.input_limits import ROW, Excess
 
-# The key in an Arrow batch's metadata that says which size limit the batch's row exceeded.
+# If a row is too large, this key in its Arrow batch's metadata names the limit that was exceeded.
 EXCESS = b"rlzoo_excess"
 
 
@@ -50,7 +50,10 @@ def read_excess(metadata: Mapping[bytes, bytes] | None) -> Excess | None:
 
 
 def batch_excess(batch: pyarrow.RecordBatch) -> Excess | None:
-    """Returns a limit that one row, or the batch as a whole, exceeds; None if there is none."""
+    """Checks an Arrow batch against the size and depth limits; returns an exceeded limit or None.
+
+    The limit may be exceeded by one row, or by the batch as a whole.
+    """
     arrays = [array for column in batch.columns for array in nested_arrays(column)]
     texts = [x.storage for x in arrays if isinstance(x.type, pyarrow.JsonType)]
     texts += [batch[JSON]] if JSON in batch.schema.names else []
@@ -60,7 +63,10 @@ def batch_excess(batch: pyarrow.RecordBatch) -> Excess | None:
 
 
 def nested_arrays(array: pyarrow.Array) -> Iterator[pyarrow.Array]:
-    """Yields an array and all arrays nested in it, each cut to the values that its rows use."""
+    """Yields an Arrow array and, recursively, its child arrays.
+
+    Each array is cut to the values that its rows use.
+    """
     if isinstance(array, pyarrow.DictionaryArray):
         yield from nested_arrays(array.dictionary.take(array.indices.unique()))
     elif isinstance(array, pyarrow.ExtensionArray) and not isinstance(array.type, pyarrow.JsonType):
@@ -84,7 +90,10 @@ def child_arrays(array: pyarrow.Array) -> list[pyarrow.Array]:
 
 
 def json_column_excess(texts: pyarrow.Array) -> Excess | None:
-    """Returns a limit that any JSON text in an Arrow array exceeds, or None."""
+    """Checks each JSON text in an Arrow array against the depth and size limits for a row.
+
+    Returns an exceeded limit, or None.
+    """
     texts = texts.cast(pyarrow.large_binary())
     _, offset_buffer, data = texts.buffers()
     if data is None:

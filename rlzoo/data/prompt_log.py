@@ -1,4 +1,4 @@
-"""Logs the data sources and an example prompt at the start of a run."""
+"""Logs the training data sets and an example prompt at the start of a run."""
 
 import logging
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from rlzoo.types.images import SMALLER_IMAGES
 
 log = logging.getLogger(__name__)
 
-# The first prompt is logged for at most this many sources.
+# In a mixture, an example prompt is logged for at most this many data sets.
 MAX_SHOWN = 8
 # An image placeholder that repeats more often than this is logged once, with its count.
 MAX_REPEATS = 3
@@ -27,7 +27,7 @@ def log_prompts(
     tokenizer: PreTrainedTokenizerBase,
     environment: object = None,
 ) -> None:
-    """Logs the sources, if there are several, and the first prompt of each."""
+    """Logs the data sets of a mixture, if any, and the first prompt of each data set."""
     first = {"": 0}
     if isinstance(order, MixedOrder) and order.prompts.sources:
         log.info(describe_sources(order.prompts.sources, order.shares, val_prompts))

@@ -37,7 +37,7 @@ AnswerFormat = Literal["auto", "any", TextFormat, ChoiceFormat]
 
 @checked
 class FilePrompts:
-    """The prompt source for data in files or on the Hugging Face hub.
+    """Loads prompts from files or from the Hugging Face hub.
 
     Args:
         path: the training prompts: a file, a folder, a pattern (`train-*.parquet`), OWNER/NAME on
@@ -217,7 +217,10 @@ class FilePrompts:
         return None
 
     def look_for_images(self) -> None:
-        """Turns `image_column=auto` into `any`, for a model with a vision tower."""
+        """Makes `image_column=auto` search all columns for images, for a vision-language model.
+
+        It does so by changing the value to `any`.
+        """
         if self.columns.image == AUTO:
             self.columns = self.columns._replace(image=ANY)
             for cache in (self._tables, self._scans, self._sources):
@@ -277,7 +280,7 @@ class FilePrompts:
         return sources if has_several or self.source_weights else None
 
     def is_separate(self, split: str) -> bool:
-        """Returns whether a split has its own path or name, instead of being cut from train."""
+        """Returns whether a split has its own path or name. Otherwise it is held out of train."""
         return self.paths[split] is not None or self.splits[split] is not None
 
     def split_indices(self, rows: TableScan, split: str) -> Array:
@@ -286,8 +289,9 @@ class FilePrompts:
         if not self.is_separate(split) or split == "train":
             position = uniform(rows.prompts.questions, derive_seed(self.seed, "split"))
             names = np.full(len(indices), "train")
-            # Test and validation take opposite ends of the hash range, so that a larger test split
-            # does not change the validation split.
+            # Each question is hashed to a number in [0, 1). Test takes the highest numbers and
+            # validation the lowest, so that a larger test split does not change the validation
+            # split.
             if not self.is_separate("test"):
                 names[position >= 1 - self.fractions["test"]] = "test"
             if not self.is_separate("val"):

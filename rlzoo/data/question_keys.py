@@ -1,4 +1,4 @@
-"""Hashes of the training questions ("keys"), used to detect test questions in training data.
+"""Detects test questions in the training data, by comparing question hashes ("keys").
 
 `rlzoo study` (before it trains), a run with `eval=` and `rlzoo evaluate` all count the overlap with
 these functions. The training data is the whole train split, including prompts that the run will not
@@ -65,7 +65,7 @@ def read_row_keys(path: Path) -> set[int]:
 
 
 def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
-    """Returns for each test question whether its hash is among the training `keys`, [Q] bool."""
+    """Returns a [Q] bool mask of the test questions whose hashes are in the training `keys`."""
     index = index_prompts(questions)
     return np.asarray(np.isin(index.texts, keys) | np.isin(index.questions, keys))
 

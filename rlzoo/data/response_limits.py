@@ -28,7 +28,10 @@ def within_context(params: SamplingParams, tokenizer: PreTrainedTokenizerBase) -
 def shortened_limit(
     prompt: Prompt, params: SamplingParams, tokenizer: PreTrainedTokenizerBase
 ) -> int | None:
-    """Returns the context tokens left after a prompt, or None if a full-length response fits."""
+    """Returns how many response tokens fit in the context after a prompt.
+
+    Returns None if a full-length response fits, or if the context length is unknown.
+    """
     context = limits_of(tokenizer).longest
     if context is None or len(prompt.token_ids) + params.max_response_tokens <= context:
         return None

@@ -65,9 +65,9 @@ TEACHER = "teacher_logprobs"
 GENERATED = "generated"
 # The prefix of the columns that hold extra values from the algorithm's hook `extend_rollouts`.
 ATTACHED = "scores/"
-# This column exists in files of pilot responses, which are sampled to estimate a prompt's
-# difficulty. It says whether the response was reused for training, and so is also in a rollout
-# step's file.
+# Pilot responses are sampled to estimate a prompt's difficulty, and only their files have this
+# column. It says whether a response was reused for training. If so, the response is also in the
+# file of a rollout step.
 REUSED = "reused"
 # This column holds the prompt's data row as JSON. Files of earlier versions lack it.
 ROW = "row"
@@ -78,11 +78,12 @@ SOURCE = "source"
 MEDIA = "media_hash"
 # This column lists the prompt's image files as JSON. It is written only if some prompt has images.
 IMAGES = "images"
-# This column names the class that scores a generated task's answers (`Prompt.grader`), if some
-# prompt has one. Reading a file never imports that class.
+# For procedurally generated tasks, this column names the class that scores the answers
+# (`Prompt.grader`). It is written only if some prompt has a grader. Reading a file never imports
+# that class.
 GRADER = "grader"
-# The key in a file's metadata for the JSON data that a replay needs to repeat the step
-# (`Rollouts.training_record`).
+# A rollout file stores `Rollouts.training_record` as JSON under this metadata key. `replay=` needs
+# that data to repeat the training step.
 TRAINING_RECORD = b"training_record"
 # The order of the columns in a file. Columns that are not listed come last.
 ORDER = (
@@ -92,7 +93,8 @@ ORDER = (
 )
 STEP_FILE = re.compile(r"step_(\d{6,})\.parquet")
 EMBEDDED_IMAGE = re.compile(f"data:image/|{BASE64_IMAGE.pattern}")
-# Binary data or a base64 image larger than this is replaced by its size in a run's rollout files.
+# In a run's rollout files, binary data and base64 images above this many bytes are omitted. Only
+# their size is written.
 MAX_MEDIA_BYTES = 256
 # The table of example responses for human readers has at most this many rows.
 NUM_READABLE = 32
@@ -218,7 +220,7 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
 
 
 def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
-    """Returns the columns that are derived from fields, such as the decoded response text."""
+    """Computes the file's columns that are derived from `Rollouts`, such as the decoded text."""
     columns = {
         "response": pyarrow.array(decode_all(tokenizer, rollouts.responses), pyarrow.string()),
         "verdict": pyarrow.array(verdict_names(rollouts), pyarrow.string()),
@@ -286,7 +288,7 @@ def to_lists(rows: Sequence[Tensor], dtype: torch.dtype) -> pyarrow.ListArray:
 def read_rollouts(
     path: Path, rollout_step: int, tokenizer: PreTrainedTokenizerBase | None = None, model: str = ""
 ) -> Rollouts:
-    """Reads a file from `write_rollouts`, and assigns its rollouts to this run's `rollout_step`.
+    """Reads a file that `write_rollouts` wrote, and labels its rollouts with `rollout_step`.
 
     Args:
         tokenizer: the policy's tokenizer, to check that the file's tokens come from it; None skips
@@ -476,7 +478,9 @@ def check_turns(path: Path, table: pyarrow.Table) -> None:
 
 
 def rollout_files(path: str, key: str) -> list[Path]:
-    """Returns the rollout file at `path`, or the files of a run's rollouts/ in step order.
+    """Lists the rollout files at `path`, which is one file or a run's rollouts/ folder.
+
+    The files of a run are sorted by step.
 
     Args:
         key: the setting that holds the path.
@@ -497,7 +501,10 @@ def rollout_files(path: str, key: str) -> list[Path]:
 
 
 def answer_spans(mask: Tensor) -> list[tuple[int, int]]:
-    """Returns (start, stop) of each run of True: the policy's turns in a response with tools."""
+    """Returns (start, stop) of each policy turn in a response with tool calls.
+
+    The turns are the runs of True in `mask`.
+    """
     outside = torch.zeros(1, dtype=torch.int32)
     edges = torch.diff(mask.int(), prepend=outside, append=outside).nonzero()[:, 0]
     return [(int(start), int(stop)) for start, stop in edges.view(-1, 2)]

@@ -173,7 +173,9 @@ class RowReader:
         )
 
     def solution(self, row: Row, columns: Columns) -> tuple[str | None, Turns | None]:
-        """Returns a row's worked solution as text, and as messages if text cannot express it.
+        """Returns a row's worked solution as (text, chat messages).
+
+        The messages are None if plain text can express the solution.
 
         These become `Prompt.solution` and `Prompt.completion`.
         """
@@ -190,7 +192,10 @@ class RowReader:
         return text, None if messages == ({"role": "assistant", "content": text},) else messages
 
     def row_hash(self, row: Row, system: str | None, arguments: Row) -> int:
-        """Hashes whatever distinguishes rows with the same question; 0 if nothing does."""
+        """Hashes the cells that distinguish rows with the same question, such as a system prompt.
+
+        Returns 0 if there are no such cells.
+        """
         if self.needs_row or REPEAT in row:
             return text_hash(json.dumps(plain_cells(row), default=str))
         if arguments:
@@ -227,7 +232,10 @@ def text_size(value: str | bytes) -> int:
 
 
 def plain_cells(row: Row) -> Row:
-    """Copies a row, with int and float for Decimal, and without the column of `rlzoo curate`."""
+    """Copies a row, and converts its Decimals to int or float.
+
+    The copy omits the column that `rlzoo curate` adds.
+    """
     cells: Row = to_number(row)
     cells.pop(RECORDED, None)
     return cells
@@ -268,8 +276,8 @@ def read_prompt_question(
     turns = None
     text = ""
     *others, last = names
-    # A system column joined to a chat column, as in data.question_column=[system,conversations],
-    # becomes the chat's system message.
+    # If a system prompt column is listed before a chat column, as in
+    # data.question_column=[system,conversations], its text becomes the chat's system message.
     if len(others) == 1 and others[0].lower() in SYSTEMS and isinstance(get_cell(row, last), list):
         system = get_cell(row, others.pop())
     if not others:
@@ -450,7 +458,7 @@ def invalid_row_error(problem: str) -> UserError:
 
 
 def check_long_rows(long_rows: Array, are_dropped: bool) -> str:
-    """Raises a UserError for oversized rows, or returns a log message if they may be dropped."""
+    """Raises a UserError if there are oversized rows. With `are_dropped`, returns a log message."""
     if not len(long_rows):
         return ""
     if not are_dropped:

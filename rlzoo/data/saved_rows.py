@@ -24,8 +24,9 @@ log = logging.getLogger(__name__)
 
 # This added column numbers the rows, so that identical rows count as separate prompts.
 REPEAT = "rlzoo_repeat"
-# Identical rows count as separate prompts only if the data has at most this many distinct rows.
-# Data with more distinct rows has enough prompts for training and validation without the repeats.
+# Duplicate rows are kept as separate prompts only in tiny data sets, with at most this many
+# distinct rows. Larger data sets have enough prompts for training and validation without the
+# duplicates.
 MAX_REPEATED = 16
 # A column whose cells are nested deeper than this limit is stored as JSON, since Parquet readers
 # refuse deep schemas.
@@ -188,7 +189,10 @@ def is_repeated(table: pyarrow.Table) -> bool:
 
 
 def warn_of_other_rows(path: Path) -> None:
-    """Warns if a run with checkpoints is given different data, and names its earlier data file."""
+    """Warns if a resumed run gets rows that differ from the rows that it saved earlier.
+
+    The warning names the file with the saved rows.
+    """
     earlier = sorted(path.parent.glob("data-*.parquet"), key=os.path.getmtime)
     if earlier and not path.exists() and (path.parent.parent / "checkpoints").exists():
         log.warning(
