@@ -189,7 +189,7 @@ class ImagePrompt:
         return [self.processor.expansion_of(x, self.images.max_pixels) for x in self.images.files]
 
     def num_in_answers(self, chat: Sequence[Message]) -> int:
-        """Counts the image placeholder tokens in the assistant's replies.
+        """Counts image placeholder tokens in assistant messages after the chat's last image.
 
         Only replies after the chat's last image count.
 

@@ -75,7 +75,9 @@ OTHER_POSITIONS = (
 
 
 class TrainedModule(Protocol):
-    """The interface that a training module needs for comparing it with the engine.
+    """The parts of the Lightning module that the trainer-engine comparison uses.
+
+    These are members of `rlzoo.algos.PolicyAlgorithm`.
 
     These are members of `rlzoo.algos.PolicyAlgorithm`.
     """

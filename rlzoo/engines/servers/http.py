@@ -40,8 +40,8 @@ POLL_SECONDS = 0.005
 IDLE_POLL_SECONDS = 0.025
 # A request is retried this often on one replica before another replica gets it.
 NUM_RETRIES = 4
-# A server may answer /health but send no token or result. It counts as failed once this has lasted
-# for this many times `Replicas.timeout`.
+# A server that answers /health but sends no token or result counts as failed after `MAX_TIMEOUTS *
+# Replicas.timeout` seconds.
 MAX_TIMEOUTS = 6
 # The time between two polls of a server that is starting.
 START_SECONDS = 0.5
