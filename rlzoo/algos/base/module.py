@@ -395,8 +395,8 @@ class PolicyModule(lightning.LightningModule):
         if self.restored_weights is not None:
             load_full_state(self, self.restored_weights())
         if self.loop is not None:
-            # Turn the offloaded weights back into ordinary CPU tensors, so that offloading can free
-            # their GPU memory. The strategy moves them to the GPU again.
+            # Move the weights into ordinary CPU tensors, so that offloading can later free their
+            # GPU memory. The strategy moves them to the GPU again.
             self.loop.release_offload()
 
     # Hidden from type checkers: with `__getattr__` they would accept any attribute name.

@@ -124,7 +124,7 @@ def tear_down(teardown: Method, trainer: Trainer, cleanup: ExitStack) -> None:
 
 
 def unbind_logging(trainer: Trainer) -> None:
-    """Removes the `log` and `log_dict` methods that were bound to callbacks and the sampler.
+    """Unbinds the algorithm's `log` and `log_dict` methods from all callbacks and the sampler.
 
     Both are methods of the algorithm.
 
