@@ -29,9 +29,7 @@ MAX_STEPS = 256
 
 
 class Outlook(NamedTuple):
-    """Simulated step times of an on-policy run, used to predict the speedup from
-    `max_staleness`.
-    """
+    """Simulated on-policy step times, used to predict the speedup from `max_staleness`."""
 
     steps: list[StepSeconds]
     has_server: bool

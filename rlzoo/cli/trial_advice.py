@@ -180,7 +180,7 @@ def waiting_advice(cfg: DictConfig, trial: TrialResult) -> tuple[Values, str] | 
 
 
 def short_run_advice(cfg: DictConfig, longest_correct: int) -> Advice:
-    """Advises a half-hour run with small rollout steps, as a substitute for a long CPU run.
+    """Advises a half-hour run with small steps, since the full run would take long on a CPU.
 
     The advised step size divides the run's step size, so an epoch is still a whole number of steps.
     """

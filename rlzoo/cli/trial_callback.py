@@ -231,7 +231,7 @@ class Trial(Callback):
             result.signals[name] = Signal.of(rollouts, result.basis)
 
     def try_partial_rollouts(self, run: Run, algo: Any, rollouts: Rollouts, tokens: int) -> Gain:
-        """Measures the time that partial rollouts would save, by timing one step that uses them.
+        """Measures the time that partial rollouts would save, by generating one step with them.
 
         All ranks must call it.
         """

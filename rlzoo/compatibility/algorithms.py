@@ -22,8 +22,8 @@ def update_algorithm(algorithm: type) -> None:
         changes["piece_scores"] = members["policy_scores"]
     elif "piece_scores" in members:
         changes["policy_scores"] = members["piece_scores"]
-    # The old hook `units` is the old name of `select`. That hook alone chose the responses to train
-    # on, and `algo.rejected` had no effect. So `rejected` is fixed to "drop".
+    # `units` is the old name of the hook `select`. That hook alone chose the responses to train on,
+    # and `algo.rejected` had no effect. So `rejected` is fixed to "drop".
     if "units" in members:
         drop = property(lambda self: "drop", lambda self, value: None)
         changes |= {"select": members["units"], "rejected": drop}

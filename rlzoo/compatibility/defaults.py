@@ -188,8 +188,7 @@ def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, 
 
 
 def trained_on_bare_questions(template: Mapping[str, Any] | None) -> bool:
-    """Returns whether an old SFT run ignored its prompt template's system prompt, prefix and
-    suffix.
+    """Returns whether an old SFT run skipped its template's system prompt, prefix and suffix.
 
     Only older releases did so, and only they record `only_with_answer` for a supervised run.
     """

@@ -90,7 +90,7 @@ def is_run(folder: Path) -> bool:
 
 
 def has_log_of_failed_start(folder: Path) -> bool:
-    """Tells whether a folder has the lock file and log of a run that failed during start-up."""
+    """Tells whether a folder has a run's lock file and log, which even a failed start leaves."""
     return (folder / ".lock").exists() and bool(LOG_LINE.search(read_start(folder / "log.txt")))
 
 

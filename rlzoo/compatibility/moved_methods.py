@@ -31,8 +31,8 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
-    # This method only forwards to the built-in loss, so it gets the same flags. The flags may be
-    # untrue only for a subclass's override, which can add terms to the loss.
+    # This method only forwards to the built-in loss, so it declares the same properties. Only a
+    # subclass's override may add terms to the loss.
     vars(method)["zero_without_advantage"] = True
     vars(method)["token_level"] = True
     return method

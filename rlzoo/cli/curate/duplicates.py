@@ -238,7 +238,7 @@ def exact_duplicates(rows: Dataset) -> list[str | None]:
 def near_duplicates(
     rows: Dataset, *, likeness: ShareAbove0 = 0.5, together: AtLeast1 = 3
 ) -> list[str | None]:
-    """Removes near duplicates: later questions with similar text, equal numbers and answer.
+    """Removes questions that match an earlier one in numbers and answer, and nearly in text.
 
     Sentences and phrases that many questions share, such as an instruction, are ignored. Similarity
     is transitive: the first question of each connected group is kept. The MinHash sketches and the
@@ -666,10 +666,9 @@ def confirm_matches(
         replace(p, question=split_question(p.question, None).without(all_shared)) for p in prompts
     ]
     index = EvaluationIndex(own, background["question"], phrases)
-    # Each training question is compared twice: first as a whole, then without the training set's
-    # boilerplate sentences. The first comparison is needed because an evaluation question keeps its
-    # boilerplate if it contains nothing else. In both comparisons, the evaluation set's boilerplate
-    # is removed.
+    # Each training question is compared twice: first without the evaluation set's boilerplate
+    # sentences, then also without the training set's. The first comparison is needed because an
+    # evaluation question keeps its boilerplate if it contains nothing else.
     results = [find_matches(index, rows.select(matched), x) for x in (shared, all_shared)]
     confirmed: list[Match | None] = [None] * len(matches)
     for i, *pair in zip(matched, *results, strict=True):

@@ -53,9 +53,9 @@ class SharedParts(NamedTuple):
     """The hashes of sentences or phrases that questions share."""
 
     hashes: set[int]
-    # The subset of `hashes` that may not be boilerplate: all questions that contain such a text
-    # have the same answer. The text may be an instruction, or a single question that was copied
-    # many times. The text alone does not tell which.
+    # The subset of `hashes` that is doubtful as boilerplate, because all questions that contain the
+    # text have the same answer. The text may be an instruction, or a single question that was
+    # copied many times. The text alone does not tell which.
     ambiguous: set[int]
 
 
