@@ -163,7 +163,7 @@ class Run(NamedTuple):
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
 
     def comparable_values(self, name: str) -> list[float]:
-        """Returns the values of a metric that are comparable to its latest value.
+        """Returns a metric's values, skipping early ones that had a different meaning.
 
         Early values may be left out.
 
@@ -188,6 +188,8 @@ class Run(NamedTuple):
 
     def result(self, labels: Labels) -> Result:
         """Collects the cost and the score of each validation, for comparing runs.
+
+        It uses the same validations as `history`.
 
         It uses the same validations as `history`.
         """

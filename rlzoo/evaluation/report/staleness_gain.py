@@ -74,7 +74,7 @@ class Prediction(NamedTuple):
 
 
 def is_part_of_step(phase: str) -> bool:
-    """Returns whether a timed phase counts as part of a rollout step's duration.
+    """Returns whether a timed phase counts toward the step time in `time/idle_share`.
 
     That duration is the denominator of `time/idle_share`.
 

@@ -106,7 +106,7 @@ def all_pairs(comparison: Comparison) -> dict[str, Any]:
 
 
 def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, Any]]:
-    """Converts each benchmark's mean to a dictionary for JSON.
+    """Converts each benchmark's mean to JSON with `value`, `low`, `high` and one more key.
 
     The dictionary has `value`, `low`, `high` and one more key.
 
