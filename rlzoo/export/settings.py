@@ -29,8 +29,8 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
     except (KeyError, TypeError, UserError):
         # Checkpoints of format 1 have no record of their settings.
         config = None
-    # `folder` is treated as untrusted, since its files came with the run: rlzoo refuses to import
-    # modules from it. So it must not be the working directory, which holds the user's own modules.
+    # Modules in `folder` came with the run, so rlzoo refuses to import them. Therefore `folder`
+    # must not be the working directory, which holds the user's own modules.
     folder = checkpoint if checkpoint.parent.resolve() == Path.cwd() else checkpoint.parent
     return StoredRun(stored_settings(config, checkpoint), folder, untrusted)
 

@@ -61,7 +61,7 @@ class Dependents(TorchFunctionMode):
 
 
 class Influenced(Dependents):
-    """A context that records every float tensor whose values depend on a source tensor.
+    """A context that records the float tensors whose values depend on a source tensor.
 
     Unlike `Dependents`, it follows values through `detach` and `no_grad`.
     """

@@ -186,6 +186,9 @@ def pack(
 def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
     """Splits items into as few microbatches as possible, with nearly equal token counts.
 
+    Each part (microbatch) holds at most `budget` tokens, or as many as the largest item if that is
+    more.
+
     A microbatch holds at most `budget` tokens, or as many as the largest item if that is more.
 
     From the 64th part on, the search takes larger steps and may return a few parts more.

@@ -67,7 +67,7 @@ def read_metric(row: Mapping[str, Any]) -> Metric:
 
 
 def read_panels(panels: Mapping[str, Any], metrics: Sequence[Metric]) -> list[Panel]:
-    """Builds the charts of metrics.yaml, and adds each metric's curves to their charts."""
+    """Builds the charts of metrics.yaml, and adds each metric's curves to them."""
     curves = [item for metric in metrics for item in metric.curves.items()]
     columns: dict[str, dict[str, str]] = {title: {} for title in panels}
     for name, curve in sorted(curves, key=lambda item: item[1].position):

@@ -80,7 +80,7 @@ def restore_epochs(
 
 
 def correct_progress(trainer: Trainer) -> None:
-    """Fixes Lightning's restart state after a resume at the end of an epoch.
+    """Stops Lightning from treating a resume between epochs as a mid-epoch resume.
 
     Lightning may mistake such a resume for one in the middle of an epoch.
 

@@ -171,7 +171,7 @@ class ErrorExit:
                 raise
 
     def finish_trained_step(self, trainer: Trainer, error: BaseException) -> None:
-        """Finishes a rollout step if an error came right after its last update.
+        """Finishes a rollout step for saving, if an error came right after its last update.
 
         The step can then be saved.
 

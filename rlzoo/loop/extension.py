@@ -118,7 +118,9 @@ def check_result(returned: object, rollout_step: int, hook: str) -> None:
 
 
 def complete_attached(rollouts: Rollouts) -> None:
-    """Converts the extra scores that `extend_rollouts` attached to float32 tensors.
+    """Converts extra scores, which `extend_rollouts` has attached, into float32 tensors.
+
+    A score has one value per response or one per token.
 
     A score has one value per response or one per token.
 
