@@ -445,8 +445,6 @@ def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
 
     `CpuDecoder` is tested in the model's current dtype.
 
-    That decoder must be faster, and must give correct results in the model's current dtype.
-
     It is incorrect for model families that compute with the cached keys outside of attention.
     """
     is_faster = model.device.type == "cpu" and is_wide(model) and has_avx2()
