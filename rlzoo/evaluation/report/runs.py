@@ -165,8 +165,6 @@ class Run(NamedTuple):
     def comparable_values(self, name: str) -> list[float]:
         """Returns a metric's values, skipping early ones that had a different meaning.
 
-        Early values may be left out.
-
         Those are the values before a resume that changed the column's meaning.
         """
         values = self.metrics.get(name, [])[first_comparable_row(self.metrics, name) :]
@@ -188,8 +186,6 @@ class Run(NamedTuple):
 
     def result(self, labels: Labels) -> Result:
         """Collects the cost and the score of each validation, for comparing runs.
-
-        It uses the same validations as `history`.
 
         It uses the same validations as `history`.
         """

@@ -76,8 +76,6 @@ class Prediction(NamedTuple):
 def is_part_of_step(phase: str) -> bool:
     """Returns whether a timed phase counts toward the step time in `time/idle_share`.
 
-    That duration is the denominator of `time/idle_share`.
-
     The phase "other" does not, since it is mostly the start of the run.
     """
     return phase not in ("checkpointing", "other") and not phase.endswith("/val")

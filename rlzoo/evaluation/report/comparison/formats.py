@@ -108,8 +108,6 @@ def all_pairs(comparison: Comparison) -> dict[str, Any]:
 def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, Any]]:
     """Converts each benchmark's mean to JSON with `value`, `low`, `high` and one more key.
 
-    The dictionary has `value`, `low`, `high` and one more key.
-
     That key is `last_key`, which is `stderr` or `p_value`.
     """
     suites = {}
