@@ -52,9 +52,7 @@ from rlzoo.engines.base import (
     stop_strings_of,
 )
 from rlzoo.engines.servers.command import LOOPBACK, ServerSettings, rlzoo_serve_command
-
-# Re-exported, so that old imports from this module keep working.
-from rlzoo.engines.servers.command import serve_command as serve_command
+from rlzoo.engines.servers.command import serve_command as serve_command  # Keeps old imports valid.
 from rlzoo.engines.servers.confirmation import LOST_WEIGHTS, Confirmations
 from rlzoo.engines.servers.http import (
     RESUME,
