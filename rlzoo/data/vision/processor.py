@@ -191,8 +191,6 @@ class ImagePrompt:
     def num_in_answers(self, chat: Sequence[Message]) -> int:
         """Counts image placeholder tokens in assistant messages after the chat's last image.
 
-        Only replies after the chat's last image count.
-
         These are ordinary tokens, like placeholders that the policy samples.
         """
         first = next((i for i, x in enumerate(chat) if x["role"] == "user"), len(chat))

@@ -78,8 +78,6 @@ class TrainedModule(Protocol):
     """The parts of the Lightning module that the trainer-engine comparison uses.
 
     These are members of `rlzoo.algos.PolicyAlgorithm`.
-
-    These are members of `rlzoo.algos.PolicyAlgorithm`.
     """
 
     policy: PreTrainedModel

@@ -198,11 +198,8 @@ class SharedTokenBytes:
 class RemoteFollowUps:
     """Lets the engine's process fetch new requests from the trainer's process.
 
-    It is used for the next turns of conversations, for example.
-
-    The next turn of a conversation is such a request.
-
-    It is a proxy for the trainer's `FollowUps`.
+    The next turn of a conversation is such a request. This class is a proxy for the trainer's
+    `FollowUps`.
     """
 
     is_open = True
