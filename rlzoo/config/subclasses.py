@@ -140,9 +140,7 @@ def class_with_defaults(node: Any) -> type | None:
 
 
 def has_constructor(algorithm: type) -> bool:
-    """Returns whether the `__init__` of an algorithm comes from a class that conf/ does not
-    list.
-    """
+    """Returns whether an algorithm's `__init__` is defined by a class not listed in conf/."""
     owner = next(base for base in algorithm.__mro__ if "__init__" in vars(base))
     return not is_listed(class_path(owner))
 

@@ -212,7 +212,7 @@ def parse_text(text: str, description: str) -> Any:
         raise InvalidRow(f"is a {description} written as text that is not JSON ({error})") from None
 
 
-# Answer formats
+# Functions that extract reference answers from cells and detect their format
 
 
 def plain(value: Any) -> str:
@@ -385,7 +385,7 @@ def final_answer(text: str) -> str:
 def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
     """Prepares the cells of an answer column for detecting their answer format.
 
-    These are the cells without their `<think>` reasoning. Cells with an `<answer>` element are left
+    The `<think>` reasoning is removed from each cell. Cells with an `<answer>` element are left
     out, since they fit any format.
     """
     evidence = []
@@ -408,9 +408,8 @@ def has_work(value: Any, parser_version: int) -> bool:
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
     """Detects the answer format of a column. With `accepts_any`, it may fall back to `any`.
 
-    With `accepts_any`, the result is `any` if `detect_answer_format` fails, if no value can be
-    parsed in the detected format, or if the values are lists that a reward function may interpret
-    in its own way.
+    The fallback applies if `detect_answer_format` fails, if no value can be parsed in the detected
+    format, or if the values are lists that a reward function may interpret in its own way.
     """
     try:
         answer_format = detect_answer_format(values, column)
@@ -483,7 +482,7 @@ def bare_answer(value: Any) -> str:
     return str(value)
 
 
-# Chats
+# Functions that parse chats and their messages
 
 
 def read_message(turn: Any) -> dict[str, Any]:

@@ -112,8 +112,8 @@ def tokenize(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[
 def tokenize_plain(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> list[list[int]]:
     """Tokenizes texts without a chat template. Adds a missing BOS if the tokenizer uses BOS.
 
-    The token is prepended as an id. As text, it would change how some tokenizers split the first
-    word (Mistral 0.3).
+    The BOS token is prepended as an id. As text, it would change how some tokenizers split the
+    first word (Mistral 0.3).
     """
     bos = [token for token in tokenizer("a").input_ids[:1] if token == tokenizer.bos_token_id]
     return [ids if ids[:1] == bos else bos + ids for ids in tokenize(texts, tokenizer)]

@@ -105,9 +105,7 @@ class Columns(NamedTuple):
         return has_text and (not options or any(map(is_filled, options)))
 
     def is_part(self, name: str) -> bool:
-        """Returns whether column `name` is an optional addition to the question, such as a
-        passage.
-        """
+        """Returns whether column `name` is optional question text, such as a passage."""
         return len(self.question) > 1 and name.lower() in PARTS
 
     def description(self) -> str:

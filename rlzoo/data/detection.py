@@ -262,7 +262,7 @@ def later_questions(
 ) -> list[Row]:
     """Samples later rows of a table, to find columns that are empty in its first rows.
 
-    These are the `later_rows` whose question is in the same column as in the sampled rows.
+    Returns those `later_rows` whose question is in the same column as in the sampled rows.
     """
 
     def find() -> dict[str, Any]:

@@ -251,7 +251,7 @@ def choose_split(splits: Sequence[str], name: str | None, purpose: str, setting:
     raise UserError(f"{setting} has no split {wanted!r}. Splits: {', '.join(splits)}. Set {key}.")
 
 
-# Cache
+# Functions that cache files and the results of table scans
 
 
 def cache_folder() -> Path:

@@ -222,7 +222,7 @@ def text_batch(block: bytes) -> pyarrow.RecordBatch:
     return pyarrow.record_batch([text_column([x if x.strip() else None for x in lines])], [PROMPT])
 
 
-# JSON
+# Functions that read JSON files
 
 JSON_SCHEMA = pyarrow.schema({JSON: pyarrow.string()})
 # Matches the opening bracket of JSON, which may follow comment lines or a Markdown code fence.
@@ -365,7 +365,7 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
     return [{name: cells[x] for name, cells in zip(table, columns, strict=True)} for x in labels]
 
 
-# CSV
+# Functions that read CSV files
 
 # Matches a thousands separator: a dot or a space, including no-break and thin spaces.
 _THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"

@@ -48,7 +48,7 @@ MAX_PATH_CHARS = 4096
 NUM_ELEMENTS = 4
 
 
-# Cells
+# Functions that recognize images in a cell
 
 
 def image_cells(cell: Any) -> list[Any]:
@@ -156,7 +156,7 @@ def prompt_text(row: Row, names: Iterable[str]) -> str:
     return "\n".join(texts([part for part in parts if not is_answer(part)]))
 
 
-# Columns
+# Functions that choose and check a table's image columns
 
 
 def usual_image_column(rows: Sequence[Row]) -> str | None:
@@ -179,8 +179,9 @@ def usual_image_column(rows: Sequence[Row]) -> str | None:
 def image_columns(
     names: Iterable[str], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[str, ...]:
-    """Returns the columns in which most values are images, out of `names` and their nested
-    fields.
+    """Finds the columns whose values are mostly images.
+
+    It checks the columns `names` and their nested fields.
     """
 
     def holds_images(name: str) -> bool:
@@ -272,13 +273,14 @@ def warn_of_unused_images(layout: Layout, rows: Sequence[Row], table: str) -> No
         )
 
 
-# Later rows
+# Functions that search for images beyond a table's first rows
 
 
 def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
     """Searches the whole table for the first rows that have an image, separately for each column.
 
-    These are the first row whose prompt has a placeholder for the column, and the first without.
+    For each column, it returns the first such row whose prompt has a placeholder for the column,
+    and the first without.
 
     A mixture of data sets may have images only after thousands of other rows.
     """

@@ -47,9 +47,7 @@ IMAGE_KEYS = (*CELL_KEYS, "type", "media_type", "mime_type")
 def warn_of_unused_parts(
     rows: Sequence[Row], columns: Columns, settings: Columns, table: str
 ) -> None:
-    """Warns if the prompts leave out a column whose name suggests prompt text, such as
-    `context`.
-    """
+    """Warns if the prompts leave out a column that is named like prompt text, e.g. `context`."""
     used = {column for _, column in columns.names()}
     systems = SYSTEMS if settings.system == AUTO else ()
     for_template = {TOOLS: settings.tools, TEMPLATE_ARGUMENTS: settings.template_arguments}
@@ -140,7 +138,7 @@ def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
         )
 
 
-# Damaged text
+# Functions that warn of garbled text
 
 # Only this many characters at each end of a text are searched for garbled text, such as broken
 # LaTeX.

@@ -140,7 +140,7 @@ def find_prompts(prompts: LazyPrompts, ids: Sequence[str]) -> dict[str, Prompt]:
     return repeats | {text: by_id[text] for text in ids if text in by_id}
 
 
-# Hashes
+# Functions that hash prompts and their ids
 
 
 def index_prompts(prompts: Sequence[Prompt]) -> PromptIndex:
@@ -202,7 +202,7 @@ def uniform(hashes: Array, seed: int) -> Array:
     return ((mixed ^ (mixed >> np.uint64(31))) >> np.uint64(11)).astype(np.float64) / 2**53
 
 
-# Comparisons
+# Functions that compare prompts between splits, between ranks, and with a checkpoint
 
 
 def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn") -> LazyPrompts:

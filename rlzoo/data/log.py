@@ -7,7 +7,9 @@ from contextlib import contextmanager
 
 @contextmanager
 def without_data_log() -> Iterator[None]:
-    """Temporarily silences the data loader's warnings and info messages.
+    """Temporarily silences the warnings and info messages about loading data.
+
+    Use it when the data module will read the same data again, and log them then.
 
     Use it when the data module will read the same data again, and log them then.
     """

@@ -87,16 +87,14 @@ class SourceOrder(PromptOrder):
     """The prompt order within one data set of a mixture, which is reshuffled on its own."""
 
     name: str
-    # the positions of this data set's prompts among all training prompts
+    # this data set's indices among all training prompts
     indices: Array
 
     def permutation(self, *key: int | str) -> Array:
         return self.select(self.indices[shuffled(len(self.indices), self.seed, *key, self.name)])
 
     def read(self, count: int, sampler: Sampler) -> list[tuple[int, Prompt]]:
-        """Returns the next `count` (index, prompt) pairs, and repeats a small data set if
-        needed.
-        """
+        """Returns the next `count` (index, prompt) pairs. A small data set is repeated."""
         size = len(self.select(self.indices))
         chosen = list[tuple[int, Prompt]]()
         while len(chosen) < count:

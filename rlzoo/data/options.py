@@ -216,7 +216,7 @@ def correct_letter(row: Row, names: Sequence[str], answer: str, answer_format: s
     return options.letters[options.position(text, answer_format)]
 
 
-# Detection
+# Functions that detect the option columns and how answers refer to options
 
 
 def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:

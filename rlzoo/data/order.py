@@ -121,10 +121,11 @@ class PromptOrder:
         rollout_step: int,
         sampler: Sampler | None = None,
     ) -> list[Prompt]:
-        """Returns `len(sources)` additional prompts whose ids are not in `used`.
+        """Returns up to `len(sources)` additional prompts whose ids are not in `used`.
 
-        In a mixture, each prompt comes from the data set that its entry names. There are fewer if
-        the data runs out. If a sampler is given, it chooses among the candidates.
+        In a mixture, each prompt comes from the data set that its entry in `sources` names. There
+        are fewer prompts if the data runs out. If a sampler is given, it chooses among the
+        candidates.
         """
         count = len(sources)
         order = self.permutation("others", rollout_step)

@@ -314,7 +314,7 @@ class FilePrompts:
         order = uniform(rows.prompts.ids[indices], derive_seed(self.seed, "choice"))
         return indices[np.sort(np.argsort(order, kind="stable")[:limit])]
 
-    # Tables
+    # Methods that open the table of a split
 
     def image_folders(self, table: Table) -> tuple[str, ...]:
         """Returns the folders against which a table's relative image paths are resolved."""

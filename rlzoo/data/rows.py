@@ -177,7 +177,7 @@ class RowReader:
 
         The messages are None if plain text can express the solution.
 
-        These become `Prompt.solution` and `Prompt.completion`.
+        The two values become `Prompt.solution` and `Prompt.completion`.
         """
         name = columns.solution
         if name is None or not has_messages(get_cell(row, name)):
@@ -387,7 +387,7 @@ def read_tolerance(value: Any) -> str:
     raise InvalidRow(f"is {value!r}, not a number of at least 0")
 
 
-# Scan
+# Code that scans a table to validate and hash all its rows
 
 
 class TableScan(NamedTuple):
@@ -458,7 +458,10 @@ def invalid_row_error(problem: str) -> UserError:
 
 
 def check_long_rows(long_rows: Array, are_dropped: bool) -> str:
-    """Raises a UserError if there are oversized rows. With `are_dropped`, returns a log message."""
+    """Raises a UserError for oversized rows, unless `are_dropped` allows dropping them.
+
+    Returns a log message about the dropped rows, or "" if there are none.
+    """
     if not len(long_rows):
         return ""
     if not are_dropped:
