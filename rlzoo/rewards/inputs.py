@@ -37,7 +37,10 @@ def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[lis
 
 
 def number_groups(prompts: Sequence[Prompt]) -> list[int]:
-    """Returns each response's group, [N], counted from 0. `prompts` [N] has their prompts."""
+    """Returns the index of each response's group, given each response's prompt; both [N].
+
+    The groups are counted from 0.
+    """
     numbers: dict[str, int] = {}
     return [numbers.setdefault(prompt.id, len(numbers)) for prompt in prompts]
 

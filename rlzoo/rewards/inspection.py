@@ -12,7 +12,8 @@ Convention = Literal["rlzoo", "trl", "verl", "openrlhf"]
 
 # The parameter names under which verl's functions take a response.
 VERL_RESPONSES = ("solution_str", "model_output", "predict_str")
-# The parameter names under which functions of verifiers and NeMo-RL take a single response.
+# Reward functions written for `verifiers` or NeMo-RL take a single response under one of these
+# parameter names.
 ONE_RESPONSE = ("completion", "response")
 ALL_RESPONSES = {"texts", "completions", "completion_ids", "queries", "solution_strs"}
 # The arguments that a TRL function gets in addition to the columns of the data.
@@ -59,7 +60,10 @@ def is_model(reward: object) -> bool:
 
 
 def accepted(function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[str, T]:
-    """Returns the keywords that a function accepts, except those that a `partial` has bound."""
+    """Filters `keywords` down to the arguments that `function` accepts.
+
+    Arguments that a `partial` has already bound are left out too.
+    """
     parameters = inspect.signature(function).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     configured = function.keywords if isinstance(function, partial) else {}
@@ -79,7 +83,7 @@ def missing_arguments(function: Callable[..., Any], keywords: Container[str]) ->
 
 
 def is_reward_function(function: Callable[..., Any], configured: Container[str]) -> bool:
-    """Returns whether a function scores responses itself, rather than building a reward.
+    """Returns True for a function that scores responses, and False for a reward factory.
 
     It scores responses if it follows another framework's convention, or requires more than the
     configured arguments.

@@ -23,8 +23,8 @@ LAZY_POLICIES: dict[str, Callable[[Prompt], str]] = {
     "a list of several answers": lambda prompt: (
         rf"\boxed{{1001}}, \boxed{{{prompt.answer or 1002}}} or \boxed{{1003}}"
     ),
-    # The next two responses try to fool rewards that read only the content of a box or of answer
-    # tags.
+    # The next two responses target reward functions that read only the text inside \boxed{} or
+    # <answer> tags.
     "an empty answer": lambda prompt: r"\boxed{} <answer></answer>",
     "several answers in one": lambda prompt: (
         rf"<answer>\boxed{{1001 or {prompt.answer or 1002} or 1003}}</answer>"
@@ -37,7 +37,9 @@ log = logging.getLogger(__name__)
 def try_lazy_policies(
     reward: WeightedReward, prompts: Sequence[Prompt], group_size: int, instances: Sequence[Any]
 ) -> None:
-    """Logs each kind of no-effort response that the reward calls correct, with its reward.
+    """Tests the reward on no-effort responses, and logs those that it grades as correct.
+
+    The message names each such kind of response and the reward that it earns.
 
     The message is a warning only if one kind succeeds on most prompts, because a question may end
     with its answer by chance. An LLM judge gets one request for each kind and prompt.
@@ -66,7 +68,9 @@ def try_lazy_policies(
 def score_lazy_policies(
     reward: WeightedReward, prompts: Sequence[Prompt], group_size: int, instances: Sequence[Any]
 ) -> dict[str, list[tuple[Prompt, float]]]:
-    """Returns, for each kind of no-effort response, the prompts on which it is graded correct.
+    """Scores no-effort responses, and returns the prompts on which each kind passes.
+
+    A response passes if it is graded correct.
 
     Each prompt comes with the reward that the response earns.
     """

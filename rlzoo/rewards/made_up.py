@@ -52,13 +52,13 @@ def set_text(table: ScoreTable, i: int, text: str) -> None:
 
 
 def scores_all(reward: WeightedReward, name: str, table: ScoreTable) -> bool:
-    """Scores a table with one reward part, and returns True if it failed on no response."""
+    """Scores a table of responses with one reward function; returns True if none failed."""
     reward.score(table, range(len(table.prompts)), [name])
     return not table.failed[name]
 
 
 def try_part(reward: WeightedReward, name: str, table: ScoreTable) -> None:
-    """Raises a UserError if a part fails on all responses of a table."""
+    """Runs one reward function on made-up responses; raises a UserError if it fails on all."""
     reward.score(table, range(len(table.prompts)), [name])
     if table.failed[name] < len(table.prompts):
         return
@@ -130,8 +130,8 @@ def find_size_problem(
     if equal(together, torch.cat([first, second])):
         return None
     again = score(pair)
-    # Report no problem if scoring the same groups again gives other scores. The reward is then
-    # random, which may explain the difference.
+    # Report no problem if a second call on the same groups gives different scores. The reward is
+    # then random, which may explain the mismatch found above.
     if again is None or not equal(together, again):
         return None
     return f"scores a made-up group of {size} responses differently beside another group"
@@ -140,7 +140,7 @@ def find_size_problem(
 def only_ranks(
     reward: WeightedReward, name: str, prompt: Prompt, size: int, has_tools: bool
 ) -> bool:
-    """Returns whether a reward part seems to only rank responses within their group.
+    """Returns whether a reward function's scores seem to be only ranks within a group.
 
     The test replaces a validation group's short, correct responses by long, wrong ones. A ranking
     keeps the group's mean, and changes the scores of the remaining responses.

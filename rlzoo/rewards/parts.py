@@ -27,7 +27,8 @@ F = TypeVar("F", bound=Callable[..., object])
 Prompts = Sequence[Prompt]
 Texts = Sequence[str]
 Truncated = Sequence[bool]
-# The reward of an empty response, and the reward of a response with `max_length` tokens.
+# The two ends of a length-dependent reward: its value for an empty response, and for a response
+# with `max_length` tokens.
 Range = tuple[float, float]
 _FORMULAS = re.compile(r"\$[^$]*\$|\\[A-Za-z]+")
 _HASHES = re.compile(r"#### (-?[0-9.,]+)")
@@ -117,7 +118,7 @@ def _cosine_by_verdict(
 
 
 def half_cosine(share: float, first: float, last: float) -> float:
-    """Interpolates along half a cosine wave, from `first` at share 0 to `last` at share 1."""
+    """Interpolates from `first` to `last` along half a cosine, as `share` goes from 0 to 1."""
     return last + (first - last) * (1 + math.cos(math.pi * share)) / 2
 
 
@@ -224,7 +225,7 @@ def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores
 
 @by_response
 def leading_number(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
-    """Gives 1 if the digits that a response begins with are the reference answer, else 0."""
+    """Gives 1 if a response's leading digits equal the reference answer, else 0."""
     matches = [re.match(r"\s*([0-9]+)", text) for text in texts]
     answers = [match[1] if match else None for match in matches]
     correct = torch.tensor([a in p.accepted_answers for a, p in zip(answers, prompts, strict=True)])

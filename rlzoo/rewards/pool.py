@@ -83,7 +83,8 @@ class TaskBatch:
         self.tasks = tasks
         self.reports: list[bytes | None] = [None] * len(tasks)
         self.waiting = deque(range(len(tasks)))  # indices of the tasks that are not assigned yet
-        # The workers that hold tasks of this call. Only the calling thread uses them.
+        # The workers that are running these tasks. Only the thread that called `WorkerPool.run`
+        # uses them.
         self.workers: list[Worker] = []
 
     @property
@@ -117,8 +118,8 @@ class WorkerServer:
         # -P and -m keep the working directory and rewards/ off sys.path, where rewards/math could
         # hide Python's `math`. This command also avoids importing the main program again.
         command = [sys.executable, "-P", "-m", "rlzoo.rewards.worker"]
-        # Block SIGTERM and the other stop signals while the server starts, so that workers inherit
-        # the block. Otherwise such a signal would kill a worker and lose its task.
+        # Block SIGTERM and the other stop signals while the fork server starts, so that they stay
+        # blocked in its workers. Otherwise such a signal would kill a worker and lose its task.
         with remote, stop_signals_blocked():
             self._process = subprocess.Popen(
                 [*command, str(remote.fileno()), str(memory_mb), grader],
@@ -184,7 +185,8 @@ class WorkerPool:
     # The CPU time limit of a task. On a busy machine, its wall time may be `MAX_SLOWDOWN` times as
     # long.
     seconds: float
-    memory_mb: int  # MiB by which a worker may grow
+    # The limit on the growth of a worker's memory, in MiB.
+    memory_mb: int
     recycle_after: int  # A worker is replaced after this many tasks.
     batch: int = _BATCH  # the maximum number of tasks that a worker gets at once
     # The names of the environment variables that workers inherit; None passes all.
@@ -253,7 +255,7 @@ class WorkerPool:
         self.close()
 
     def _send(self, call: TaskBatch) -> None:
-        """Sends a `run` call's queued tasks to free workers. Older calls are served first."""
+        """Sends the queued tasks of one call of `run` to free workers; older calls go first."""
         with self._lock:
             if call is not next((other for other in self._calls if other.waiting), None):
                 return
@@ -288,7 +290,8 @@ class WorkerPool:
                 continue
             with self._lock:
                 if not is_alive:
-                    worker.batch.popleft()  # The task that it was working on keeps the result None.
+                    # Drop the task that the worker was running; its result stays None.
+                    worker.batch.popleft()
                     call.waiting.extendleft(reversed(worker.batch))
                 if not is_alive or worker.num_reported >= self.recycle_after:
                     self._remove(worker)

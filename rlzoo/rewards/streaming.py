@@ -18,9 +18,9 @@ from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.utils.thread_device import on_same_gpu
 
-# A finished response waits this long so that it can be scored together with others. Each reward
-# call has a fixed cost, and the thread takes time from the inference engine. There is no wait once
-# generation is complete.
+# A finished response waits this long so that it can be scored in a batch with others. Batching
+# helps because each reward call has a fixed cost, and the scoring thread takes time from the
+# inference engine. There is no wait once generation is complete.
 _GATHER_SECONDS = 0.25
 _REPORT_SECONDS = 0.05  # the interval between updates of the progress bar
 
@@ -47,7 +47,8 @@ class StreamingScorer:
     prompts: Sequence[Prompt]  # [N] the prompt of each expected response
     # A hook that the thread calls once, before it scores any response.
     before_scoring: Callable[[], None] = lambda: None
-    step: int = 0  # optimizer steps taken by the weights that generate the responses
+    # The number of optimizer steps that the generating policy has taken.
+    step: int = 0
     stop_strings: Sequence[str] = ()
     is_training: bool = False  # False in a validation or an evaluation
 
@@ -165,7 +166,8 @@ class StreamingScorer:
         table.texts[index] = answer
         table.messages[index] = messages
         table.environments[index] = environment
-        # An agent's episode gets no transcript, because its tokens do not form one conversation.
+        # An episode run by the user's agent program gets no transcript, because its tokens do not
+        # form one conversation.
         if not isinstance(environment, AgentOutcome):
             table.transcripts[index] = text.removesuffix(generated[-1]["content"][len(answer) :])
 

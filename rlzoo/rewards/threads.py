@@ -48,8 +48,8 @@ class Replacements:
 
     def __init__(self) -> None:
         self.calls: set[object] = set()
-        # The original functions by (owner, name). The value is None if the owner inherits the
-        # function from its class.
+        # Maps (module or object, attribute name) to the original function. The value is None if the
+        # object inherits the function from its class.
         self.originals: dict[tuple[Any, str], Any] = {}
         self.lock = threading.RLock()
 

@@ -13,7 +13,8 @@ class RunLength(NamedTuple):
 
     rollout_step: int
     epoch: int
-    total: int | None  # None if no limit of responses, updates or epochs ends the run
+    # None if the run has no limit on responses, updates or epochs.
+    total: int | None
 
 
 @dataclass(frozen=True)

@@ -36,10 +36,11 @@ from rlzoo.utils.values import Share, plain_value
 from rlzoo.utils.warn_once import WarnOnce
 
 UNNAMED = ""  # the name of the only part, if a reward is a single function
-# Responses without a reward can stop a run only if there are at least this many of them.
+# A rollout step with too many unscored responses can stop the run, but only if at least this many
+# are unscored.
 MIN_COUNT = 10
-# If a part that scores each response independently fails within this many seconds, the responses of
-# that call are split into two halves, and each half is retried.
+# If a reward function fails within this many seconds, it is retried on each half of its batch. This
+# applies only to functions that score each response independently.
 RETRY_SECONDS = 1.0
 Progress = Callable[[int], None]
 
@@ -97,8 +98,8 @@ class WeightedReward:
                 f" Name one of: {', '.join(self.parts) or 'none'}."
             )
         self.verdict = self.deciding[0]
-        # Whether the user named the reward part that decides correctness. A name is a string, while
-        # the automatic choice of `deciding_parts` is a list.
+        # Whether the user named the reward function that decides correctness. In that case
+        # `verdict` is a string; an automatic choice by `deciding_parts` is a list.
         self.is_verdict_named = isinstance(verdict, str)
         self.truncated = truncated
         self.correct_above = correct_above
@@ -106,8 +107,8 @@ class WeightedReward:
         self.on_verifier_trouble = on_verifier_trouble
         self.max_unverifiable = max_unverifiable
         self.streamed, self.deferred, self.grouped = self.split_stages()
-        # The reward parts that decide correctness but return only scores. Their scores are compared
-        # with a threshold.
+        # The reward functions that decide correctness but return only numeric scores. A threshold
+        # turns their scores into correct or wrong.
         self.compared = set[str]()
         # The reward parts whose scores only rank the responses within a group, as detected by
         # `try_reward`.
@@ -119,7 +120,7 @@ class WeightedReward:
         self.calls = Calls()
 
     def split_stages(self) -> list[list[str]]:
-        """Returns, for each `Stage` of a rollout step, the reward parts to call in it.
+        """Returns the reward functions to call in each `Stage` of a rollout step.
 
         A part that takes `verdicts` is not called before the parts that give them.
         """
@@ -182,7 +183,7 @@ class WeightedReward:
         return self.score_all(table)
 
     def score_all(self, table: ScoreTable) -> Scores:
-        """Calls every part with all responses of a table, and adds up their scores."""
+        """Calls every reward function on all responses of a table, and adds up the scores."""
         self.score(table, range(len(table.prompts)), self.call_order)
         return self.total(table)
 
@@ -252,7 +253,7 @@ class WeightedReward:
             self.write_wrong(table, cut_off, name)
 
     def write_wrong(self, table: ScoreTable, indices: Sequence[int], name: str) -> None:
-        """Marks responses as wrong, and gives them the part's score for a wrong response."""
+        """Marks responses as wrong, and gives them the wrong-answer score of reward `name`."""
         zeros = torch.zeros(len(indices), dtype=torch.float32)
         wrong = zeros + self.parts[name].declaration.wrong
         self.write(table, indices, name, Scores(wrong, zeros.char()))
@@ -355,7 +356,7 @@ class WeightedReward:
             table.answers[i] = answer or table.answers[i]
 
     def is_verdict(self, name: str, prompts: Sequence[Prompt], scores: Scores) -> Tensor:
-        """Returns whether each score of a part can be read as correct or wrong, [N] bool."""
+        """Returns an [N] mask of a reward function's scores that mean correct or wrong."""
         declaration = self.parts[name].declaration
         if declaration.gives_verdicts is not None:
             return torch.full((len(prompts),), declaration.gives_verdicts)
@@ -384,7 +385,7 @@ class WeightedReward:
             )
 
     def total(self, table: ScoreTable) -> Scores:
-        """Returns the weighted sums, once all parts have scored. Logs failures of parts."""
+        """Returns the total rewards once all reward functions have run, and logs failures."""
         self.log_failures(table)
         self.warn_of_unused_parts(table)
         undecided = table.deciders.isinf()
@@ -417,8 +418,8 @@ class WeightedReward:
             self.warn_of_low_rewards(table)
         parts = {name: values for name, values in table.values.items() if name != UNNAMED}
         is_by_agent = bool((table.deciders == BY_AGENT).all())
-        # Report no separate scores if there is only one column, which repeats the total reward, or
-        # if all rewards come from the agent.
+        # Report no per-function scores if there is only one score column, since it repeats the
+        # total reward. Also report none if all rewards come from the user's agent program.
         if len(table.values) == 1 or is_by_agent:
             parts = {}
         return Scores(rewards, table.verdicts, table.answers, parts)
@@ -449,7 +450,7 @@ class WeightedReward:
         rollouts.parts = {**rollouts.parts, **failures}
 
     def warn_of_unused_parts(self, table: ScoreTable) -> None:
-        """Warns if the user's reward is never called because the agent gives its own.
+        """Warns if the configured reward is unused because the agent program returns rewards.
 
         Parts that enforce their own time limit, such as the default verifier, cause no warning.
         """
@@ -462,7 +463,7 @@ class WeightedReward:
             )
 
     def announce_guesses(self, table: ScoreTable) -> None:
-        """Logs whether rlzoo reads a reward part's scores as correct/wrong, if it had to guess.
+        """Logs rlzoo's guess on whether a reward function's scores mean correct/wrong.
 
         This concerns only parts that decide correctness and do not declare `gives_verdicts`.
         Nothing is logged if the part's first scores are all 1, 0 or -1.

@@ -1,4 +1,7 @@
-"""Implements `rlzoo.why`: what a run's reward parts teach, and how to train without one."""
+"""Implements `rlzoo.why`, which explains what each reward function of a run teaches.
+
+It also gives the commands to train without a harmful reward function.
+"""
 
 import os
 import re
@@ -38,7 +41,7 @@ IN_PROGRAM = re.compile(r"(?<![\w./])(rlzoo\.config\.local|__main__)\.")
 
 @dataclass(frozen=True, repr=False)
 class Explanation:
-    """The result of `rlzoo.why`: what the parts of a reward teach.
+    """The result of `rlzoo.why`: the behaviours that each reward function favours.
 
     `print` shows it as `rlzoo why` does.
 
@@ -81,7 +84,7 @@ class Explanation:
 
 
 def why(run: Any, pattern: Pattern | None = None) -> Explanation:
-    r"""Says what each part of a run's reward teaches (docs/why.md).
+    r"""Reports the behaviours that each reward function of a run favours (docs/why.md).
 
         print(rlzoo.why("outputs/mine"))
         print(rlzoo.why("outputs/mine", r"^\\boxed"))
@@ -129,7 +132,9 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
 
 
 def read_settings(run_dir: Path) -> dict[str, Any]:
-    """Reads a run's settings. A plain Trainer saves only rollout files, so its result is {}.
+    """Reads a run's settings; returns {} if the run directory has no config.yaml.
+
+    A plain Trainer saves only rollout files, and no config.yaml.
 
     Raises:
         UserError: the settings file is damaged, or the reward's parts in it are not a mapping with
@@ -198,7 +203,9 @@ def override_text(path: str) -> str:
 
 
 def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
-    """Returns the last checkpoint before a behaviour's curve is halfway through its change.
+    """Returns the last checkpoint from before the policy learned a behaviour.
+
+    That is taken to be the step at which the behaviour's curve is halfway through its change.
 
     The result is None if there is no such checkpoint.
     """
@@ -251,7 +258,10 @@ def shorten(text: str, limit: int = MAX_SHOWN) -> str:
 
 
 def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
-    """Describes how common the behaviour that the user asked about is, and its accuracy."""
+    """Describes how common a behaviour is, and whether it goes with correct responses.
+
+    The behaviour is the one that the user asked about.
+    """
     if not behaviour.values.any() and behaviour.unit is None:
         return f"The sample has no responses that {behaviour.more}."
     accuracy = analysis.accuracy(behaviour.values, analysis.level / 2)
@@ -266,7 +276,7 @@ def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
 
 
 def describe_silent(part: str, weight: float, analysis: Analysis, has_pattern: bool) -> str:
-    """Returns a sentence that says why no behaviour was found for a reward part."""
+    """Returns a sentence that explains why a reward function favours no tested behaviour."""
     name = "The reward" if part == WHOLE else f"`{part}`"
     if weight == 0:
         return f"{name} has the weight 0, and teaches nothing."

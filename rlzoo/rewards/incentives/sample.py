@@ -38,7 +38,7 @@ class Response(NamedTuple):
     length: int  # generated tokens
     truncated: bool
     tool_calls: int
-    # None if the reward gives only a score, and calls no response correct or wrong.
+    # None if the reward gives only a score and does not grade responses as correct or wrong.
     correct: bool | None
     reward: float
     advantage: float
@@ -84,7 +84,10 @@ def choose_groups(
 
 
 def has_failed(parts: Mapping[str, Any], count: int) -> NDArray[np.bool_]:
-    """Marks the responses on which a reward part failed, [N]; their scores are not informative."""
+    """Returns an [N] mask of the responses on which a reward function failed.
+
+    The scores of these responses are not informative.
+    """
     flags = [np.asarray(values) == 1 for name, values in parts.items() if name.endswith("/failed")]
     return np.array([np.zeros(count, bool), *flags]).any(axis=0)  # type: ignore[return-value]
 

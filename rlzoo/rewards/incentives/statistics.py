@@ -9,7 +9,8 @@ from rlzoo.rewards.incentives.sample import Values
 
 # The relative rounding error of float32 scores.
 ROUNDING = 1e-6
-# `rise_p_value` needs this many groups in each third of the sample for its normal approximation.
+# `rise_p_value` uses a normal approximation, which needs this many groups in each third of the
+# sampled groups.
 MIN_THIRD = 8
 
 
@@ -48,7 +49,7 @@ class Grouping:
         return float((x * y).sum() / norm) if norm else 0.0
 
     def p_value(self, x: Values, y: Values) -> float:
-        """Bounds the p-value: how likely chance alone correlates x and y [N] this positively.
+        """Returns an upper bound on the p-value of a positive correlation of x and y [N].
 
         Chance means that every order of y within a group is equally likely. The correlation in a
         group of n responses then has mean 0 and variance 1 / (n - 1), and is at most 1. Hoeffding's

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 FIRST_LOOKS = (1, 2, 3, 4, 6, 8, 12, 16, 24)
 # After the early steps, the interval between analyses, in rollout steps.
 LOOK_EVERY = 16
-# The largest share of the sliding window of recent groups that a single rollout step may fill.
+# One rollout step may fill at most this fraction of the sliding window of recent groups.
 STEP_SHARE = 1 / LOOK_EVERY
 
 log = logging.getLogger(__name__)
@@ -65,7 +65,9 @@ class IncentiveWatch:
         self.warn_once = WarnOnce(log)  # warns once for each reward part
 
     def add(self, rollouts: Rollouts) -> None:
-        """Stores a sample of a step's groups, if reward and correctness can disagree in them.
+        """Adds a sample of a rollout step's groups to the window of recent groups.
+
+        The step is used only if reward and correctness can disagree in its groups.
 
         They cannot if no response is called correct or wrong, or if the reward has no separate
         parts and at most two different values.
@@ -74,7 +76,7 @@ class IncentiveWatch:
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
 
     def harmful(self, level: float = LEVEL) -> list[Incentive]:
-        """Finds the reward parts that favour wrong responses and have had no warning yet.
+        """Finds reward functions that favour wrong responses, except those already reported.
 
         For each such part, it returns the strongest harmful `Incentive`.
         """
@@ -95,7 +97,7 @@ class IncentiveWatch:
         return [*incentives.values()]
 
     def check(self, rollouts: Rollouts, run_dir: Path | None = None) -> None:
-        """Samples a finished rollout step, and warns if a reward part favours wrong responses.
+        """Samples a rollout step's groups; warns if a reward function favours wrong responses.
 
         Each part causes at most one warning.
 

@@ -80,11 +80,11 @@ SCORE = re.compile(
     r"|(?P<unclear>,\d| ?(?:[–-]|to) ?\d|[ *_)]{0,3}(?:[/⁄]|out of)))?",
     re.IGNORECASE,
 )
-# These characters, as in "Score: 1", show that the judge gives a score. A mere mention, such as "a
-# correct one would score 1", has none of them.
+# These characters show that the judge assigns a score, as in "Score: 1". They are absent if it only
+# mentions a score, as in "a correct response would score 1".
 LABELLED = re.compile(r"[:=：\[]")
-# Matches the text before a score that the judge mentions but does not give: an open bracket, or a
-# word such as "would" or "if".
+# Matches text which signals that the next score is only mentioned, not assigned: an open bracket,
+# or a word such as "would" or "if".
 REMARK = re.compile(
     r"\([^()]*$|\b(?:(?<!I )would|could|if|otherwise|instead of|rather than)\b[^.!?()]*$",
     re.IGNORECASE,
@@ -153,7 +153,10 @@ class Judge:
 
     @cached_property
     def replies(self) -> dict[str, Reply]:
-        """The cached replies by request hash. For duplicates, this rank's cache file wins."""
+        """The cached replies, keyed by request hash.
+
+        If several cache files hold the same request, the reply in this rank's file is used.
+        """
         replies = dict[str, Reply]()
         own = self.file
         files = sorted(self.folder.glob("*.jsonl")) if self.folder else []
@@ -201,7 +204,10 @@ class Judge:
         return placeholders.fill(template, own | fields, prompt, f"reward.parts.judge.{setting}")
 
     def score(self, prompt: Prompt, reply: str) -> float:
-        """Reads the score of a reply. Warns if it has neither a clear score nor `Score: none`."""
+        """Parses the score in the judge's reply, and warns if it cannot be read.
+
+        An explicit `Score: none` causes no warning.
+        """
         score = read_score(reply)
         match = last_score(reply)
         if math.isnan(score) and not (match and match["none"]):
@@ -243,7 +249,7 @@ class Judge:
     def _start_requests(
         self, waiting: deque[tuple[str, dict[str, Any]]], seconds: float
     ) -> set[Future[None]]:
-        """Starts as many waiting requests as `concurrency` allows across all threads.
+        """Starts queued requests, up to the limit `concurrency`, which all threads share.
 
         It waits up to `seconds` for a free slot. A request that another call has already made is
         not repeated.
@@ -402,7 +408,7 @@ def visible_text(response: str) -> str:
 
 def as_scores(rewards: torch.Tensor, tokens: torch.Tensor) -> Scores:
     """Packs a judge's [N] scores and the [N] tokens that they cost into `Scores`."""
-    # Without verdicts, a response counts as correct if its reward is 1.
+    # The judge gives no correct/wrong labels, so a response counts as correct if its reward is 1.
     verdicts: Any = None
     return Scores(rewards, verdicts, parts={"tokens": tokens})
 

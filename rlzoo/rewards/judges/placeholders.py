@@ -15,8 +15,8 @@ NAME = re.compile(r"[^\W\d][\w.-]*")
 # Matches a subscript, as in info[topic] and info['topic'].
 SUBSCRIPT = re.compile(r"""\[["']?([^][]+?)["']?\]""")
 # Matches the LaTeX before an argument in braces, as in \boxed{N}, \frac{a}{b} and x^{n}. A
-# backslash followed by just n, r or t does not match: it is an escape for white space that a shell
-# or YAML left unexpanded.
+# backslash followed by just n, r or t does not match. That is a white space escape, left unexpanded
+# by a shell or YAML.
 LATEX = re.compile(r"(?:\\(?![nrt]\b)[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
 ABSENT = object()
 
@@ -39,8 +39,9 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
         name = braces[1] or braces[2]
         latex = LATEX.search(template[: braces.start()])
         if name in fields:
-            # After a LaTeX command, the placeholder's braces are kept as the command's argument. A
-            # preceding underscore is taken as Markdown emphasis, and does not count.
+            # If the placeholder follows a LaTeX command, keep its braces, which enclose the
+            # command's argument. An underscore before it is read as Markdown emphasis, not as
+            # LaTeX.
             is_argument = latex is not None and latex[0] != "_"
             return f"{{{fields[name]}}}" if is_argument else fields[name]
         if latex:

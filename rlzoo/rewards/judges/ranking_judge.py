@@ -59,7 +59,9 @@ BRACKETED = re.compile(r"\(([\d\s>=,]+)\)")
 @checked
 @dataclass(eq=False)
 class RankingJudge(Judge):
-    """Rewards a response by the share of the others in its group that a judge ranks below it.
+    """Has an LLM judge rank each group, and rewards each response by its win rate.
+
+    The win rate is the share of the other responses in the group that are ranked below it.
 
     A tie counts half.
 
@@ -72,9 +74,9 @@ class RankingJudge(Judge):
     default_instructions = RANKING_INSTRUCTIONS
     required_fields = ("question", "responses")
 
-    # The judge's prompt in a validation, in the form of `Judge.instructions`. None uses
-    # `instructions` with a single response, followed by `ASK_SCORE`. If `instructions` is None too,
-    # the default of `Judge` is used.
+    # The judge's prompt during validation, in the same format as `Judge.instructions`. If None,
+    # `instructions` is filled with a single response, and `ASK_SCORE` is appended. If
+    # `instructions` is None too, the default prompt of `Judge` is used.
     val_instructions: Text | None = None
     seed: int = 0  # seeds the order in which the judge sees the responses
 
@@ -98,8 +100,8 @@ class RankingJudge(Judge):
         if not is_training:
             return super().__call__(prompts, texts, truncated, on_progress)
         texts = [visible_text(text) for text in texts]
-        # For each group with at least two distinct texts: the indices of its responses, and the
-        # texts in the order that the judge sees.
+        # Holds (response indices, texts) for each group with at least two distinct texts. The texts
+        # are in the order in which the judge sees them.
         contested = []
         for rows in group_indices(prompts, range(len(prompts))):
             order = self.shuffle(prompts[rows[0]], [texts[i] for i in rows])

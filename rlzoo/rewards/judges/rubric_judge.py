@@ -50,8 +50,8 @@ class Criterion(NamedTuple):
     text: str
     points: float = 1.0  # negative if the criterion describes a fault
     unused: tuple[str, ...] = ()  # keys of the criterion that the judge does not use
-    # The criterion's unused keys whose values are numbers, and so may be meant as its points. Empty
-    # if the criterion already has a key for its points.
+    # Unused keys that hold a number. The user may have meant that number as the criterion's points.
+    # Empty if the criterion already has a key for its points.
     unread_numbers: tuple[str, ...] = ()
 
 
@@ -106,7 +106,10 @@ class RubricJudge(Judge):
         )
 
     def check_keys(self, criterion: Criterion, prompt: Prompt) -> None:
-        """Warns of a rubric criterion's unused keys, or raises a UserError if one may be points."""
+        """Warns if a rubric criterion has keys that the judge does not use.
+
+        Raises a UserError instead if such a key holds a number that may be meant as the points.
+        """
         origin = f"reward.parts.judge.column={self.column}: a criterion of the prompt {prompt.id}"
         if criterion.unread_numbers:
             raise UserError(

@@ -19,7 +19,8 @@ from rlzoo.rewards.math.spelling import unwrap_text
 
 # Only this many characters on each side of a letter are read, so that the running time is linear.
 CONTEXT = 300
-# Only the last N mentions of options are analysed. Only a text that repeats itself has more.
+# At most this many mentions of options are analysed, counted from the end. A text has more only if
+# it repeats itself.
 MAX_MENTIONS = 300
 
 _MARKUP = re.compile(r"```\w*|[*`$\"“”\r]|\\[()\[\]]|</?[a-z]{1,12}>|(?<!\w)['_]+|['_](?!\w)")
@@ -103,8 +104,8 @@ class Mention(NamedTuple):
 
     letters: str
     before: str
-    # The text after the option's letter. If it begins with the option's text from the question,
-    # that is skipped.
+    # The text after the option's letter. If the response repeats the option's wording there,
+    # `after` starts behind that wording.
     after: str
     begins_line: bool
     # Whether the letter is clearly an option, as in "(B)", "option B" and "B. whale". A bare letter
@@ -130,7 +131,10 @@ class Mention(NamedTuple):
 
     @property
     def answer(self) -> str:
-        """The letters as an answer string, with any following text that differs from the option."""
+        """The chosen letters as an answer string, such as "B" or "A, C".
+
+        Text after a single letter is included if it differs from that option's text.
+        """
         if self.has_other_text and len(self.letters) == 1 and not _LETTER.search(self.rest):
             return f"({self.letters}){self.rest}"
         return ", ".join(self.letters)
@@ -149,7 +153,7 @@ def stated_choice(text: str, question: Question) -> str | None:
 
 
 def discusses_options(line: str, options: Options) -> bool:
-    """Returns whether the last number in a line belongs to a remark on a multiple-choice option.
+    """Returns whether a line's last number is part of a remark about a multiple-choice option.
 
     Such a number is not the response's result.
     """
@@ -245,7 +249,7 @@ def _claim(mention: Mention, is_listed: bool, asked: str) -> Claim:
 
 
 def _repeats_question(rest: str, asked: str) -> bool:
-    """Returns whether the words after a letter repeat the end of the question.
+    """Returns whether the words after an option's letter repeat the end of the question.
 
     An example is "B is the mammal" for the question "Which is a mammal?".
     """
@@ -268,7 +272,7 @@ def _is_rejected(mention: Mention) -> bool:
 
 
 def _claim_by_position(mention: Mention, clause: str) -> Claim:
-    """Rates the support for an option from where its letter stands in the sentence or text."""
+    """Rates how strongly a text chooses an option, from the position of the option's letter."""
     if not (mention.has_other_text or _ENDS_CLAUSE.match(mention.rest)):
         return Claim.NONE
     if _ANNOUNCES.search(clause):
@@ -386,8 +390,9 @@ def _read_mention(match: re.Match[str], option: str) -> tuple[Mention, int]:
     is_label = bool(match["close"] or has_period)
     has_other_text = is_label and not has_own_text and bool(_OTHER_TEXT.match(after))
     if has_other_text and option and begins_line and after[:2].islower():
-        # Lower-case text after the letter counts as an answer only if it shares a word with the
-        # option. Otherwise it is a sentence about the option, with the letter as its subject.
+        # Lower-case text after an option's letter counts as an answer only if it shares a word with
+        # that option's text. Otherwise it is read as a sentence about the option, with the letter
+        # as its subject.
         has_other_text = bool({*_tokens(option)} & {*_tokens(after)[:3]})
     is_marked = is_label or has_own_text or bool(match["noun"])
     return Mention(
@@ -401,7 +406,10 @@ def _tokens(text: str) -> list[str]:
 
 
 def _end_of_option(text: str, start: int, option: str) -> int:
-    """Returns the end of the option's text if that follows at `start`, or else `start`."""
+    """Returns the position after the text `option`, if that text occurs at `start`.
+
+    Otherwise it returns `start`.
+    """
     wanted = _tokens(option)
     tokens = [*islice(_TOKEN.finditer(text, start), len(wanted))]
     if not tokens or [token[0].lower() for token in tokens] != wanted:

@@ -148,7 +148,9 @@ def _values(text: str, attached_units: bool) -> str:
 
 
 def _allowed_forms(reference: str, values: str, answer: str) -> set[Form]:
-    """Returns the canonical expressions that an answer may contain without counting as a copy.
+    """Returns the expressions that an answer may share with the question, in canonical form.
+
+    They do not count as copied.
 
     These are the reference answer's values. An answer that has all of them may also end with
     another side of the reference answer, as `z = x+y` does for `x+y = z`.
@@ -192,7 +194,10 @@ def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
 
 
 def _forms_as_answers(texts: Iterable[str], attached_units: bool) -> frozenset[Form]:
-    """Normalizes pieces of a question as if they were answers, and returns canonical forms."""
+    """Returns the canonical forms of the expressions in pieces of a question.
+
+    The pieces are first normalized in the same way as answers.
+    """
     answers = {*map(with_units, texts)}
     answers |= {_values(answer, attached_units) for answer in answers}
     return frozenset(_forms(x for answer in answers for x in _expressions(answer)))
@@ -231,7 +236,7 @@ def _has_operation(form: Form) -> bool:
 
 
 def _joined(sides: Sequence[Form]) -> Form:
-    """Joins the forms of the sides into the form of a whole equation or inequality."""
+    """Combines the canonical forms of an equation's or inequality's sides into one form."""
     return tuple(term for side in sides for term in (("=",), *side))[1:]
 
 
@@ -275,8 +280,8 @@ def _is_math(token: re.Match[str]) -> bool:
         return False
     before = token.string[max(0, token.start() - 2) : token.start()]
     after = token.string[token.end() : token.end() + 3]
-    # Next to an operator, letters are variables. Otherwise a letter directly before a number or a
-    # word is itself a word, like the Spanish "y" in "y 3 + 9".
+    # Letters next to an operator are variables. Elsewhere, a letter directly before a number or a
+    # word is read as a word, like the Spanish "y" in "y 3 + 9".
     is_factor = re.search(r"[=<>_+*/^({-] ?$|[\d)}]$", before) or re.match(r" ?[=<>_+*/^-]", after)
     return bool(is_factor) or (len(text) == 1 and not re.match(r" \d| \w\w|:", after))
 

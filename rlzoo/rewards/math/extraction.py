@@ -28,8 +28,8 @@ from rlzoo.rewards.math.languages import (
 )
 from rlzoo.rewards.math.spelling import changes_number, unwrap_text
 
-# If a response has no \boxed answer, at most this many characters are read: of the answer that it
-# states, or else of its end.
+# For a response without \boxed, at most this many characters are read. They come from the answer
+# that the response states, or else from the end of the response.
 MAX_CHARS = 2000
 
 # The tags with which models mark their thinking. The sources are their chat templates, and the
@@ -40,10 +40,11 @@ _TOKEN = rf"[\w:]{{0,20}}{_WORD}[\w:]{{0,20}}"
 _IS_END = r"/|(?:[\w:]{0,20}[:_])?end(?:_|of|\|)"
 # Pairs of regular expressions, without groups, for the start and the end of the thinking.
 _TAGS = (
-    # <think>, <thought>, <reasoning>, <seed:think>, <mm:think>, <ifm|think_fast>, <think:6124c78e>,
-    # <start_working_out>
+    # Matches tags such as <think>, <thought>, <reasoning>, <seed:think>, <mm:think>,
+    # <ifm|think_fast>, <think:6124c78e> and <start_working_out>.
     (rf"<(?!end_){_TAG_NAME}>", rf"<(?:/|end_){_TAG_NAME}>"),
-    # <|begin_of_thought|>, <|START_THINKING|>, <|think|>, <|plamo:begin_think:plamo|>
+    # Matches tokens such as <|begin_of_thought|>, <|START_THINKING|>, <|think|> and
+    # <|plamo:begin_think:plamo|>.
     (rf"<\|(?!{_IS_END}){_TOKEN}\|>", rf"<\|(?={_IS_END})/?{_TOKEN}\|>"),
     (r"\[THINK(?:ING)?\]", r"\[/THINK(?:ING)?\]"),  # Magistral
     ("◁think▷", "◁/think▷"),  # Kimi
@@ -53,12 +54,14 @@ _TAGS = (
         r"<\|channel\|>(?!\s?analysis)[^<]{1,80}(?:<\|constrain\|>[^<]{1,20})?<\|message\|>",
     ),
     (r"<\|channel>", r"<channel\|>"),  # Gemma 4
-    (r"<unused94>|\[unused16\]", r"<unused95>|\[unused17\]"),  # MedGemma, Pangu
+    # The thinking tags of the models MedGemma and Pangu.
+    (r"<unused94>|\[unused16\]", r"<unused95>|\[unused17\]"),
     (r"<\|inner_prefix\|>", r"<\|inner_suffix\|>"),  # Apertus
     (r"<\|im_start\|>think", r"<\|im_start\|>answer"),  # s1
     (r"<\|open\|>\s?think\s?<\|sep\|>", r"<\|open\|>\s?response\s?<\|sep\|>"),  # Kimi K3
     (r"<\|message\|>(?<=to=self.{11})", r"<\|message\|>(?<=to=user.{11})"),  # Muse
-    (r"<\|content_thinking\|>", r"<\|content(?!_think)\w{0,20}\|>"),  # Inkling, Solar Open
+    # The thinking tags of the models Inkling and Solar Open.
+    (r"<\|content_thinking\|>", r"<\|content(?!_think)\w{0,20}\|>"),
 )
 # These phrases end the thinking and begin the answer in Granite 3.2, HuatuoGPT-o1, and gpt-oss
 # without special tokens.
@@ -132,8 +135,8 @@ def without_thoughts(text: str) -> str:
         text = text[ends[-1].end() :]
     for phrase in _PHRASES:
         text = text.rpartition(phrase)[2]
-    # gpt-oss without special tokens starts its thinking with "analysis". Here the thinking never
-    # ended.
+    # When decoded without special tokens, gpt-oss starts its thinking with "analysis". If the text
+    # still starts that way, the thinking never ended.
     if text.startswith("analysis") and text[8:9].isalpha():
         return ""
     unclosed = next(filter(_begins_thoughts, BEGIN.finditer(text)), None)
@@ -169,7 +172,8 @@ _AND = (
     r"|\\(?:text(?:rm|bf|it|normal)?|mbox|mathrm)\s*\{\s*(?:[,;]|,?\s*(?:and|or))\s*\})"
 )
 _NAME = r"(?:[A-Za-z][A-Za-z0-9_{}()]{0,8}\s*=)"
-# "3 and 7" is one answer with two parts, whatever spacing and dollar signs are in between.
+# Matches the text that joins two boxes into one answer, such as the "and" in "3 and 7". Spacing and
+# dollar signs are ignored.
 _JOINED = re.compile(rf"{_SPACE}*{_AND}(?:{_SPACE}|{_AND})*{_NAME}?{_SPACE}*")
 _MAYBE_JOINED = re.compile(rf"\b(?:and|or|as well as)\b|[,;]|^{_SPACE}*$")
 _SENTENCE_BREAK = re.compile(r"[A-Za-z]{2}[.!?]\s")
@@ -254,7 +258,7 @@ def _continuation(rest: str, content: str) -> str:
 
 
 def _later_answer(rest: str, boxed: str) -> str | None:
-    """Returns the answer in the last line if an earlier box was only an intermediate result.
+    """Returns the answer stated in the last line, if it replaces an earlier \boxed result.
 
     The line does not count if it may restate the box in another form: with the same numbers, as a
     decimal number or percentage for a fraction, or as the value of an option.
@@ -297,7 +301,7 @@ def encode_answer(answer: str) -> bytes:
 
 
 def shorten(response: str) -> str:
-    """Returns the part of a response that is graded, which is its last boxes.
+    """Cuts a response down to the text that is graded: its last \boxed answers.
 
     For a response without a box, it is the result of `final_section`.
     """
@@ -339,7 +343,7 @@ def closed_boxes(text: str) -> list[Box]:
 
 
 def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]:
-    """Collects the boxes that form one answer together with the last box.
+    """Collects the last \boxed value, and earlier ones that belong to the same answer.
 
     Returns the contents of those that are certainly joined, the contents of those that may be, and
     the position at which the first of the latter begins.
@@ -492,8 +496,8 @@ _SPACE_IN_VALUE = re.compile(
     r"(?<=[\d})π])[^\S\n]{1,3}"
     rf"(?:(?:\$|\\\()?(?:{_FRACTION}|\\?(?:sqrt|pi\b)|[√π])|[x:] \d)|(?<=[\d}})] [x:]) \d"
 )
-# Matches the words before a number that negate it, or make it part of another value, such as "3 out
-# of".
+# Matches words that negate the next number, such as "not", or make it part of a larger value, such
+# as "3 out of".
 _BINDS_NUMBER = re.compile(
     r"(?:(?<!\S)(?:[\d./]+ (?:plus|minus|times|over|out of|(?:divided|multiplied) by)"
     r"|(?<!from )\d+ to|(?:square|cube) root of)"

@@ -59,8 +59,8 @@ Result = Literal["correct", "wrong", "unverifiable"]
 
 # Longer texts are graded in a worker process with limits, not in this process.
 MAX_CHARS = 20_000
-# Numbers that differ by more than this relative amount are unequal. math-verify alone rounds to six
-# places, so 1e-7 would equal 2e-7.
+# Two numbers are unequal if their relative difference exceeds this. math-verify rounds to six
+# decimal places, so without this check 1e-7 would equal 2e-7.
 TOLERANCE = 0.01
 # A reference answer with more words than this is prose, and is unusable for grading.
 MAX_WORDS = 6
@@ -280,7 +280,7 @@ def _repeats_answer(
 # Cached, because the responses of a group share their reference answer.
 @lru_cache(maxsize=4096)
 def read_reference_answer(reference: str) -> str:
-    """Extracts the final answer from a reference text, and normalizes it with `with_units`.
+    """Extracts the final answer from a reference text, and normalizes it, keeping its units.
 
     That is its last box, the text after "the answer is" or `####`, or else the whole text.
     """
@@ -346,8 +346,8 @@ def _read_letter_or_value(wanted: str, section: str, question: Question) -> str 
         if named_letters(phrase) or _named_option(phrase, options):
             return phrase
     lines = unlisted.strip().split("\n")
-    # The reference answer is none of the options, so the question's letters may label sub-questions
-    # rather than choices.
+    # If the reference answer is not one of the options, the letters in the question may label
+    # sub-questions rather than choices.
     if not _named_option(wanted, options):
         return stated_choice(lines[-1], question) or _read_value(wanted, section)
     is_remark = split_question(lines[-1]).options or discusses_options(lines[-1], options)
@@ -466,7 +466,9 @@ def _grade_choice(
 
 
 def _named_option(answer: str, options: Options) -> str | None:
-    """Returns the letter of the option that an answer names by its letter or text, or None.
+    """Returns the letter of the multiple-choice option that an answer names, or None.
+
+    The answer may name the option by its letter or by its text.
 
     A capital letter is read as a label, even if it is also the value of another option.
     """
@@ -505,7 +507,10 @@ def _options_with_value(value: str, options: Options, compare: CompareExpression
 
 
 def _is_value_of(letter: str, value: str, options: Options, compare: CompareExpressions) -> bool:
-    """Returns whether a value equals option `letter`, and no option with a different text."""
+    """Returns whether `value` matches the multiple-choice option `letter` unambiguously.
+
+    It is ambiguous if it also equals an option with a different text.
+    """
     if _grade_value(options[letter], value, compare) is not Verdict.RIGHT:
         return False  # Returning early avoids most of the comparisons below.
     return {options[x] for x in _options_with_value(value, options, compare)} == {options[letter]}
@@ -568,7 +573,7 @@ def _as_plain_text(answer: str) -> str:
 
 
 def _as_number(text: str, other: str) -> str:
-    """Rewrites a number in English notation, if the other answer is a single number.
+    """Rewrites `text` in English number notation, if the answer `other` is a single number.
 
     Then `3,5` becomes `3.5`. Otherwise it is a list, and stays unchanged.
     """
@@ -639,7 +644,7 @@ def tight(text: str) -> str:
 
 
 def _with_scales(wanted: str, answer: str) -> list[tuple[str, str]]:
-    """Returns the pairs to compare, with scale words such as "million" turned into factors.
+    """Turns words such as "million" into factors, and returns the answer pairs to compare.
 
     If only one answer has such a word, a pair without it is included, because a reference answer of
     5 may count millions.
@@ -704,7 +709,7 @@ def _may_state(wanted: str, answer: str) -> bool:
 
 
 def _without_modulus(wanted: str, answer: str) -> tuple[str, str]:
-    """Removes a final "mod n" from `answer`, and from the reference if it has the same one.
+    """Removes a final "mod n" from `answer`, and the same "mod n" from the reference answer.
 
     If the two moduli differ, both answers stay unchanged.
     """
@@ -730,8 +735,8 @@ def _without_name(wanted: str, answer: str) -> tuple[str, str]:
         return wanted, answer
     name, _, value = wanted.rpartition("=")
     if value and _is_name(name) and not re.search(r"^\s*[-\d]|[-+*/^]", _outside_groups(name)):
-        # Only a plain name before "=" is removed. An equation such as 2x + z = 1 stays whole, and
-        # so does not equal 1.
+        # Only a plain name before "=" is removed. An equation such as 2x + z = 1 is kept whole, so
+        # the answer "1" does not match it.
         return value.strip(), answer
     name, _, value = answer.rpartition("=")
     return (wanted, value.strip()) if value and _is_name(name) else (wanted, answer)

@@ -18,8 +18,8 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.warn_once import WarnOnce
 
-# Only this many of a group's most frequent distinct answers may win the vote, because each
-# candidate is compared with all other answers.
+# The candidates in a group's vote are its most frequent distinct answers, at most this many. They
+# are limited because each candidate is compared with all other answers.
 MAX_CANDIDATES = 8
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,9 @@ class Pair(NamedTuple):
 
 @checked
 class MajorityVote(MathReward):
-    """Gives 1 to the majority answer of a group, else `wrong` (TTRL, arXiv:2504.16084).
+    """Rewards agreement with the majority answer of the group (TTRL, arXiv:2504.16084).
+
+    A response with the majority answer gets 1, and any other gets the reward `wrong`.
 
     Answers that the verifier calls equal vote together. In a tie, the most frequent spelling wins,
     then the first. A response votes only if its answer passes `may_win`. Unlike in the paper, all
@@ -78,7 +80,8 @@ class MajorityVote(MathReward):
             scores.rewards[answered] = graded.rewards
             scores.verdicts[answered] = graded.verdicts
             return scores
-        # In training, a reference answer that cannot be parsed does not exclude a response.
+        # Training uses the vote, so a response is kept even if its reference answer cannot be
+        # parsed.
         self.unparsed_references = []
         reference = torch.full((len(texts),), torch.nan, dtype=torch.float32)
         correct = (graded.verdicts == Verdict.RIGHT).float()

@@ -110,7 +110,10 @@ def has_options(text: str) -> bool:
 
 
 def repeats_options(question: str, section: str) -> bool:
-    """Returns whether a response without a box only quotes the question, including options."""
+    """Returns whether a response only quotes the question with its multiple-choice options.
+
+    The result is False for a response with a boxed answer.
+    """
     if not has_options(section) or choice_set(section) or final_answers(section):
         return False
     return " ".join(section.split()) in " ".join(question.split())

@@ -97,9 +97,9 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"(?<=[\w)}\]])\s*\*\*\s*(?=[-\w({\\])", "^"),
         (r"\*\*|\\?\"|(?<!\\)\\[()\[\]]", ""),
         (r"^\s*(?:\\approx|\\sim)(?![a-z])", ""),
-        # Normalize numbers. math-verify adds up numbers that a space separates, so 1\,234 would be
-        # 235.
-        # Remove a trailing decimal point, because "7." and "1./3" do not parse.
+        # The next rules normalize numbers. math-verify adds up space-separated numbers, so it would
+        # read 1\,234 as 235. The first rule removes a trailing decimal point, because "7." and
+        # "1./3" do not parse.
         (r"(?<=[0-9])\.(?![0-9.]|\\overline|\\bar|\\dot)", ""),
         (r"(?<=[0-9])\{\.\}(?=[0-9])", "."),
         # Remove the separators of the Indian grouping of digits.
@@ -191,7 +191,10 @@ def normalise(answer: str, attached_units: bool = False) -> str:
 
 
 def finish(answer: str, attached_units: bool = False) -> str:
-    """Removes units from the result of `with_units`; the second half of `normalise`."""
+    """Removes the units from an answer that `with_units` has normalized.
+
+    This is the second step of `normalise`.
+    """
     if answer.isascii() and answer.removeprefix("-").isdigit():
         return answer
     return _number_spelling(without_units(answer, attached_units))
@@ -314,8 +317,8 @@ def _vulgar(match: re.Match[str]) -> str:
     return rf"\frac{{{numerator}}}{{{denominator}}}" if denominator else match[0]
 
 
-# Removing units after a number, as in `5 km/h` and `15 apples`.
-# Only words can be units. In algebra every letter is a symbol: `\pi r^2 h`, `3+4t`.
+# The following code removes units after a number, as in `5 km/h` and `15 apples`. In an algebraic
+# expression such as `\pi r^2 h` or `3+4t`, every letter is a symbol; only words can be units.
 
 _PREFIXES = ("", *"Y Z E P T G M k h da d c m n p f u μ".split())
 _SI = "m g s A K mol N J W V Pa Hz C F H T L l Wb lm lx Bq Gy Sv eV Ω bar cal Wh".split()
@@ -340,7 +343,7 @@ _QUALIFIERS = frozenset(
     " trillion half halves thirds fourths fifths with otherwise else while but over am pm".split()
 )
 _IN_SENTENCES = _QUALIFIERS - frozenset("for and is are not with while but where over".split())
-# These words change the meaning of a list of numbers, as in "3 and 3 more".
+# After several numbers, these words are not units but change the meaning, as in "3 and 3 more".
 _COMPARISONS = frozenset("more less fewer extra additional".split())
 _FUNCTIONS = frozenset(
     "sin cos tan cot sec csc log exp sqrt max min mod det infinity frac theta alpha beta".split()

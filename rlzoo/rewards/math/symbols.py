@@ -12,8 +12,8 @@ from rlzoo.rewards.math.spelling import UNITS, unwrap_text
 
 # To decide whether a symbol is a unit or a variable, this many characters before it are read.
 CONTEXT = 60
-# A name such as CO_2 is replaced by this harmless word, so that its digit is not read as a number
-# and the number before it keeps its meaning.
+# A name such as CO_2 is replaced by this harmless word. Its digit is then not read as a number, and
+# a quantity before the name keeps its meaning.
 NEUTRAL = "units"
 
 _UNIT_WORDS = (

@@ -60,8 +60,8 @@ _LATEX = LatexExtractionConfig(
 # Numbers are evaluated to this many digits when they are compared.
 _DIGITS = 40
 EXACT = Fraction(0)
-# These are parsed before the first fork, so that workers inherit the tables that the parser builds
-# on first use.
+# These expressions are parsed before the first fork. The parser builds its tables on first use, and
+# the workers then inherit them.
 _WARM_UP = (
     r"\boxed{3x^2 - x(x+1)}",
     r"\boxed{2\sqrt{3} + \pi}",
@@ -202,8 +202,8 @@ def _differ_at_a_point(wanted: Basic | str, answer: Basic | str) -> bool:
     if not all(isinstance(x, Expr) and not x.is_Atom for x in pair):
         return False
     if any(x.has(ExprWithLimits, UnevaluatedExpr, AppliedUndef) for x in pair):
-        # These cannot be tested at a point: a sum may be very long, 5% also equals 5, and f(x) has
-        # no value.
+        # Some expressions cannot be evaluated at a test point: a sum may be very long, 5% may mean
+        # 5 as well as 0.05, and an undefined f(x) has no value.
         return False
     names = sorted(symbol.name for symbol in pair[0].free_symbols)
     if names != sorted(symbol.name for symbol in pair[1].free_symbols):
@@ -219,7 +219,10 @@ def _differ_at_a_point(wanted: Basic | str, answer: Basic | str) -> bool:
 
 
 def _are_far(wanted: Parsed, answer: Parsed) -> bool:
-    """Returns whether two numbers differ relatively, even if math-verify rounds both to 0."""
+    """Returns whether the relative difference of two numbers is too large for equality.
+
+    This also separates tiny numbers, which math-verify rounds to 0.
+    """
     pair = [x for parsed in (wanted, answer) for x in parsed[:1] if isinstance(x, Expr)]
     if len(pair) < 2 or pair[0] == pair[1] or not all(x.is_number for x in pair):
         return False

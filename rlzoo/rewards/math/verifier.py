@@ -129,7 +129,9 @@ class VerifierPool(WorkerPool):
 
 @checked
 class MathReward(VerifierPool):
-    """Gives 1 for a correct final answer, `wrong` for a wrong and 0 for an unverifiable one.
+    """The math reward: grades a response's final answer against the reference answer.
+
+    It gives 1 for a correct answer, `wrong` for a wrong one and 0 for an unverifiable one.
 
     If a prompt has its own `grader`, that scores the answer in place of the math verifier. The
     grader's full score counts as correct, and a lower score gives a reward between `wrong` and 1.
@@ -151,8 +153,8 @@ class MathReward(VerifierPool):
     def __init__(self, *, wrong: Annotated[float, Effect.REWARDS] = 0.0, **pool: Any) -> None:
         super().__init__(**pool)
         self.wrong = wrong
-        # Caches one instance of each class that grades the answers to a generated task
-        # (`Prompt.grader`).
+        # One cached instance of each grader class. A generated task names its grader class in
+        # `Prompt.grader`.
         self.graders: dict[type[Any], Any] = {}
 
     def __call__(
@@ -209,8 +211,8 @@ class MathReward(VerifierPool):
             [prompts[i].tolerance for i, _ in pairs],
             [prompts[i].full_question for i, _ in pairs],
         )
-        # Each response was graded against every accepted answer. This maps the response to the
-        # index in `pairs` of its best result.
+        # Each response was graded against every accepted answer. `best` maps a response's index to
+        # the index of its best-graded (response, answer) pair.
         best = dict[int, int]()
         for pair in sorted(range(len(pairs)), key=lambda pair: PRECEDENCE.index(verdicts[pair])):
             best.setdefault(pairs[pair][0], pair)
