@@ -1,4 +1,4 @@
-"""Keeps the memory settings that `auto` chose equal on all nodes and across a resume.
+"""Keeps the automatically chosen memory settings the same on all machines and after a resume.
 
 These settings, such as the microbatch size and tensor parallelism, are the run's layout. `rlzoo
 run` and `rlzoo.train` read the checkpoint before they choose a layout. A plain Trainer reads it
@@ -25,7 +25,7 @@ from rlzoo.utils.values import value_at
 
 
 def describe_layout(inputs: MemoryInputs) -> str:
-    """Returns the settings that decide which collective calls a rank makes."""
+    """Returns, as text, the memory settings that determine a rank's collective operations."""
     text = str(layout_of(inputs))
     if inputs.setting.sharding in ("zero3", "fsdp"):
         text += f" model.gradient_checkpointing={str(inputs.setting.recompute).lower()}"
@@ -61,8 +61,9 @@ def keep_layout(guard: MemoryGuard, data: Any, checkpoint: dict[str, Any]) -> No
     recorded = Record.from_dict(run_state(checkpoint)["record"] or {}).settings
     inputs = chosen.inputs
     if inputs.auto_recompute and guard.algo.policy.supports_gradient_checkpointing:
-        # Turn gradient checkpointing back on, so that the memory estimate decides afresh whether to
-        # turn it off. An estimate made from a run's settings starts the same way.
+        # Assume that gradient checkpointing is on, so that the memory estimate decides again
+        # whether to turn it off. The estimate for a new configuration starts from the same
+        # assumption.
         inputs = inputs._replace(setting=inputs.setting._replace(recompute=True), free_share=0)
     if not checkpoint.get("fuses_bfloat16_norms"):
         inputs = with_unfused_norms(inputs)
@@ -94,7 +95,8 @@ def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
         algo.policy_source.set_option("gradient_checkpointing", True)
         recorded["model"]["gradient_checkpointing"] = True
         guard.enable_checkpointing()
-    # These settings are skipped if engine=auto has fallen back to transformers, which lacks them.
+    # Tensor parallelism and the GPU memory share are not set if engine=auto has fallen back to
+    # transformers, which has neither setting.
     if inputs.step is not None and capabilities(run.engine).gpu_memory_share is not None:
         values: dict[str, float] = {"tensor_parallel": inputs.engine.parallel}
         if forecast.share is not None:

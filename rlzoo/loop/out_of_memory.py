@@ -52,7 +52,7 @@ SMALLER_RUN = (
 
 
 class Failure(NamedTuple):
-    """Describes work that ran out of memory and could not be retried."""
+    """An out-of-memory failure that could not be retried."""
 
     name: str
     # The settings with which the work may fit; None if nothing is left to reduce.
@@ -66,7 +66,10 @@ class Repeat(Protocol):
 
 
 def run_once(name: str, work: Callable[[], T]) -> T:
-    """Runs `work` without retries. It replaces `MemoryGuard.repeat` outside of a run."""
+    """Calls `work` once. Outside of a run, it stands in for the out-of-memory retry loop.
+
+    That loop is `MemoryGuard.repeat`.
+    """
     return work()
 
 
@@ -165,7 +168,10 @@ class MemoryGuard:
 
     @property
     def shrinks_microbatches(self) -> bool:
-        """Whether smaller microbatches are the next way to save memory, if they can shrink."""
+        """Whether to try smaller microbatches next when memory runs out.
+
+        This does not check whether they can still shrink.
+        """
         checkpoints_first = self.leeway.checkpoints_first and self.can_checkpoint
         return self.leeway.auto_tokens and not checkpoints_first
 
@@ -225,7 +231,9 @@ class MemoryGuard:
             self.reduce(reductions, f"The run is out of GPU memory in {name}")
 
     def mark_progress(self) -> Callable[[], None]:
-        """Returns an undo function that clears the gradients and drops metrics added later.
+        """Returns a function that undoes failed passes, so that they can be retried.
+
+        The function clears the gradients, and drops the metrics that were added after this call.
 
         The tokens and seconds of the discarded passes stay counted as costs.
         """

@@ -39,7 +39,7 @@ def generate_pilots(
     algo: PolicyAlgorithm,
     repeat: Repeat = run_once,
 ) -> Rollouts:
-    """Generates responses to estimate the next prompts' difficulty, for the sampler to read.
+    """Generates pilot responses, which show the sampler how hard the next prompts are.
 
     Pilots count towards the run's costs. The engine is put to sleep afterwards, before any gradient
     norms are computed.

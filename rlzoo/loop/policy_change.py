@@ -38,24 +38,28 @@ MAX_RESPONSES = 16
 # The number of token positions compared, over all measured responses. Their distributions take 0.3
 # GB with a vocabulary of 152,000.
 MAX_POSITIONS = 512
-# Measuring the policy's KL should cost about one token for every 32 prompt and response tokens of
-# the run.
+# Limits the cost of measuring the policy's KL. The measurement should process about 1 token for
+# every 32 prompt and response tokens of the run.
 TOKENS_PER_MEASURED = 32
 # The policy's change is measured at least once in this many rollout steps.
 MAX_INTERVAL = 16
-# With `lr="auto"`, the policy's change is measured about this many times, or more often, between
-# step n and step 2n.
+# With `lr="auto"`, the policy's KL is measured roughly this many times or more while the step count
+# doubles.
 MEASUREMENTS_PER_DOUBLING = 4
 # The output head's weight is converted to float32 in chunks of this many rows.
 HEAD_ROWS = 8192
-# After this many steps with a nearly deterministic policy, `lr="auto"` warns that it is not raising
-# the rate.
+# `lr="auto"` does not raise the learning rate while the policy is nearly deterministic. A warning
+# is logged after this many such steps.
 WARNING_STEPS = 4
 MEASURING = "the measurement of step_kl"
 
 
 def measured_indices(rollouts: Rollouts) -> list[int]:
-    """Chooses at most a quarter of the responses to measure, spread evenly over the prompts."""
+    """Chooses the responses on which the policy's KL is measured, spread over the prompts.
+
+    They are an evenly spaced quarter of the non-empty responses, rounded up, and at most
+    `MAX_RESPONSES`.
+    """
     candidates = rollouts.lengths.nonzero()[:, 0].tolist()
     count = min(MAX_RESPONSES, math.ceil(len(candidates) / 4))
     return [candidates[i * len(candidates) // count] for i in range(count)]
@@ -96,13 +100,14 @@ def trained_entropy(rollouts: Rollouts) -> float:
 
 
 def teacher_kl(algo: PolicyAlgorithm, rollouts: Rollouts) -> float:
-    """Returns the per-token divergence from the teacher, if only a teacher trains the policy.
+    """Returns the per-token divergence from the teacher, for distillation without rewards.
 
     Returns infinity for other algorithms. All ranks must call it, after the step's updates.
     """
     if algo.teachers is None or algo.traits.uses_rewards:
         return math.inf
-    # Without advantages, the divergence is the loss itself, and the updates have logged it.
+    # An algorithm without advantages uses the divergence as its loss, so the updates have already
+    # logged it.
     if not algo.uses_advantages:
         return algo.means.compute().get("divergence", math.inf)
     logprobs = rollouts.engine_logprobs
@@ -234,7 +239,7 @@ class ChangeMeter:
         return torch.cat(logprobs)
 
     def fitting_microbatches(self) -> list[list[Entry]]:
-        """Returns the responses of each forward pass, always in the same order.
+        """Returns the microbatches for measuring the KL, with the responses in a fixed order.
 
         If a single-process run has lowered its microbatch size since the first measurement, each
         response gets a pass of its own.

@@ -1,4 +1,4 @@
-"""Tells the user if a sampler does not use all prompts equally, and counts which prompts train."""
+"""Reports if a sampler favours some prompts, and counts which prompts are trained on."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def id_in_data(prompt_id: str, train_prompts: LazyPrompts) -> str:
 
 
 def data_shape(data: RolloutDataModule) -> DataShape:
-    """Returns the sizes and shares of the data sources, as `sampler=uniform` would read them."""
+    """Returns each data set's size and its share of the prompts under `sampler=uniform`."""
     order = data.order
     sizes = {NO_SOURCE: len(order.prompts)}
     shares = {NO_SOURCE: 1.0}

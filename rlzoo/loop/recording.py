@@ -47,7 +47,7 @@ class Recording:
             self.record.update(trainer_record(trainer).to_dict())
 
     def complete(self, algo: Any, data: Any) -> None:
-        """Adds to the recorded settings the defaults that the model or a checkpoint filled in.
+        """Updates the recorded settings with defaults taken from the model or a checkpoint.
 
         These are the defaults set since `start`.
         """
@@ -88,7 +88,7 @@ class Recording:
 
 
 def keep_released_lr(algo: Algorithm, before: Record) -> None:
-    """Keeps the default learning rate of an older rlzoo version in a run that began with it.
+    """Keeps the old default learning rate when resuming a run of an older rlzoo version.
 
     For strategies that have already built the optimizer and the schedule, their states in the
     checkpoint restore that rate too.

@@ -126,7 +126,10 @@ def fit_update(guard: MemoryGuard) -> None:
 
 
 def largest_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
-    """Returns the largest of the descending `sizes` that fits on all ranks; 0 if none does."""
+    """Returns the largest microbatch size that fits on all ranks, or 0 if none fits.
+
+    `sizes` lists the candidates, in tokens and in descending order.
+    """
     if trainer_hardware(guard.algo.trainer).sharding != "ddp":
         return grow_while_fitting(guard, sizes[::-1])
     # A tiny pass allocates the gradients, as the first microbatch of an update does.

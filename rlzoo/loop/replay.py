@@ -21,7 +21,7 @@ PROMPT_FIELDS = ("id", "question", "observation", "solution", "turns", "template
 def training_record(
     rollouts: Rollouts, batch: Rollouts, algo: object, sampler: Sampler
 ) -> dict[str, Any]:
-    """Returns what a replay of this step needs besides responses, such as sampler weights.
+    """Returns the extra data needed to replay this step, such as the sampler's weights.
 
     This is the step's training record, which is stored in its rollout file.
 

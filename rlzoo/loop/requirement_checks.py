@@ -66,8 +66,8 @@ class RequirementChecks:
         setting = "reward.correct_above"
         if unjudged and has_other_sources:
             if isinstance(owner, Sampler):
-                # A sampler needs no warning if only some data sets lack correctness labels. For
-                # those data sets, its `successes` counts an above-average reward as correct.
+                # If only some data sets lack correctness labels, do not warn about the sampler. It
+                # counts an above-average reward as a success in those data sets (see `successes`).
                 return None
             reward = f"the reward of {', '.join(unjudged)}"
             if isinstance(self.data.reward, RewardBySource):
@@ -127,7 +127,11 @@ def list_columns(prompt: Prompt) -> str:
 
 
 def further_advice(requirement: Requirement, is_replayed: bool) -> list[str]:
-    """Returns extra sentences for a warning: on `replay=`, and on turning the requirement off."""
+    """Returns extra advice for a warning about an unmet requirement.
+
+    The advice says where to apply the fix with `replay=`, and which settings turn the requirement
+    off.
+    """
     sentences = []
     if is_replayed:
         sentences.append("With replay=, do so in the run that records the rollouts.")

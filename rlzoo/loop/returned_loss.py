@@ -1,4 +1,4 @@
-"""Applies an overridden `training_step`'s change of the loss to all microbatches of an update."""
+"""Corrects the gradients of all microbatches if a subclass's `training_step` changes the loss."""
 
 from collections.abc import Iterable
 

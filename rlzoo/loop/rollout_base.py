@@ -105,13 +105,13 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         is_same_data = getattr(self, "data", None) is vars(trainer)["datamodule"]
         super().setup(trainer, pl_module, stage)
         data = self.data
-        # Check only components that the user built by hand. Those built from a config, which have a
-        # memory estimate (`forecast`), were checked then.
+        # Check the components only if the user built them by hand. Components from a config were
+        # checked when they were built, and have a memory estimate (`forecast`).
         if stage == "fit" and data.forecast is None:
             check_parts(self.algo, data, self.limits)
         if earlier and earlier.ledger is self.run.ledger and is_same_data:
-            # A second `fit` takes over the first one's unfinished groups, unused pilot responses
-            # and steps generated ahead of time.
+            # A second `fit` continues with the work left by the first: unfinished groups, unused
+            # pilot responses (generated to estimate difficulty), and steps generated ahead of time.
             self.run.partial = earlier.partial
             self.run.pilots = earlier.pilots
             self.run.prompt_counts = earlier.prompt_counts
@@ -219,7 +219,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         super().on_fit_start(trainer, pl_module)
 
     def skip_lost_steps(self) -> None:
-        """Skips steps that an earlier run began generating ahead of time but did not keep."""
+        """Skips the data of rollout steps that were prefetched before a resume but not saved."""
         while self.data.steps_ahead > len(self.run.queue.steps):
             self.data.step_drawn()
 
@@ -248,8 +248,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.engine_control.sync_weights()
 
     def clear_gpu(self) -> int:
-        # Start the engine and then put it to sleep, so that the GPU holds the memory that even a
-        # sleeping engine keeps.
+        # Start the engine before putting it to sleep. Even a sleeping engine occupies some GPU
+        # memory, and that memory must be allocated by now.
         self.begin()
         return self.engine_control.clear_gpu()
 

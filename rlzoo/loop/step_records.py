@@ -58,7 +58,7 @@ def record_results(
 
 
 def at_indices(values: Tensor, indices: list[int], size: int) -> Tensor:
-    """Returns a [size] tensor with the first `values` placed at `indices`, and 0 elsewhere."""
+    """Scatters the leading `values` to `indices` in a tensor of `size` zeros."""
     result = values.new_zeros(size)
     result[indices] = values[: len(indices)]
     return result
@@ -72,7 +72,7 @@ def record_costs(
     updates: list[Update],
     algo: PolicyAlgorithm,
 ) -> None:
-    """Counts the trained tokens, including those whose forward pass was skipped as needless.
+    """Counts a step's trained tokens, including responses that needed no forward pass.
 
     See `record_results` for `batch` and `indices`.
     """
@@ -103,7 +103,7 @@ def record_token_usage(rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[
 def record_passes(
     rollouts: Rollouts, algo: PolicyAlgorithm, trained: list[int], shared_tokens: int
 ) -> None:
-    """Counts the tokens that training passes compute, and the tokens that they avoid.
+    """Counts the tokens computed in training passes, and the tokens saved by optimizations.
 
     Tokens are avoided by skipping a response's pass, or by sharing a prompt.
     """
@@ -130,7 +130,7 @@ def pass_tokens(algo: PolicyAlgorithm, microbatches: Iterable[RolloutBatch]) -> 
 def record_means(
     rollouts: Rollouts, algo: PolicyAlgorithm, skipped: list[int], on_policy: bool
 ) -> None:
-    """Includes responses whose forward pass was skipped in the step's mean loss and entropy.
+    """Adds the responses that needed no forward pass to the step's mean loss and entropy.
 
     Only rank 0 adds them. Their loss is 0. Their entropy is estimated as the mean of -log p over
     the sampled tokens, which is valid only on-policy.

@@ -32,7 +32,10 @@ def get_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts 
 def add_stored_responses(
     algo: PolicyAlgorithm, rollouts: Rollouts, stored: Rollouts | None
 ) -> Rollouts:
-    """Returns the rollouts, followed by the stored responses that are not excluded."""
+    """Returns the rollouts with the algorithm's stored responses (experience replay) appended.
+
+    Stored responses that are excluded from training are left out.
+    """
     stored = stored and stored.included().without_totals()
     if not stored:
         return rollouts

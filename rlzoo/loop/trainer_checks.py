@@ -184,7 +184,10 @@ def check_lora_stage(stage: int | None, lora: dict[str, Any] | None) -> None:
 
 
 def deepspeed_equivalent(strategy: strategies.DeepSpeedStrategy) -> str:
-    """Returns the code for a `rlzoo.DeepSpeed` with this strategy's stage and offloading."""
+    """Returns Python code that builds the equivalent `rlzoo.DeepSpeed` strategy.
+
+    The ZeRO stage and the offloading are taken from `strategy`.
+    """
     config: dict[str, Any] = strategy.config or {}
     zero = config.get("zero_optimization", {})
     offload = ", offload=True" if "offload_optimizer" in zero else ""
@@ -241,7 +244,7 @@ def check_callbacks(trainer: Trainer) -> None:
 
 
 def check_monitors(trainer: Trainer) -> None:
-    """Raises a UserError if a callback monitors a metric that the first validation lacks.
+    """Raises a UserError if a callback's monitored metric is missing from the first validation.
 
     Lightning would notice that only after an epoch.
     """

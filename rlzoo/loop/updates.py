@@ -103,7 +103,7 @@ def prepare_updates(
 def collect_responses(
     rollouts: Rollouts, algo: PolicyAlgorithm, sampler: Sampler, score_groups: ScoreGroups | None
 ) -> tuple[Rollouts, list[int], Tensor]:
-    """Returns the responses to compute advantages from, their indices, and the raw rewards.
+    """Collects the responses for the advantage computation, with indices and raw rewards.
 
     The responses are those of `filter_rollouts`, followed by the algorithm's stored responses. The
     indices are those of `filter_rollouts`, and so cover only the new responses. The rewards are a
@@ -112,8 +112,8 @@ def collect_responses(
     batch, indices = filter_rollouts(rollouts, algo, sampler)
     rewards = rollouts.rewards.clone()
     stored = get_stored_responses(algo, batch)
-    # With a reward that compares responses, stored responses change the rewards of the groups that
-    # they join.
+    # If the reward compares the responses of a group, adding stored responses changes that group's
+    # rewards. So the groups are scored again.
     if stored and score_groups:
         score_groups([rollouts, stored])
         batch, indices = filter_rollouts(rollouts, algo, sampler)
@@ -164,8 +164,8 @@ def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
     """Prepares the algorithm for a rollout step, before anything is computed from responses."""
     algo.logprob_passes.begin_step(rollouts)
     if (rate := algo.traits.average_rate) is not None:
-        # The first call uses a rate of 1, which overwrites the moving average with the policy. So
-        # the two start equal, however the weights were loaded.
+        # The first call uses a rate of 1, which copies the policy into its moving average. Both
+        # then start equal, no matter how the weights were loaded.
         has_begun = AVERAGE in algo.frozen.averages
         with algo.ledger.phase("teacher"):
             algo.reset_reference(rate if has_begun else 1.0, AVERAGE)
@@ -173,7 +173,7 @@ def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
 
 @honors_override("training_groups")
 def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]]:
-    """Returns the indices of the responses to train on, in lists that must share an update.
+    """Returns groups of response indices to train on. Each group stays within one update.
 
     Sets `rollouts.selected`. With `rejected=zero`, responses that are not selected stay in the
     result, and later get an advantage of 0.

@@ -48,14 +48,17 @@ class RolloutBoundary(Boundary):
         self.loop.run.offload.bring_back()
 
     def call_custom_callbacks(self) -> None:
-        """Calls each callback's `on_boundary`, and warns if the run lacks an input it needs."""
+        """Calls each callback's end-of-step hook, `on_boundary`.
+
+        Warns if a callback needs an input that the run does not provide.
+        """
         with record_requirements() as requirements:
             super().call_custom_callbacks()
         if (rollouts := self.loop.run.rollouts) is not None:
             self.loop.requirement_checks.warn_of_missing(requirements, rollouts)
 
     def validate_if_ended(self) -> None:
-        """Validates on the suites that this step still lacks, if a callback ended the run."""
+        """Runs this step's remaining validation benchmarks if a callback has ended the run."""
         if self.loop.run.ended_by is None or self.errors.first is not None:
             return
         with self.errors.catch():
@@ -82,7 +85,10 @@ class RolloutBoundary(Boundary):
 
 
 def validate_at_start(loop: RolloutLoopBase, trainer: Trainer) -> None:
-    """Validates before the first step, or after a resume that makes old scores incomparable."""
+    """Validates the policy before the first rollout step.
+
+    Also validates after a resume if new scores cannot be compared with the earlier ones.
+    """
     restarts = loop.checkpoint.restart_marks(loop.run, trainer) if loop.checkpoint else {}
     if loop.validation and (loop.data.rollout_step == 0 or restarts):
         loop.run.row |= validate_policy(loop) | restarts
@@ -170,7 +176,7 @@ def is_ending(run: Run) -> bool:
 
 @contextmanager
 def outside_of_step(device: torch.device) -> Iterator[None]:
-    """Turns off the autocast, default dtype and inference mode that Lightning validates in.
+    """Temporarily undoes Lightning's autocast, default dtype and inference mode for validation.
 
     An engine keeps the tensors that it computes at its start: under autocast, vLLM's rotary table
     would be rounded to bfloat16. It also keeps the weights that it receives, and inference mode

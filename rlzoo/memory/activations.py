@@ -48,7 +48,7 @@ ROWS = 2
 # The limit on tensor operations in one measuring pass; this many take about a second. A model whose
 # layers loop over tokens exceeds the limit, and is measured on shorter sequences.
 MAX_OPERATIONS = 20_000
-# Rows are never shortened to fewer tokens than this.
+# When the measuring pass is too slow, its sequences are shortened, but not below this many tokens.
 SHORT_ROW = 64
 
 
@@ -62,7 +62,8 @@ class Layers:
     attention: str  # the setting model.attention
     longest: int  # tokens in the longest sequence
     config: PretrainedConfig = field(compare=False)
-    # The LoRA settings, which are only used if the `Setting` has adapters.
+    # The LoRA settings. They are ignored unless the estimate is for LoRA training
+    # (`Setting.adapters`).
     lora: Mapping[str, Any] = field(compare=False)
     has_remote_code: bool = False
     # False for a run that was started with an older rlzoo version, which did not fuse bfloat16 RMS
@@ -100,8 +101,8 @@ def measure_activations(layers: Layers, setting: Setting, gradient: bool = True)
     Args:
         gradient: whether to measure a training pass, as opposed to a pass without gradients.
     """
-    # If peft is not installed, the estimate for a suggested LoRA run uses the activations of full
-    # training.
+    # Without peft, LoRA cannot be measured. The estimate for a suggested LoRA run then uses the
+    # activations of full fine-tuning.
     has_adapters = setting.adapters is not None and find_spec("peft") is not None
     relevant = Setting(
         compute_dtype=setting.compute_dtype,
@@ -150,7 +151,10 @@ def as_llama(layers: Layers) -> Layers:
 
 
 def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activations:
-    """Measures a pass with packed rows if the model family supports them, else with padded rows."""
+    """Measures the activation memory of one pass through the model.
+
+    Sequences are packed if the model family supports packing, and padded otherwise.
+    """
     model = build_model(layers, setting)
     targets = [] if setting.adapters is None else target_names(model, layers.lora["target_modules"])
     distinct = DistinctLayers(model, {model.get_submodule(name) for name in targets})
@@ -193,8 +197,8 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
             attn_implementation=attention,
             trust_remote_code=layers.has_remote_code,
         )
-    # Some weights stay in float32, except with the compute dtype "half", which converts all weights
-    # after loading.
+    # `from_pretrained` keeps some weights in float32, so do the same here. The compute dtype "half"
+    # is the exception, since it converts all weights after loading.
     if setting.compute_dtype != "half":
         keep_in_float32(model)
     freeze_other_modalities(model)
@@ -237,7 +241,8 @@ def remove_values(model: nn.Module) -> None:
 
 
 def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
-    # Returns the contexts for the forward pass and for the recomputation.
+    # Returns gradient checkpointing's two context managers: one for the forward pass, one for the
+    # recomputation.
     def contexts() -> tuple[AbstractContextManager[None], ...]:
         return nullcontext(), device_kernels(setting)
 
@@ -281,7 +286,10 @@ def device_kernels(setting: Setting) -> AbstractContextManager[None]:
 def measure_rows(
     model: PreTrainedModel, distinct: DistinctLayers, setting: Setting, gradient: bool, length: int
 ) -> Activations:
-    """Measures a pass over rows of about `length` tokens, or shorter rows if it takes too long."""
+    """Measures the activation memory on sequences of about `length` tokens.
+
+    Shorter sequences are used if the pass takes too many operations.
+    """
     shapes = {tuple(weight.shape) for weight in model.parameters()}
     shapes |= {(*shape[:-2], *shape[:-3:-1]) for shape in shapes}  # Adds the transposed shapes.
     while True:
@@ -296,7 +304,7 @@ def measure_rows(
 
 
 def unique_length(length: int, shapes: set[tuple[int, ...]], limit: int | None) -> int:
-    """Returns a length near `length` at which no activation has the shape of a weight."""
+    """Returns a sequence length near `length` that gives no activation a weight's shape."""
     sizes = {size for shape in shapes for size in shape if size}
     limit = limit or 2 * length + SHORT_ROW
     length = min(length, limit)

@@ -20,9 +20,9 @@ HOST_BANDWIDTH = 10e9
 # The assumed latency, in seconds, of an all-reduce of a few bytes within a machine.
 NVLINK_LATENCY = 8e-6
 PCIE_LATENCY = 25e-6
-# DDP and FSDP overlap communication with computation. The estimate assumes that this fraction of
-# the shorter of the two takes no extra time. With DeepSpeed nothing overlaps, because
-# `rlzoo.DeepSpeed` turns `overlap_comm` off.
+# DDP and FSDP overlap communication with computation. The estimate takes the shorter of these two
+# times, and assumes that this fraction of it is hidden by the overlap. With DeepSpeed nothing
+# overlaps, because `rlzoo.DeepSpeed` turns `overlap_comm` off.
 OVERLAP = 0.8
 
 

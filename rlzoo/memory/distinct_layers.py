@@ -58,7 +58,7 @@ class DistinctLayers:
 
     @contextmanager
     def count(self, counter: ByteCounter) -> Iterator[None]:
-        """Records the bytes allocated before each layer of a forward pass in the context."""
+        """A context manager that records the allocated bytes before each layer's forward pass."""
 
         def before(index: int, *_: Any) -> None:
             self.starts.append((index, counter.allocated))
@@ -83,7 +83,10 @@ class DistinctLayers:
 
 
 def layer_stack(model: PreTrainedModel) -> tuple[str, nn.ModuleList]:
-    """Returns the name and the ModuleList of a model's layers, or an empty list if unclear."""
+    """Returns the name and the ModuleList of a model's decoder layers.
+
+    Both are empty if the layers cannot be identified.
+    """
     count = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     decoder = set(model.get_decoder().modules())
     lists = [(name, x) for name, x in model.named_modules() if isinstance(x, nn.ModuleList)]

@@ -19,7 +19,7 @@ aten = torch.ops.aten
 CPU = torch.device("cpu")
 # Only tensors with at most this many elements keep their values.
 MAX_VALUES = 2**20
-# Operations that return values and indices, with which routers choose experts.
+# MoE routers choose their experts with these operations, which return values and indices.
 CHOICES = (aten.topk.default, aten.sort.default, aten.sort.stable)
 
 
@@ -109,7 +109,10 @@ def storage_of(tensor: Tensor) -> torch.UntypedStorage:
 
 
 def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    """Returns whether an operation on real tensors creates a large one, e.g. an attention mask."""
+    """Returns whether an operation's result is too large to compute, as an attention mask may be.
+
+    The operation's inputs are real tensors. The limit is `MAX_VALUES` elements.
+    """
     if func.is_view or func._schema.is_mutable:
         return False
     sizes = [x.numel() for x in tensors_in(args)]
@@ -125,7 +128,7 @@ def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> 
 
 
 def without_values(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Returns the result of an operation on tensors of which some have no values.
+    """Simulates an operation when some of its input tensors have only a shape and no values.
 
     A condition on such tensors, such as a test for NaN, is false. A router is made to choose all
     experts equally often, which is valid because every choice takes the same memory in total.
@@ -148,7 +151,7 @@ def chooses_last(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool
     return dim in (-1, args[0].ndim - 1)
 
 
-# Shapes of results
+# Computing the shapes of an operation's results on the meta device
 
 # Caches the layouts of results by operation and arguments, because meta kernels are slow.
 layouts: dict[Any, Any] = {}
@@ -170,7 +173,7 @@ def on_meta(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
 
 
 class Layout:
-    """A tensor's shape, stride and dtype: everything that the shapes of results depend on."""
+    """A tensor's shape, stride and dtype, which determine an operation's output shapes."""
 
     def __init__(self, tensor: Tensor) -> None:
         self.shape = tuple(tensor.shape)

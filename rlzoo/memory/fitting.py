@@ -1,4 +1,7 @@
-"""Finds settings that fit into memory, for too large a run or for an engine without a trainer."""
+"""Finds settings that fit into memory.
+
+This is needed when a run is too large, and when an inference engine runs without a trainer.
+"""
 
 from collections.abc import Iterator
 from typing import Any, Literal
@@ -75,7 +78,10 @@ def engine_message(forecast: Forecast) -> str:
 
 
 def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
-    """Yields settings that need less memory, each as command-line text and as changed inputs."""
+    """Yields alternative settings that need less memory.
+
+    Each is a pair: the command-line overrides, and the memory estimate's inputs with them applied.
+    """
     engine = inputs.engine
     automatic = inputs._replace(tokens=None, engine=engine._replace(share=None, rows=None))
     configured = {
@@ -125,7 +131,10 @@ def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
 
 
 def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
-    """Yields the `smaller_settings` that change the trainer; all use gradient checkpointing."""
+    """Yields training settings that need less memory, all with gradient checkpointing on.
+
+    The pairs have the same form as those of `smaller_settings`.
+    """
     setting = inputs.setting
     for text, change in trainer_changes(inputs).items():
         is_chosen = setting.recompute or inputs.auto_recompute

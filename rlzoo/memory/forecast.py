@@ -33,8 +33,8 @@ from rlzoo.utils.values import value_at
 FILE = "forecast.json"
 # The most tokens in an automatic microbatch, by device type. Larger microbatches are not faster.
 MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}
-# The most tokens in an automatic microbatch for a model with a large hidden size on a CPU, whose
-# caches favour small microbatches.
+# The token limit of an automatically sized microbatch when a model with a large hidden size trains
+# on a CPU. CPU caches favour small microbatches.
 WIDE_CPU_TOKENS = 2_048
 # A microbatch with this many tokens is enough to keep a GPU busy.
 ENOUGH_TOKENS = 8_192
@@ -48,8 +48,8 @@ TOKENS_STEP = 1_024
 MAX_ROWS = 1_024
 # Items of the memory estimate that are smaller than this many bytes are not printed.
 MIN_PART = 5e7
-# A CPU run is refused if it needs more than this multiple of the machine's memory. Up to that, it
-# may swap.
+# A CPU run is refused if it needs more than this multiple of the machine's memory. A run below that
+# limit is allowed, even if it has to swap.
 SWAP = 1.5
 PHASES = ("training", "sampling", "syncing", "planning")
 TENSOR_PARALLEL = ("engine.tensor_parallel", "engine.vllm.tensor_parallel")
@@ -79,8 +79,8 @@ class Forecast(NamedTuple):
     planning: dict[str, float]
     available: float = 0  # bytes that the trainer leaves to the engine
     offloaded: float = 0  # bytes of the trainer in host memory during generation
-    # The times with and without `offload_trainer`, if the run fits both ways and they were
-    # compared.
+    # The estimated times with and without `offload_trainer`. Set only if the run fits into memory
+    # both ways and the two were compared.
     offload_times: OffloadTimes | None = None
     # The line that `plan=` prints: which strategy and tensor parallelism `auto` has chosen, and
     # why.
@@ -174,7 +174,8 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
     resident = rest - offloaded + (engine.shared if offloads else 0)
     # With the trainer offloaded, a weight sync can use the engine's working memory, which is idle
-    # until the next prefill. `lent` is that overlap, which must not be counted twice.
+    # until the next prefill. `lent` is the number of bytes shared in this way, which must not be
+    # counted twice.
     lent = min(engine.work, ENGINE_WORK, parameter) if offloads else 0
     available = tensor_bytes(inputs) - resident - (parameter - lent) - concurrent
     share = engine.share
@@ -276,7 +277,10 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
 
 
 def fitting_tokens(inputs: MemoryInputs) -> int:
-    """Returns the tokens of the largest microbatch that fits, but at least one sequence's."""
+    """Returns the size, in tokens, of the largest microbatch that fits into memory.
+
+    The result is never less than one sequence, even if that does not fit.
+    """
     # Sizes are tried from the largest down. Memory does not always grow with the size, because
     # logits are stored only up to a limit.
     device = inputs.setting.device
@@ -358,7 +362,7 @@ def format_parts(sizes: Mapping[str, float]) -> str:
 
 
 def offload_note(forecast: Forecast) -> str:
-    """Returns a log note on the memory that offloading moves, and on any time that it saves."""
+    """Returns a log note on how much memory is offloaded, and how much time that saves, if any."""
     note = (
         f"While the engine generates, {gb(forecast.offloaded)} GB of the trainer move from each GPU"
         " to host memory (offload_trainer)."
@@ -450,7 +454,7 @@ def forecast_line(forecast: Forecast) -> str:
 def write_forecast(
     forecast: Forecast, run_dir: Path, measured: Mapping[str, float] | None = None
 ) -> None:
-    """Writes the memory estimate to `forecast.json`, with the measured bytes once they exist."""
+    """Writes the memory estimate to `forecast.json`, with the measured memory use if given."""
     content = {
         "device": forecast.inputs.setting.device,
         "bytes_of_a_device": forecast.inputs.total,

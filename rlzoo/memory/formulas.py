@@ -32,15 +32,19 @@ Sharding = Literal["ddp", "fsdp", "zero1", "zero2", "zero3"]
 PARTS = ("weights", "gradients", "optimizer")
 # The number of elements that DeepSpeed exchanges at once by default.
 BUCKET = 500_000_000
-TILE = {device: 4 * n for device, n in TILE_ELEMENTS.items()}  # bytes of a tile of logits
+# The bytes of one tile of logits, by device type. A tile is the chunk of logits that is computed at
+# once.
+TILE = {device: 4 * n for device, n in TILE_ELEMENTS.items()}
 PACKED_BYTES = 0.5  # bytes of a 4-bit weight
 # The bytes per 4-bit weight for scales: one float32 for each block of 64 weights.
 SCALE_BYTES = 4 / 64
 # Matches the name of a tensor that stacks the weights of all experts.
 EXPERTS = re.compile("experts|moe")
-# This many tiles of logits exist at once: logits, probabilities, their gradient, and a temporary.
+# This many tile-sized tensors exist at once: logits, probabilities, their gradient, and a
+# temporary. A tile is one chunk of the logits.
 TILES = 4
-# This many tiles exist at once in the backward pass of the Jensen-Shannon divergence.
+# This many tiles (chunks of logits) exist at once in the backward pass of the Jensen-Shannon
+# divergence.
 DIVERGENCE_TILES = 10
 
 
@@ -56,7 +60,9 @@ class Shape(NamedTuple):
     queries: int  # heads times head size
     keys: int  # key-value heads times head size
     heads: int
-    inner: int  # width of the MLP, or of all active experts of a token
+    # The hidden width of the MLP. In an MoE model, it is the summed width of the experts that one
+    # token uses.
+    inner: int
     vocabulary: int
     tied: bool = True  # whether the head shares the embedding's weight
     # The elements of one sequence's recurrent and convolution states, summed over all layers.
@@ -102,7 +108,8 @@ class Setting(NamedTuple):
     compute_dtype: ComputeDtype = "float32"
     bytes_per_weight: int = 4  # bytes per weight of the loaded model
     recompute: bool = False  # whether gradient checkpointing is on
-    adapters: int | None = None  # parameters of LoRA; None trains all weights
+    # The number of LoRA parameters. None means that all weights are trained.
+    adapters: int | None = None
     critic: bool = False  # whether PPO trains a critic with its own backbone
     reference: bool = False  # whether there is a frozen copy of the policy
     teachers: tuple[Shape, ...] = ()  # other frozen models
@@ -132,7 +139,8 @@ class Activations(NamedTuple):
     """The activation memory of a pass through a model's layers, in bytes per token."""
 
     stored: float  # bytes per token still allocated after the forward pass
-    peak: float  # most bytes per token during the forward and backward pass
+    # The peak bytes per token during the forward and backward pass.
+    peak: float
     # False if a Llama with the model's shape was measured instead of the model itself.
     is_measured: bool = True
 
@@ -222,7 +230,9 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
 
 
 def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
-    """Returns the extra bytes, on top of `head`, for computing a policy-teacher divergence.
+    """Returns the extra bytes needed to compute a divergence between policy and teacher.
+
+    They come on top of the bytes for the log-probs, which `head` returns.
 
     These are further tiles, the hidden states of both models, the float32 sum of the head's
     gradients, and the heads that are gathered or cast as a whole.
@@ -362,7 +372,9 @@ def idle_bytes(shape: Shape, setting: Setting) -> float:
 
 
 def offloaded_bytes(shape: Shape, setting: Setting) -> float:
-    """Returns the part of `idle_bytes` that `offload_trainer` moves to host memory.
+    """Returns the bytes that `offload_trainer` moves to host memory between updates.
+
+    They are a part of `idle_bytes`.
 
     DDP's gradient buckets and the scales of 4-bit weights stay on the GPU.
     """
@@ -372,7 +384,9 @@ def offloaded_bytes(shape: Shape, setting: Setting) -> float:
 
 
 def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
-    """Returns the bytes, beyond `idle_bytes`, that GVM's gradient norms need.
+    """Returns the extra bytes needed to compute gradient norms for the GVM sampler.
+
+    They come on top of `idle_bytes`.
 
     They take a forward pass without gradients, and tiles of logits.
     """

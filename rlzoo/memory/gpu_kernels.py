@@ -30,7 +30,10 @@ FLOAT32 = {
 
 @contextmanager
 def as_on_gpu(compute_dtype: ComputeDtype) -> Iterator[None]:
-    """Simulates a GPU inside the context; it has flash attention if it computes in bfloat16."""
+    """Simulates a GPU inside the context.
+
+    The simulated GPU supports flash attention unless `compute_dtype` is "float32".
+    """
     capability = (7, 5) if compute_dtype == "float32" else (8, 0)
     with ExitStack() as stack:
         stack.callback(torch.set_autocast_enabled, "cuda", torch.is_autocast_enabled("cuda"))
@@ -44,7 +47,7 @@ def as_on_gpu(compute_dtype: ComputeDtype) -> Iterator[None]:
 
 
 class GpuKernels(TorchFunctionMode):
-    """A context in which PyTorch's functions store the tensors that they store on a GPU."""
+    """A context that makes PyTorch's functions allocate the same tensors as on a GPU."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -119,6 +122,6 @@ def fused_attention(
     if dtype == torch.float32 and groups > 1:
         weights = (query @ repeat_kv(key, groups).mT).softmax(-1)
         return weights @ repeat_kv(value, groups)
-    # The output is laid out by token, so that joining its heads copies nothing.
+    # The output is stored as [batch, token, head, dim], so that merging the heads needs no copy.
     by_token = fused_kernel(value.shape[-1], True, query.transpose(1, 2), key, value, attn_mask)
     return by_token.transpose(1, 2)

@@ -24,7 +24,8 @@ class Slot(NamedTuple):
 class MovedTensor(NamedTuple):
     original: Tensor  # the GPU tensor, emptied of its data
     host: Tensor
-    slots: list[Slot]  # several if the tensor is tied
+    # The places that hold the tensor. A tied weight has several.
+    slots: list[Slot]
 
 
 class HostState:

@@ -57,8 +57,8 @@ FOLDERS = ("checkpoints", "rollouts", "validation", "budgets", "policy", "adapte
 RESULTS = ("policy", "adapter", "summary.json")
 LOG = "log.txt"
 TRACKER_FILES = ("wandb.json", "mlflow.json")
-# A resume cannot destroy the user's edits to these files: it leaves `config.yaml` alone, and
-# renames an edited CSV file before it writes a new one.
+# The user's edits to these files survive a resume. `config.yaml` is not rewritten, and an edited
+# CSV file is renamed before a new one is written.
 KEPT_BY_RESUME = ("config.yaml", "metrics.csv", "ledger.csv", "ranks.csv")
 # These report files never block a resume. If the user has written or edited one, the run warns and
 # does not overwrite it.
@@ -138,8 +138,8 @@ def check_unused(run_dir: Path, inputs: Iterable[str | None] = ()) -> None:
     is_read = any(run_dir.resolve() in Path(path).resolve().parents for path in inputs if path)
     # A symbolic link may lead to the files of another run, which must not be removed.
     has_link = any((run_dir / name).is_symlink() for name in existing)
-    # Files without a `config.yaml` from rlzoo come from a plain Lightning Trainer. That run may
-    # have finished, so its files must not be overwritten.
+    # If rlzoo wrote no `config.yaml` here, the existing files come from a plain Lightning Trainer.
+    # That run may have finished, so its files must not be overwritten.
     if existing and (is_read or has_link or "config.yaml" not in read_record(run_dir)):
         raise holds_run(run_dir, existing[0])
 
@@ -315,8 +315,8 @@ def resumable_state(path: Path) -> dict[str, Any]:
         others = [other for other in saved_checkpoints(path.parent) if other != path.resolve()]
         fix = f"Resume another one: ckpt_path={others[-1]}." if others else "There is no other one."
         raise UserError(f"{error} {fix}") from error
-    # `resume=weights` also accepts a weights-only file such as best.ckpt, which has no state of
-    # Lightning's loops.
+    # The state of Lightning's loops is not required in a weights-only file such as best.ckpt, which
+    # `resume=weights` also accepts.
     required = ("callbacks",) if WEIGHTS_ALONE in state else ("loops", "callbacks")
     if missing := [key for key in required if key not in state]:
         raise UserError(

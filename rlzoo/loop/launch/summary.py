@@ -1,4 +1,4 @@
-"""Writes `summary.json` and plots at the end of a run, and a paragraph for the terminal."""
+"""Writes `summary.json` and the plots when a run ends, and summarizes the run for the terminal."""
 
 import json
 import logging
@@ -93,8 +93,8 @@ def summarize(
     accuracies = [name for name in history if name != VAL_REWARD]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
     lines = [*paragraph(figures, run_dir, column, cfg.report), *monitor_line(cfg, run_dir, column)]
-    # `facts` reports that most episodes ended without a result. Give no further advice, which would
-    # distract from that problem.
+    # If most episodes ended without a result, `facts` has lines that say so. Further advice would
+    # distract from that problem, so none is added.
     if facts:
         return [*facts, *lines]
     advice = None
@@ -120,7 +120,7 @@ def report_may_fail(part: str) -> Iterator[None]:
 
 
 def monitor_line(cfg: DictConfig, run_dir: Path, column: str) -> list[str]:
-    """Returns a note if `best.ckpt` is chosen by a metric that the summary does not print."""
+    """Returns a note if `best.ckpt` is chosen by a metric other than the printed score."""
     monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor") or column
     is_printed = monitor in (column, "auto") or (column == VAL_REWARD and monitor.startswith(AVG))
     if is_printed or not (run_dir / "checkpoints" / "best.ckpt").exists():
@@ -169,7 +169,7 @@ def why_no_update(token_shares: dict[str, float]) -> str:
 
 
 def has_ended(run_dir: Path, rollout_steps: int) -> bool:
-    """Returns whether summary and policy were already written after this many rollout steps."""
+    """Returns whether the summary and policy export for this rollout step are already written."""
     try:
         figures = json.loads((run_dir / "summary.json").read_text(encoding="utf-8"))
         # Summaries of older versions have no `rollout_steps`, and are assumed to match.

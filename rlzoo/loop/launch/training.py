@@ -224,7 +224,7 @@ def train_in(
 def keep_first_defaults(
     cfg: DictConfig, state: dict[str, Any], saved: Record, stored: dict[str, Any]
 ) -> None:
-    """Gives a resumed run the defaults that it was started with.
+    """Keeps the default settings that a run started with, when the run is resumed.
 
     Args:
         state: the content of the checkpoint.
@@ -449,7 +449,7 @@ def finish(cfg: DictConfig, run: Run, rollout_steps: int, export_error: Exceptio
 def report_ended_run(
     cfg: DictConfig, checkpoint: Path, state: dict[str, Any], limits: list[str], bars: ProgressBars
 ) -> None:
-    """Prints that a run has already ended, and writes its summary and policy if missing."""
+    """Prints that a run has already ended, and writes a missing summary or policy export."""
     run_dir = Path(cfg.run_dir)
     steps = data_state(state)["rollout_step"]
     if is_within(run_dir, checkpoint) and not has_ended(run_dir, steps):

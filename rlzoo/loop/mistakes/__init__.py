@@ -1,4 +1,4 @@
-"""Warns of mistakes in a user's algorithm class that can be seen during normal training.
+"""Watches a user's algorithm class during normal training, and warns of mistakes in it.
 
 These checks make no extra calls of the class's hooks.
 
@@ -16,7 +16,7 @@ class Mistake(NamedTuple):
     It is passed as the `kind` of the warning.
     """
 
-    # The name of the rule of `check_algorithm` that the mistake breaks, such as "hooks".
+    # The name of the broken rule, as `check_algorithm` calls it, such as "hooks".
     law: str
     # The name of the hook or attribute that has the mistake.
     subject: str

@@ -106,7 +106,7 @@ def misnamed_hooks(algo: PolicyAlgorithm) -> dict[str, str]:
 
 
 def is_used(name: str, owner: type, classes: list[type]) -> bool:
-    """Returns whether any of the classes may call the method `name` of `owner`.
+    """Returns whether code in `classes` may call the method `name` of the class `owner`.
 
     A parent class of `owner` can call it only through `self`. So `batch.advantages` in a parent
     does not count as a use of a method `advantages`.

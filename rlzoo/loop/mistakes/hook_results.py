@@ -100,7 +100,7 @@ def compare_advantages(algo: PolicyAlgorithm, credit: Credit) -> None:
 
 
 def weighted_sum(values: Tensor) -> float:
-    """Returns a checksum of a response's values, [] or [L], that depends on their order."""
+    """Returns an order-dependent checksum of one response's values, of shape [] or [L]."""
     flat = torch.as_tensor(values).detach().to("cpu", torch.float32).flatten()
     return float((flat * torch.arange(len(flat)).cos()).sum())
 

@@ -19,7 +19,7 @@ MIN_STRIDE = 31
 
 
 def watch_weight_edits(algo: PolicyAlgorithm) -> None:
-    """Starts an `EditWatch` if the run uses ZeRO."""
+    """If the run uses ZeRO, starts watching for hooks that edit weights between updates."""
     updates = getattr(algo.trainer.optimizers[0], "group_updates", None)
     if updates is not None:
         updates.around_step = EditWatch(algo, updates).around_step
@@ -58,7 +58,7 @@ class EditWatch:
 
 
 def sample(partitions: Iterable[Tensor]) -> Tensor:
-    """Returns evenly spaced weights of the partitions, on the CPU.
+    """Returns an evenly spaced sample of the weights in ZeRO's partitions, on the CPU.
 
     NaN is replaced by 0, since the padding of a partition may contain it.
     """

@@ -52,14 +52,16 @@ from rlzoo.utils.values import AtLeast1, PathText, Seed
 
 # A chat is a tuple of messages, each with a role and a content.
 Chat = tuple[dict[str, Any], ...]
-# An example is (question, solution), each as text or as messages, or both as token ids.
+# An example is a (question, solution) pair. Each of the two is a text or a chat, or else both are
+# lists of token ids.
 Pair = tuple[str | Chat, str | Chat] | tuple[Sequence[int], Sequence[int]]
 
 log = logging.getLogger(__name__)
 
 # If a corpus is lazy (not a list), only about this many of its examples are checked and hashed.
 NUM_SAMPLED = 1024
-# Names each hashed part of the data, for the error that a resume raises if that part has changed.
+# A resume compares hashes of the data, and raises an error if one has changed. This maps each
+# hash's key to its description in that error.
 DIGESTS = {
     "corpus": "examples",
     "messages": "thoughts, calls or template arguments of the examples",
@@ -211,8 +213,8 @@ class SFTDataModule(lightning.LightningDataModule):
         self._set_seed(self.seed)
         apply_on_too_long(self.source, self.on_too_long)
         train = self.source.load("train") if self.uses_train_split else None
-        # Load the validation split after the training split, since the column settings apply to the
-        # file that is opened first.
+        # Load the validation split after the training split, since the settings for column names
+        # apply to whichever file is opened first.
         val = self.source.load("val")
         self.has_images = has_images(val) or has_images(train or ())
         if train is not None:
@@ -269,7 +271,7 @@ class SFTDataModule(lightning.LightningDataModule):
             log.info(describe_sources(sources, source_shares(sources, weights), val))
 
     def check_lengths(self, corpus: Sequence[Pair], name: str) -> tuple[Sequence[Pair], set[int]]:
-        """Returns the examples that are not too long, and a hash of each one's prompt tokens.
+        """Returns the examples within the length limits, and hashes of their tokenized prompts.
 
         If the corpus is not a list, only a sample is checked, and examples that are too long are
         dropped later.
@@ -311,7 +313,7 @@ class SFTDataModule(lightning.LightningDataModule):
         return [corpus[i] for i in valid] if isinstance(corpus, list) else corpus, hashes
 
     def row_prefix(self, pair: Pair) -> str:
-        """Returns the file and line of an example as the start of a message, if it has them."""
+        """Returns an example's file and line, if known, as a prefix for a message."""
         return row_prefix(self.source, pair.prompt if isinstance(pair, Example) else None)
 
     def length_problem(self, rows: Sequence[BatchRow]) -> str | None:
@@ -426,12 +428,15 @@ class SFTDataModule(lightning.LightningDataModule):
         return self._pool[1][start : start + self.batch_size]
 
     def replace_too_long(self, pairs: list[Pair]) -> list[Pair]:
-        """Drops the examples that are too long, and repeats others to keep the same number."""
+        """Replaces examples that are too long by repeats of the other examples.
+
+        If all are too long, they are returned unchanged.
+        """
         valid = [pair for pair in pairs if self.length_problem(self.encode(pair)) is None]
         return (valid * len(pairs))[: len(pairs)] or pairs
 
     def corpus_indices(self, start: int, stop: int) -> list[int]:
-        """Returns the corpus indices of the examples at positions `start` to `stop` of a run.
+        """Maps positions `start` to `stop` of the training order to indices into the corpus.
 
         Each pass over the corpus has its own order.
         """
@@ -556,7 +561,10 @@ def to_pair(prompt: Prompt) -> Pair:
 
 
 def to_prompt(pair: Any, name: str = "") -> Prompt:
-    """Converts a `Pair` to a `Prompt`, which has the solution too unless that is token ids."""
+    """Converts a (question, solution) pair to a `Prompt`.
+
+    The prompt includes the solution, unless the pair consists of token ids.
+    """
     if isinstance(pair, Example):
         return pair.prompt
     question, solution = pair
@@ -587,7 +595,7 @@ def flat(part: str | Chat | Sequence[int]) -> str | Sequence[int]:
 
 
 def further_parts(pair: Pair) -> str:
-    """Returns an example's content beyond question and solution as text; "" without any.
+    """Returns the extra content of an example as one string, or "" if there is none.
 
     That is further messages, further fields of the last message, template arguments and images.
     """
@@ -610,7 +618,7 @@ def count_targets(row: BatchRow) -> int:
 
 
 def end_tokens(row: BatchRow) -> list[int]:
-    """Returns the last token of each span of a sequence that is trained on."""
+    """Returns the id of the last token in each span of target tokens of a sequence."""
     spans = target_spans(row)
     return [int(row.response_ids[stop - 1]) for _, stop in spans]
 
@@ -662,7 +670,7 @@ def check_example(limits: TokenLimits, name: str, row: BatchRow) -> None:
 
 
 def target_spans(row: BatchRow) -> Sequence[tuple[int, int]]:
-    """Returns (start, stop) of each span of a row's response that is trained on."""
+    """Returns (start, stop) of each span of target tokens in a row's response."""
     return [(0, len(row.response_ids))] if row.generated is None else answer_spans(row.generated)
 
 

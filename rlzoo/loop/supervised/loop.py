@@ -41,8 +41,8 @@ class SupervisedLoop(LoopCallback["SFTDataModule", "SFT"]):
         self.log = self.find(SFTLog) or SFTLog()
         self.loader = UpdateLoader(self.updates, self.updates_per_step)
         leeway = self.memory.leeway
-        # Set the maximum number of tokens in an update here, since the memory estimate does not
-        # know it.
+        # Set the maximum number of tokens per update here, because the memory estimate was made
+        # without that number.
         if leeway.longest is not None:
             examples = math.ceil(self.data.batch_size / trainer.world_size)
             self.memory.leeway = leeway._replace(update_tokens=examples * leeway.longest)

@@ -26,7 +26,8 @@ class MixedCorpusOrder:
         self.pattern, _ = interleave(shares, np.zeros(len(shares)), PERIOD)
         # The number of examples that each source contributes to one period.
         self.counts = [0] * len(shares)
-        # [PERIOD] for each position of a period, how many earlier positions have the same source.
+        # Entry i counts the positions before i in the period that use the same source as position
+        # i. The list has PERIOD entries.
         self.earlier = []
         for source in self.pattern:
             self.earlier.append(self.counts[source])

@@ -104,7 +104,9 @@ class SFT(PolicyAlgorithm):
 
     @torch.no_grad()
     def mean_loss(self, batches: list[RolloutBatch]) -> float:
-        """Returns the mean -log pi per solution token over all ranks, in nats; NaN without any.
+        """Returns the negative log-likelihood per solution token, averaged over all ranks.
+
+        The result is in nats, and is NaN if there are no solution tokens.
 
         All ranks must call it, with the same number of batches.
         """
