@@ -48,9 +48,10 @@ MAX_ENGINE_SHARE = 0.9
 MAX_NUM_SEQS = 512
 # The bytes that vLLM needs besides weights and cache, for a prefill of 16,384 tokens.
 ENGINE_WORK = 3.0e9
-# The KV cache of engine=transformers allocates this many positions for each one that it uses.
+# The KV cache of engine=transformers allocates this many times as many positions as it uses.
 CACHE_OVERHEAD = 1.25
-# Sampling holds this many tiles of logits: the logits, their distribution, and its sums in float64.
+# Sampling holds this many tiles (blocks of the logit matrix) at once: the logits, the
+# probabilities, and their sums in float64.
 SAMPLING_TILES = 3
 # The bytes that each generated token takes until it is trained on: its id, its log-prob, and the
 # age of the weights that sampled it.
@@ -82,8 +83,8 @@ class EngineMemory(NamedTuple):
     share: float | None = None  # the setting `gpu_memory_share`; None means "auto"
     rows: int | None = None  # the setting `max_rows`; None means "auto"
     max_num_seqs: int = 0  # responses that vLLM decodes at once; 0 for all but vLLM on a GPU
-    # The bytes of one layer's weights in transformers' layout plus vLLM's. Both copies exist while
-    # a weight sync converts that layer.
+    # The bytes of two copies of one layer's weights, one in transformers' layout and one in vLLM's.
+    # Both exist while a weight sync converts that layer.
     converted: float = 0
     asleep: float = 0  # bytes that stay allocated during training
     sleeps: bool = True  # whether the engine frees all but `asleep` bytes during training
@@ -128,19 +129,23 @@ class MemoryInputs(NamedTuple):
     layers: Layers
     setting: Setting
     total: float  # bytes of a rank's device
-    longest: int  # tokens in the longest prompt plus response in training
+    # The length in tokens of the longest training sequence (prompt plus response).
+    longest: int
     # The smallest possible microbatch, in tokens: the longest sequence, or two of them if the
     # algorithm trains on pairs.
     unsplit: int
     tokens: int | None  # tokens per microbatch; None: auto
     engine: EngineMemory
-    has_norms: bool  # whether the sampler computes gradient norms
+    # Whether the prompt sampler computes gradient norms.
+    has_norms: bool
     is_estimate: bool = False  # whether the optimizer is unknown and counted as AdamW
     # The number of teacher models whose size is unknown. Each is assumed to be as large as the
     # policy.
     unknown_teachers: int = 0
-    reward_model: float = 0  # bytes of classifiers and reward models beside the policy
-    update_tokens: float = math.inf  # tokens in a rank's largest update
+    # The bytes of the classifiers and reward models that share the policy's device.
+    reward_model: float = 0
+    # The most tokens that one rank trains on in one optimizer step.
+    update_tokens: float = math.inf
     responses: float = math.inf  # responses that a rank generates at once
     # Whether gradient checkpointing is `auto`, and so turned off if microbatches fit without it.
     auto_recompute: bool = False
@@ -157,18 +162,19 @@ class MemoryInputs(NamedTuple):
     # The bytes of host memory that a rank may use to offload the trainer when offloading is
     # optional and only saves time.
     spare_host: float = math.inf
-    # The most host memory, in bytes per rank, for responses that are generated ahead of the rollout
-    # step that trains on them.
+    # Responses that are generated early wait in host memory until they are trained on. They take at
+    # most this many bytes per rank.
     queued: float = 0
     is_integrated: bool = False  # see `Hardware`
-    longest_validated: int = 0  # tokens in the longest prompt plus response in validation
+    # The length in tokens of the longest validation sequence (prompt plus response).
+    longest_validated: int = 0
     # Without gradient checkpointing, microbatches must leave this share of the memory free.
     free_share: float = 0
     parallel_sizes: tuple[int, ...] = ()  # The values that `tensor_parallel=auto` may take.
 
     @property
     def longest_generated(self) -> int:
-        """The tokens in the longest sequence that the engine generates."""
+        """The length in tokens of the longest sequence that the engine generates."""
         return max(self.longest, self.longest_validated)
 
     @property
@@ -229,7 +235,7 @@ def memory_inputs(
 
 
 def longest_validated(workload: Workload, longest_prompt: int, config: PretrainedConfig) -> int:
-    """Returns the tokens in the longest sequence of a validation.
+    """Returns the length in tokens of the longest validation sequence.
 
     The benchmarks in the setting `eval` are not loaded yet, so their questions are assumed to have
     `max_prompt_tokens` tokens.
@@ -329,7 +335,7 @@ def with_tensor_parallel(inputs: MemoryInputs, size: int) -> MemoryInputs:
 
 
 def engine_obstacle(node: Node | None, engine: EngineMemory) -> str | None:
-    """Returns why an engine's settings rule out offloading the trainer, or None if they do not."""
+    """Returns why the engine's settings rule out `offload_trainer`, or None if allowed."""
     if engine.host is not None or (
         node is not None and capabilities(target_of(node)).runs_in_own_process
     ):
@@ -338,7 +344,7 @@ def engine_obstacle(node: Node | None, engine: EngineMemory) -> str | None:
 
 
 def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
-    """Returns the training settings of a workload that memory depends on."""
+    """Collects the training settings that affect a run's memory use."""
     algo = workload.algo
     hardware = workload.hardware
     options = workload.policy_options
@@ -411,7 +417,10 @@ def teacher_shapes(
 
 
 def reward_model_bytes(reward: Node | None, on_gpu: bool) -> float:
-    """Returns the bytes of the reward's models on a device; see `Classifier.device_bytes`."""
+    """Returns the device memory that the reward models need, in bytes.
+
+    See `Classifier.device_bytes`.
+    """
     if reward is None:
         return 0
     total = 0.0
@@ -444,7 +453,9 @@ def engine_memory(
     vllm: bool,
     is_ahead: bool = False,
 ) -> EngineMemory:
-    """Estimates an engine's memory from its config, `node`; 0 for a server on other devices.
+    """Estimates an inference engine's memory from its config, `node`.
+
+    A server on other devices counts as 0.
 
     Args:
         is_ahead: whether later rollout steps are being generated during updates. An engine in its
@@ -494,7 +505,10 @@ def engine_memory(
 def transformers_memory(
     node: Node, hardware: Hardware, shape: Shape, setting: Setting, longest: int
 ) -> EngineMemory:
-    """Returns the memory of engine=transformers, in the trainer's process or its own CPU one."""
+    """Estimates the memory of engine=transformers.
+
+    The engine runs either in the trainer's process or in a separate process on the CPU.
+    """
     has_own_process = capabilities(target_of(node)).runs_in_own_process
     on_cpu = has_own_process or node.get("device") == "cpu"
     host = None

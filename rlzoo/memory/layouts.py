@@ -17,10 +17,10 @@ NEARLY_EQUAL = 1.1
 MIN_GENERATION_GAIN = 1.5
 # The strategies that `auto` may choose, the simplest first.
 SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
-# With these features, `auto` may choose tensor parallelism:
-# tests/simulated_gpu/test_tensor_parallel.py trains and resumes with them under each strategy in
-# `SHARDINGS`. If a run has any other feature listed in
-# `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU for each engine.
+# `tensor_parallel=auto` may choose tensor parallelism for runs with these features. They are
+# tested, including resuming, under each strategy in `SHARDINGS`
+# (tests/simulated_gpu/test_tensor_parallel.py). Any other feature from
+# `rlzoo.config.assembly.layout_limits.engine_features` makes `auto` keep one GPU for each engine.
 RUN_WITH_TENSOR_PARALLELISM = {"LoRA", "a critic", "partial rollouts", "extend_rollouts"}
 
 

@@ -25,15 +25,18 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# After the trainer is offloaded, up to this many of its bytes may stay reserved on the GPU without
-# a warning. They lie in allocator blocks that other tensors still use.
+# Offloading the trainer may leave this many bytes of its GPU memory unfreed without a warning. Such
+# bytes lie in allocator blocks that other tensors still use.
 MAX_HELD = 2e8
 ENGINE_ELSEWHERE = "the engine does not generate on the trainer's GPU"
 ENGINE_STAYS_AWAKE = "the engine does not free the GPU during training (engine.sleep_level=0)"
 
 
 def offload_obstacle(hardware: Hardware, prefetch: bool) -> str | None:
-    """Returns why the trainer cannot be offloaded, whatever the engine, or None if it can."""
+    """Returns why the trainer cannot be offloaded to host memory, or None if it can.
+
+    Only the reasons that apply to every inference engine are checked.
+    """
     if not hardware.on_gpu:
         return "the policy trains on the CPU, so it is in host memory already"
     if hardware.is_integrated:
@@ -91,7 +94,7 @@ class Offload(NoOffload):
         engine.sleep()
 
     def move_out(self) -> None:
-        """Moves the trainer to host memory, unless it is there, to free the GPU for the engine."""
+        """Moves the trainer to host memory, if not yet offloaded, to free the GPU."""
         if self.state.moved:
             return
         with self.algo.ledger.phase("offload"):
@@ -109,7 +112,7 @@ class Offload(NoOffload):
         torch.cuda.empty_cache()
 
     def check_freed(self, freed: int) -> None:
-        """Warns once if moving the trainer freed much less GPU memory than was moved."""
+        """Warns once if offloading freed much less GPU memory than it moved to the host."""
         moved = self.state.num_bytes
         if moved - freed > MAX_HELD:
             gaps = "" if has_expandable_segments() else f" Or set {USE_EXPANDABLE}."
@@ -121,7 +124,7 @@ class Offload(NoOffload):
             )
 
     def bring_back(self) -> None:
-        """Puts the engine to sleep and moves the trainer back to the GPU, unless it is there."""
+        """Moves an offloaded trainer back to the GPU, after putting the engine to sleep."""
         if not self.state.moved:
             return
         self.engine.sleep()

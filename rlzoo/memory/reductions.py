@@ -1,4 +1,4 @@
-"""The settings that a run lowers when it turns out to have less memory than estimated.
+"""The memory-saving settings that a run falls back on if its memory estimate was too optimistic.
 
 The order is: smaller microbatches, then gradient checkpointing, then moving the trainer to host
 memory. A sharded run that began without gradient checkpointing turns it on first.
@@ -59,7 +59,7 @@ def combine(reductions: Iterable[Reductions]) -> Reductions:
 
 
 class Leeway(NamedTuple):
-    """Which settings a run may change to save memory, and the limits on its microbatch size.
+    """The settings that a run may change to save memory, and its microbatch size limits.
 
     Only settings that are `auto` may change.
     """
@@ -72,8 +72,10 @@ class Leeway(NamedTuple):
     # The smallest possible microbatch, in tokens: one sequence, or two if the algorithm trains on
     # pairs.
     min_tokens: int = MIN_TOKENS
-    update_tokens: float = math.inf  # tokens in a rank's largest update
-    # Whether the run has an agent, which writes its own prompts instead of using those of the data.
+    # The most tokens that one rank trains on in one optimizer step.
+    update_tokens: float = math.inf
+    # Whether the run uses a user's agent program. Such a program writes its own prompts instead of
+    # using the dataset's.
     has_agent: bool = False
     # Whether to try gradient checkpointing before smaller microbatches when memory runs out.
     checkpoints_first: bool = False
@@ -89,7 +91,7 @@ class Leeway(NamedTuple):
         )
 
     def shortened(self, longest: int) -> "Leeway":
-        """Returns a copy whose token counts are scaled down to a smaller `longest` length.
+        """Returns a copy with token limits scaled down for sequences of `longest` tokens.
 
         Nothing changes if `longest` is not smaller, or if the run has an agent.
         """
@@ -130,12 +132,15 @@ def leeway_of(forecast: Forecast) -> Leeway:
 
 
 def write_reductions(run_dir: Path, reductions: Reductions) -> None:
-    """Saves the memory-saving settings of a run that has to exit, for use at its next start."""
+    """Saves a run's memory-saving settings before it exits, so that a restart uses them."""
     write_json(reserve(run_dir, FILE), asdict(reductions), rank=world()[0])
 
 
 def read_reductions(run_dir: Path) -> Reductions:
-    """Reads what `write_reductions` saved, if anything; raises a UserError if it is damaged."""
+    """Loads the memory-saving settings that `write_reductions` saved, if any.
+
+    Raises a UserError if their file is damaged.
+    """
     path = run_dir / FILE
     if not path.exists():
         return Reductions()

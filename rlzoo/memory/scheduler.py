@@ -40,7 +40,7 @@ class Schedule(NamedTuple):
 
 @functools.lru_cache(maxsize=64)
 def response_lengths(count: int, mean: float, limit: int) -> tuple[int, ...]:
-    """Returns `count` assumed response lengths that have this mean and are cut off at `limit`.
+    """Returns `count` simulated response lengths with mean `mean`, capped at `limit`.
 
     Their quantiles are the multiples of the golden ratio modulo 1, so that any consecutive lengths
     are a fair sample.
@@ -59,7 +59,7 @@ def response_lengths(count: int, mean: float, limit: int) -> tuple[int, ...]:
 
 
 def schedule(requests: Sequence[Request], capacity: float, rows: int) -> Schedule:
-    """Runs all requests to their end.
+    """Simulates vLLM's scheduler until all requests have finished.
 
     Args:
         capacity: the size of the cache in tokens. It is raised to what the largest request needs.
@@ -73,7 +73,9 @@ def schedule(requests: Sequence[Request], capacity: float, rows: int) -> Schedul
 
 
 class Scheduler:
-    """The state of the simulation, which jumps from one finished or preempted request to the next.
+    """The state of a simulation of vLLM's scheduler.
+
+    The simulation jumps from one finished or preempted request to the next.
 
     Attributes:
         waiting: the indices of the requests that are not running; the next one to start is last.

@@ -20,8 +20,9 @@ from rlzoo.memory.formulas import Setting, Shape, paged_token, state_bytes
 from rlzoo.memory.scheduler import Request, Schedule, response_lengths, schedule
 from rlzoo.models.flops import GPUS, Gpu
 
-# These two constants reproduce a decoding step of Llama-3.1-8B on an H100 in vLLM's blog of
-# 2026-04-22: 6.44 ms, and 43.7 ns for each token in the cache.
+# `MEMORY_EFFICIENCY` and `LAYER_SECONDS` reproduce a measurement in vLLM's blog of 2026-04-22.
+# There, a decoding step of Llama-3.1-8B on an H100 takes 6.44 ms, and 43.7 ns for each token in the
+# KV cache.
 MEMORY_EFFICIENCY = 0.9  # achieved share of the data sheet's memory bandwidth
 # The fixed time of one layer's kernels, which does not shrink with more GPUs.
 LAYER_SECONDS = 45e-6
@@ -33,15 +34,14 @@ GENERATION_MARGIN = 1.5
 PROMPT_LENGTH = 0.25  # The mean length of a prompt, as a share of the maximum length.
 # The mean length of a response as a share of its maximum, where a single estimate is needed.
 RESPONSE_LENGTH = 0.5
-# The tokens in a block of vLLM's cache. A response wastes one block on average: half at the end of
-# its prompt, and half at its own end.
+# The number of tokens in a block of vLLM's KV cache. A sequence wastes one block on average: half a
+# block after the prompt, and half a block after the response.
 BLOCK_TOKENS = 16
-# The scheduler is simulated for at most this many responses. The time for more is extrapolated
-# linearly.
+# vLLM's scheduler is simulated for at most this many responses. For more responses, the time is
+# extrapolated linearly.
 MAX_SCHEDULED = 2048
-# `MIN_SAVING_PER_MOVING` and `MIN_SAVED_SHARE` must both be met for offloading the trainer to count
-# as a clear gain. First, the decoding time saved must be at least this multiple of the time spent
-# moving the trainer.
+# Offloading the trainer counts as a clear gain only if the decoding time saved is at least this
+# many times the transfer time. `MIN_SAVED_SHARE` is a second condition.
 MIN_SAVING_PER_MOVING = 2.0
 # Offloading the trainer counts as a clear gain only if its net time saving is at least this
 # fraction of the decoding time.
@@ -55,8 +55,8 @@ class GenerationWork(NamedTuple):
     prompt: float  # mean tokens of a prompt
     mean: float  # mean tokens of a response
     longest: int  # tokens of the longest response
-    # The most tokens of a response that one rollout step generates; see `segment_length`. None
-    # means whole responses.
+    # One rollout step generates at most this many tokens of a response; see `segment_length`. None
+    # means that responses are generated whole.
     segment: int | None = None
     group: float = 1  # number of responses that share a prompt in the cache
 
@@ -84,7 +84,7 @@ def with_known_speed(gpu: Gpu) -> Gpu:
 
 
 def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness: int) -> int:
-    """Returns the most tokens of one response that are generated within a single rollout step.
+    """Returns the maximum number of tokens that one rollout step adds to a response.
 
     With `max_staleness`, the decoding of a response is spread over all steps during which it runs.
 
@@ -101,7 +101,7 @@ def responses_at_once(work: GenerationWork, shape: Shape, cache: float, rows: in
 
 
 def segments(work: GenerationWork) -> list[Request]:
-    """Returns the pieces of responses that a typical rollout step generates, without prompts.
+    """Returns the simulated engine requests of a typical rollout step, ignoring prompts.
 
     Responses are cut into segments of `work.segment` tokens, and each segment is one request.
     """
@@ -156,7 +156,10 @@ def decoding_seconds(
 
 
 def batch_seconds(shape: Shape, gpu: Gpu, devices: int, batch: int) -> float:
-    """Returns the seconds of a decoding step for `batch` responses, without reading the cache."""
+    """Estimates the seconds of one decoding step for `batch` responses.
+
+    The time to read the KV cache is not included.
+    """
     assert gpu.bandwidth is not None
     # The embedding is only looked up, so it is not among the weights that are read.
     weights = shape.used_by(batch) - (0 if shape.tied else shape.head)
@@ -175,19 +178,19 @@ def product_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float) -> floa
 
 
 def passing_seconds(operations: float, gpu: Gpu, devices: int) -> float:
-    """Returns the seconds that the trainer needs for these operations on all devices."""
+    """Estimates the trainer's seconds for `operations` FLOPs, split over `devices` GPUs."""
     assert gpu.peak is not None
     return operations / (TRAINING_EFFICIENCY * gpu.peak * devices)
 
 
 def update_passes(setting: Setting) -> int:
-    """Returns the FLOPs of an update, as a multiple of those of the policy's forward pass."""
+    """Returns the FLOPs of an update, in units of one forward pass of the policy."""
     backward = 2 if setting.adapters is None else 1  # Frozen weights have no gradient.
     return setting.models * (1 + backward + setting.recompute)
 
 
 def microbatch_seconds(shape: Shape, setting: Setting, gpu: Gpu, tokens: int) -> float:
-    """Returns the seconds of a rank's passes over a microbatch, including communication."""
+    """Estimates one rank's seconds to train on a microbatch, including communication."""
     computing = passing_seconds(2 * shape.active * tokens * update_passes(setting), gpu, 1)
     traffic = trainer_traffic(shape, setting)
     size = setting.models * (traffic.forward + traffic.backward)

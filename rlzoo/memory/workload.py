@@ -27,7 +27,8 @@ class Hardware(NamedTuple):
     precision: str
     sharding: Sharding = "ddp"
     offload: bool = False  # whether ZeRO keeps weights and optimizer in host memory
-    # Whether checkpoints are saved in a thread, from a copy of the trainer on its device.
+    # Whether a background thread saves checkpoints. The thread reads a copy of the trainer's state,
+    # which takes device memory.
     saves_asynchronously: bool = False
     is_integrated: bool = False  # whether the GPU shares the host's memory
 
@@ -59,7 +60,7 @@ class Generation(NamedTuple):
 
 
 class ScoringPasses(Protocol):
-    """The members of `LogprobPasses` that are needed to estimate a run's memory and time."""
+    """The part of `LogprobPasses`' interface that the memory and time estimates use."""
 
     @property
     def read_scores(self) -> tuple[str, ...]: ...
@@ -68,7 +69,7 @@ class ScoringPasses(Protocol):
 
 
 class Trainable(Described, Protocol):
-    """The members of a `PolicyAlgorithm` that are needed to estimate a run's memory and time."""
+    """The part of `PolicyAlgorithm`'s interface that the memory and time estimates use."""
 
     optimizer_factory: OptimizerFactory
     has_auto_microbatches: bool
@@ -96,7 +97,7 @@ class Workload(NamedTuple):
     max_response_tokens: int
     generation: Generation | None  # None: supervised training
     has_suites: bool = False  # whether validation includes benchmarks besides the run's data
-    # The largest response length limit that any validation sets for itself.
+    # A validation may set its own response length limit. This is the largest such limit.
     val_response_tokens: int = 0
     # Whether a user's agent program drives generation. It writes its own prompts, and may produce
     # any number of sequences.
@@ -147,7 +148,10 @@ def sharding_of(cfg: Node) -> Sharding:
 
 
 def configured_hardware(cfg: Node) -> Hardware:
-    """Returns the hardware in the settings of a run, or of an evaluation without a strategy."""
+    """Returns the hardware that a config describes.
+
+    The config is that of a run, or that of an evaluation, which has no strategy.
+    """
     hardware = Hardware(
         on_gpu=on_gpu(cfg),
         devices=cfg["trainer"]["devices"],

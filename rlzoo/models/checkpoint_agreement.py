@@ -39,7 +39,7 @@ def gather_until_equal(look: Callable[[], str], gather: Gather) -> list[str]:
 
 
 def describe_checkpoint(location: str | os.PathLike[str] | None) -> str:
-    """Describes a checkpoint by a checksum, so that all its copies get the same description.
+    """Describes a checkpoint by its checksum, so that identical copies compare equal.
 
     Only the end of each file is read.
     """

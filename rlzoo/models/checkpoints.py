@@ -38,8 +38,8 @@ BEST = re.compile(r"weights_\d{6,}\.ckpt")
 UNFINISHED = re.compile(r"((step|weights)_\d{6,}|last|best)\.ckpt\.partial")
 # This key marks a checkpoint that has no optimizer state.
 WEIGHTS_ALONE = "weights_alone"
-# Under this key, a checkpoint with 4-bit weights stores the quantization `type`, and `was_conv1d`:
-# whether the quantized layers were `Conv1D` layers.
+# The checkpoint key for the details of 4-bit weights. Its value has two entries: `type` is the
+# quantization type, and `was_conv1d` says whether the quantized layers were `Conv1D` layers.
 QUANTIZATION = "quantization"
 DEEPSPEED_TAG = "checkpoint"  # Lightning's name for the folder of DeepSpeed's shards
 # Lightning's name for the file with the state that FSDP does not shard.
@@ -183,7 +183,9 @@ class MetadataUnpickler(pickle.Unpickler):
 
 
 def check_shards(path: Path) -> None:
-    """Safely reads all parts of an FSDP folder that torch would load without `weights_only`.
+    """Checks that an FSDP checkpoint folder is complete and safe to load.
+
+    It safely reads all parts that torch would load without `weights_only`.
 
     Raises:
         UserError: the checkpoint contains code, or a shard is missing.
@@ -202,7 +204,7 @@ def check_shards(path: Path) -> None:
 
 
 def check_deepspeed_tag(path: Path) -> None:
-    """Raises a UserError if the file `latest` points DeepSpeed to another folder of shards.
+    """Raises a UserError if DeepSpeed's `latest` file names an unexpected shard folder.
 
     Shards outside of the checkpoint would count as the user's own files, and so would not be read
     with the safe loader.
@@ -216,7 +218,7 @@ def check_deepspeed_tag(path: Path) -> None:
 
 
 def data_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Returns the DataModule's state from a checkpoint's state, whatever the DataModule's class.
+    """Returns the DataModule state saved in a checkpoint, for any DataModule class.
 
     Raises:
         UserError: the checkpoint has no such state.
@@ -231,13 +233,13 @@ def data_state(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def run_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Returns the saved state of `rlzoo.callbacks.state.Run` from a checkpoint's state.
+    """Returns the run's progress (`rlzoo.callbacks.state.Run`) as saved in a checkpoint.
 
     Raises:
         UserError: see `data_state`.
     """
-    # Old key names are upgraded here too, because a Trainer loads its checkpoint without
-    # `read_state`, which would have upgraded them.
+    # `read_state` upgrades old key names, but a Trainer loads checkpoints without it. So the names
+    # are upgraded here too.
     upgrade_checkpoint(state)
     if "Loop" not in state.get("callbacks", {}):
         # Called only for its check: it raises a UserError if rlzoo did not write the checkpoint.
@@ -293,7 +295,7 @@ def weight_names(path: Path) -> list[str]:
 
 
 def policy_weights(path: Path, model: str | None = None, prefix: str = "policy.") -> PolicyWeights:
-    """Returns the weights of a checkpoint's policy, or of the network that `prefix` names.
+    """Returns the policy's weights from a checkpoint; `prefix` can select another network.
 
     Raises:
         UserError: see `full_weights`.

@@ -1,4 +1,4 @@
-"""Checks that rlzoo computes a model's log-probs correctly, and if sequence packing is safe.
+"""Checks that rlzoo computes a model's log-probs correctly, and that sequence packing is safe.
 
 Packing concatenates the rows of a batch into one sequence without padding. A model family is packed
 if transformers supports flash attention for it, which takes the same arguments as
@@ -48,7 +48,7 @@ OTHER_LOGPROBS = "log-probs differ from those of padded rows, in positions or a 
 
 
 class ExpectedLogprobs:
-    """The log-probs that another implementation must reproduce, [positions, vocabulary].
+    """Known-good [positions, vocabulary] log-probs, for testing another implementation.
 
     They come from `compute`, a forward pass that is known to be correct.
     """
@@ -73,7 +73,10 @@ class ExpectedLogprobs:
         return float(typical_error(self.policy, errors))
 
     def mismatch(self, actual: Tensor) -> str | None:
-        """Describes how `actual` differs from the expected log-probs; None if by rounding only."""
+        """Describes how `actual` differs from the expected log-probs.
+
+        Returns None if rounding explains the difference.
+        """
         difference = self.difference(actual)
         limit = self.tolerance.limit(difference, lambda: self.difference(self.compute()))
         if difference <= limit:
@@ -83,7 +86,7 @@ class ExpectedLogprobs:
 
 @torch.no_grad()
 def check_policy(policy: PreTrainedModel, source: str) -> None:
-    """Raises a UserError if rlzoo computes other log-probs than the model's own `forward`.
+    """Raises a UserError if rlzoo's log-probs differ from those of the model's `forward`.
 
     Both forward passes have the same shape, so that a GPU uses the same kernels. Their inputs
     differ after the compared tokens, which reveals attention to later tokens. All ranks must call
@@ -165,7 +168,8 @@ def head_logits(policy: PreTrainedModel, hidden: Tensor, is_rounded: bool = Fals
     """
     head = policy.get_output_embeddings()
 
-    # Runs as the head's forward pass, because FSDP gathers the weights only during one.
+    # This function runs as the head's forward pass, because FSDP gathers weights only during a
+    # forward pass.
     def logits(hidden: Tensor) -> Tensor:
         weights = Head.of(head, 1.0, transform_of(policy))
         if is_rounded:
@@ -223,7 +227,7 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
 
 
 def check_after_placement(policy: PreTrainedModel) -> None:
-    """Runs the log-prob check and the packing setup that `load_frozen` has postponed, if any.
+    """Runs the log-prob check and the sequence packing setup, if `load_frozen` put them off.
 
     All ranks must call it if ZeRO-3 shards the model.
     """

@@ -34,7 +34,7 @@ def by_group(x: Tensor, groups: int) -> Tensor:
 
 
 def attention_blocks(query: Tensor, key: Tensor, scale: float, window: int) -> Iterator[Block]:
-    """Yields the attention probabilities of one row, a block of queries at a time.
+    """Yields one sequence's attention probabilities, a block of queries at a time.
 
     See `BlockAttention` for the arguments.
     """
@@ -110,7 +110,9 @@ def block_attention(
     window: int,
     lengths: tuple[list[int], list[int]],
 ) -> tuple[Tensor, None]:
-    """Computes `packed_attention` for all rows with `BlockAttention`.
+    """Computes causal attention within each packed sequence, using `BlockAttention`.
+
+    This is one implementation of `packed_attention`.
 
     Args:
         lengths: the number of queries in each row, and the number of keys in each row.

@@ -68,7 +68,9 @@ def model_defaults(path: str | os.PathLike[str] | None) -> ModelDefaults:
 
 
 def declared_defaults(path: str | os.PathLike[str] | None) -> dict[str, Any]:
-    """Returns the default settings from a model's config.json, or else from its base model's.
+    """Returns the default settings that a model's config.json declares.
+
+    If it declares none, those of its base model are returned.
 
     The base model is the one that it was trained from.
 
@@ -105,7 +107,7 @@ def read_declared(file: Path) -> dict[str, Any]:
 
 
 def base_folder(folder: Path) -> Path | None:
-    """Returns the directory of the model that a policy was trained from, or None if not local.
+    """Returns the directory of a trained policy's base model, or None if it is not local.
 
     A relative path is relative to the directory in which that run was started. This is usually a
     parent of the policy's folder, so all parents are tried.

@@ -30,7 +30,10 @@ from rlzoo.types import RolloutBatch
 
 
 class Block(NamedTuple):
-    """A block of positions, with the function that reduces their distributions to a few values."""
+    """A block of token positions, and a function that summarizes their distributions.
+
+    The function reduces each next-token distribution to a few values.
+    """
 
     positions: Tensor  # [m] int64
     # Maps the block's [positions, hidden size] hidden states and the output head to [positions,
@@ -106,12 +109,12 @@ def top_of_block(hidden: Tensor, head: Head, k: int) -> Tensor:
 
 
 def head_logprobs(head: Head, hidden: Tensor, size: int) -> Tensor:
-    """Returns [m, size] float32 log-probs over the first `size` tokens of a head."""
+    """Returns [m, size] float32 log-probs over the first `size` tokens of the vocabulary."""
     return head.part(slice(size)).logits(hidden.to(head.dtype)).log_softmax(-1)
 
 
 def block_slices(num_positions: int, vocabulary: int, head: Head) -> list[slice]:
-    """Cuts the positions into blocks whose logits have about `tile_elements` elements."""
+    """Splits token positions into blocks, each with about `tile_elements` logits."""
     return slices(num_positions, max(1, tile_elements(head.weight.device) // vocabulary))
 
 
@@ -122,7 +125,9 @@ def reduce_distributions(
     split: Callable[[Head], Iterable[Block]],
     shape: tuple[int, ...] = (),
 ) -> Tensor:
-    """Reduces the next-token distributions block by block, and returns [M, *shape] float32.
+    """Reduces each next-token distribution to a few values, in blocks of positions.
+
+    The result is [M, *shape] float32.
 
     The result has a gradient. It is 0 at positions that are in no block.
 
@@ -144,7 +149,7 @@ def reduce_distributions(
 
 
 class Blockwise(torch.autograd.Function):
-    """Computes `reduce_distributions` block by block, recomputing each in the backward pass.
+    """Runs `reduce_distributions` in blocks; the backward pass recomputes each block.
 
     The forward pass builds no autograd graph for the blocks.
 
@@ -199,7 +204,7 @@ class Blockwise(torch.autograd.Function):
 
 
 def move_gradient(parameter: Tensor | None, total: Tensor | None) -> Tensor | None:
-    """Moves a parameter's gradient into a float32 total, and returns the total.
+    """Adds a parameter's gradient to a float32 total, clears `.grad`, and returns the total.
 
     A total in bfloat16 would round away more of each block the larger it grows.
     """

@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 
 class FastPath(Enum):
-    """The optional optimizations of a pass, in the order in which they are tried."""
+    """The optional speed optimizations of model passes, in the order they are tried."""
 
     TILED_HEAD = "tiled head"
     FUSED_LAYERS = "fused layers"
@@ -198,7 +198,7 @@ class Comparison:
         return problem is None
 
     def find_fault(self, paths: Collection[FastPath]) -> str | None:
-        """Runs with the optimizations in `paths`; describes any rank's failure or returns None."""
+        """Tests the optimizations in `paths` on all ranks; returns a failure message or None."""
         return self.on_all_ranks(lambda: self.set_actual(paths)) or self.on_all_ranks(self.compare)
 
     def run(self, paths: Collection[FastPath]) -> Results:

@@ -45,7 +45,9 @@ def trunk_flops(model: nn.Module, lengths: Tensor) -> float | None:
 
 
 def policy_flops(policy: PreTrainedModel, lengths: Tensor, responses: Tensor) -> float | None:
-    """Returns `trunk_flops` plus the FLOPs of the output head at the response tokens.
+    """Returns a policy's training FLOPs, including the output head's at response tokens.
+
+    The FLOPs without the head come from `trunk_flops`.
 
     Args:
         responses: [N] response tokens of each sequence.
@@ -100,7 +102,10 @@ PLUG_IN_CARDS = r"\b(PCIe|PCIE|NVL)\b"  # These versions have NVLink only with o
 
 
 def find_gpu(name: str, memory: float = 0) -> Gpu:
-    """Looks up a GPU by name and memory. One that is not in `GPUS` gets no speed figures."""
+    """Looks up a GPU by name and memory size. An unlisted GPU gets no speed figures.
+
+    The list is `GPUS`.
+    """
     gpus = [gpu for gpu in GPUS.values() if re.search(rf"\b{gpu.name}\b", name)]
     if not gpus or re.search(OTHER_VERSIONS, name):
         return Gpu(name, memory)
@@ -110,7 +115,7 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
 
 
 def installed_gpu(memory: float) -> Gpu:
-    """Returns the specifications of this machine's first GPU, with `memory` bytes of memory."""
+    """Returns the specifications of this machine's first GPU; `memory` gives its bytes."""
     gpu = find_gpu(torch.cuda.get_device_name(0), memory)
     is_integrated = getattr(torch.cuda.get_device_properties(0), "is_integrated", False)
     return gpu._replace(is_integrated=gpu.is_integrated or bool(is_integrated))

@@ -36,7 +36,9 @@ AVERAGE = "average"
 
 
 def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBatch:
-    """Clamps a batch's token ids to the vocabulary of another model of the policy's family.
+    """Clamps a batch's token ids to the vocabulary size of `model`.
+
+    `model` is another model of the policy's family.
 
     That model's padded embedding may be smaller than the policy's. Only ids that the tokenizer
     lacks are affected, and they become the model's last id.
@@ -47,13 +49,16 @@ def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBat
 
 
 def lasting_weights(model: PreTrainedModel) -> dict[str, Tensor]:
-    """Returns `stored_weights` after dropping FSDP's temporary gathered copies of the weights."""
+    """Returns a model's weights by name, after dropping FSDP's temporary gathered copies.
+
+    See `stored_weights`.
+    """
     reshard(model)
     return stored_weights(model)
 
 
 def checkpoint_key(name: str) -> str:
-    """Returns the checkpoint key for the weights of a frozen model that changed in training.
+    """Returns the checkpoint key under which an updated frozen model's weights are saved.
 
     Such a model has been moved towards the policy by `move_towards`.
     """
@@ -111,7 +116,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
             match_policy_precision(model.eval().requires_grad_(False), trainer)
 
     def check_movable(self, name: str, policy: PreTrainedModel, rate: float) -> None:
-        """Raises a UserError for wrong arguments of an algorithm's `reset_reference`."""
+        """Raises a UserError if `reset_reference` was called with invalid arguments."""
         if not 0 <= rate <= 1:
             raise UserError(f"self.reset_reference(rate={rate}) needs a rate from 0 to 1.")
         if name in self:
@@ -197,7 +202,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
         return name != score and (name in self or name == "ref")
 
     def passes(self, names: Iterable[str]) -> int:
-        """Counts the forward passes needed to compute the named log-probs and other outputs.
+        """Counts the forward passes needed for the outputs in `names`, such as log-probs.
 
         Each frozen model takes one pass, and all other names together take one more.
         """
@@ -207,7 +212,9 @@ class FrozenModels(dict[str, PreTrainedModel]):
     def scores(
         self, names: Iterable[str], policy: PreTrainedModel, batch: RolloutBatch, temperature: float
     ) -> dict[str, Tensor]:
-        """Returns the frozen models' [B, T] log-probs that `names` asks for, on a microbatch.
+        """Computes the frozen models' [B, T] log-probs on a microbatch.
+
+        Only the log-probs listed in `names` are computed.
 
         The reference of a policy with LoRA is the same network with its initial adapters.
         """

@@ -93,7 +93,7 @@ def use_bfloat16_norms(model: nn.Module, enabled: bool) -> None:
 
 
 def place_of_rotation(family: Any) -> tuple[Any, str]:
-    """Returns the object and the attribute name to patch for a family's rotary embedding.
+    """Returns (object, attribute name) for patching a model family's rotary embedding.
 
     If the package `kernels` has wrapped the function in a module, that module's `forward` is
     patched. The module itself must stay in place, because pickled models refer to it.
@@ -114,7 +114,7 @@ def is_partial_of(candidate: Any, function: Any) -> bool:
 
 
 def rms_norm(norm: Any, hidden: Tensor) -> Tensor:
-    """Computes `forward` of an RMS norm, in one kernel if there is one for its dtypes.
+    """Computes an RMS norm's `forward`, with a fused kernel if the dtypes allow it.
 
     In bfloat16 that kernel rounds once, while Llama's code rounds before and after multiplying by
     the weight.

@@ -114,7 +114,7 @@ def gathered_in_place(
 
 
 def track_prefetches(module: nn.Module) -> None:
-    """Lets each ZeRO-3 parameter find its engine's list of weight prefetches in progress."""
+    """Gives each ZeRO-3 parameter a reference to DeepSpeed's list of running prefetches."""
     prefetches = module.ds_inflight_param_registry
     for parameter in module.parameters():
         vars(parameter)["prefetches"] = prefetches
@@ -265,7 +265,7 @@ def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterato
             module.forward = original
 
 
-# Numeric checks and precision
+# Functions that check weights for NaN and rounding loss, and convert their precision
 
 
 @torch.no_grad()

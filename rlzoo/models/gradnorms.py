@@ -33,8 +33,9 @@ from rlzoo.models.vocabulary import (
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
 
-# For responses of at most this many times the hidden size in tokens, the gradient norm is computed
-# from token-by-token Gram matrices. For longer responses, computing the gradient itself is cheaper.
+# If a response's length is at most this many times the hidden size, its gradient norm is computed
+# from [tokens, tokens] Gram matrices. For longer responses, computing the gradient itself is
+# cheaper.
 MAX_GRAM_LENGTH = 2
 # A Gram matrix is computed in blocks of this many rows, which skips most of its upper triangle.
 GRAM_ROWS = 64
@@ -134,7 +135,10 @@ def head_gradient_norms(
 
 
 def matrix_norm(head: Head, hidden: Tensor, tokens: Tensor) -> Tensor:
-    """Returns one response's norm by computing its gradient, in slices of the vocabulary."""
+    """Returns one response's gradient norm for the output head, by computing the gradient.
+
+    The gradient is computed in slices of the vocabulary.
+    """
     states = hidden.to(head.dtype)
     ones = torch.ones_like(tokens, dtype=torch.float32)
     log_norm = softmax_of(states, head, tokens).log_norm
@@ -214,7 +218,9 @@ def gram_norm(
 
 
 def add_to_gram(gram: Tensor, weights: Tensor, decay: Tensor) -> None:
-    """Adds one tile of logits to a response's Gram matrix, in row blocks up to the diagonal.
+    """Adds the contribution of one block of logits to a response's Gram matrix.
+
+    The matrix is updated in blocks of rows, each only up to the diagonal.
 
     Args:
         gram: [T, T] sums over earlier tiles.
@@ -228,7 +234,7 @@ def add_to_gram(gram: Tensor, weights: Tensor, decay: Tensor) -> None:
 
 
 def response_blocks(lengths: Sequence[int], max_tokens: int) -> list[tuple[slice, list[int]]]:
-    """Groups consecutive responses into blocks; returns each block's token slice and indices.
+    """Groups consecutive responses into blocks, each a (token slice, response indices) pair.
 
     Args:
         max_tokens: the most tokens in a block, unless a single response is longer.

@@ -1,4 +1,4 @@
-"""Chooses a vision-language model's class, and flags whether its prompts may have images.
+"""Chooses the class for loading a vision-language model, and marks models that take images.
 
 See docs/vision.md.
 """
@@ -32,7 +32,10 @@ TOWER = "image_tower_of_run"
 
 
 class ImageBackbone(Protocol):
-    """The backbone of a model for rows with images; see `rlzoo.data.vision.passes.ImagePass`."""
+    """A callable that runs a model's backbone on sequences with images.
+
+    See `rlzoo.data.vision.passes.ImagePass`.
+    """
 
     shifts: Tensor | None
 
@@ -100,7 +103,7 @@ def has_image_blocks(config: PretrainedConfig) -> bool:
 
 
 def tower_names(model: PreTrainedModel) -> list[str]:
-    """Returns the full names of the modules outside the language model: tower, projector, etc."""
+    """Returns the full names of non-language modules, such as vision tower and projector."""
     decoder = model.get_decoder()
     prefix = model.base_model_prefix
     return [f"{prefix}.{name}" for name, x in model.base_model.named_children() if x is not decoder]

@@ -1,4 +1,4 @@
-"""Loads the critic from the checkpoint of `init_from`, or warns that the run drops it."""
+"""Loads the critic from the `init_from` checkpoint, or warns if that critic goes unused."""
 
 import logging
 from pathlib import Path
@@ -33,7 +33,9 @@ def warn_of_dropped_critic(source: PolicySource) -> None:
 
 
 def load_initial_critic(critic: Critic, source: PolicySource) -> None:
-    """Initializes a new run's critic from the critic in `init_from`, with adapters merged.
+    """Initializes a new run's critic from the critic in the `init_from` checkpoint.
+
+    The saved critic's LoRA adapters are merged into its weights.
 
     Raises:
         UserError: the checkpoint has no critic of the same kind, or the new critic is quantized.

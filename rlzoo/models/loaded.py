@@ -215,6 +215,9 @@ def write_description(model: PreTrainedModel, folder: Path) -> None:
 
 
 def transformers_class(model: PreTrainedModel) -> type:
-    """Returns the transformers class by which vLLM knows a model, skipping a user's subclass."""
+    """Returns a model's transformers class, skipping any subclass that the user defined.
+
+    vLLM identifies the model by this class.
+    """
     classes = type(model).__mro__
     return next((x for x in classes if x.__module__.startswith("transformers.models.")), classes[0])

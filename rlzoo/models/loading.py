@@ -65,7 +65,7 @@ PREFILL_TOKENS = 2**14
 
 
 class TokenLimits(NamedTuple):
-    """Limits of a model, stored with its tokenizer so that the data can be checked."""
+    """A model's vocabulary and length limits, stored on its tokenizer for checking data."""
 
     path: str
     vocabulary: int | None  # rows of the embedding
@@ -104,8 +104,8 @@ def weight_files(directory: str) -> list[Path]:
     """Returns the weight files that transformers would load for a model."""
     for name in FILE_NAMES:
         index_name = f"{name}.index.json"
-        # The local cache is checked first to see whether the model is sharded, because an
-        # unreachable hub could not confirm that the single weight file is absent.
+        # The local cache is asked first whether the model is sharded. Otherwise the hub would have
+        # to confirm that there is no single weight file, and the hub may be unreachable.
         is_sharded = is_cached(directory, index_name) and not is_cached(directory, name)
         index = model_file(directory, index_name) if is_sharded else None
         if index is None and (file := model_file(directory, name)):
@@ -149,7 +149,7 @@ def load_config(
 
 
 def explain_errors(source: str, load: Callable[[], T]) -> T:
-    """Calls `load`; turns its errors into a UserError that names the source."""
+    """Calls `load`, and turns any error into a UserError whose message names `source`."""
     try:
         return load()
     except UnreadableCheckpoint as error:
@@ -210,8 +210,8 @@ def load_model(
         "attn_implementation": attention,
         "trust_remote_code": trust_remote_code,
     }
-    # transformers does not check shapes under ZeRO-3 or quantization, so a first load onto the meta
-    # device does.
+    # transformers does not check weight shapes under ZeRO-3 or quantization. To check them, the
+    # model is first loaded onto the meta device.
     if is_deepspeed_zero3_enabled() or quantization:
         with without_partitioning():
             empty = read_model(directory, source, images, device_map="meta", **options)
@@ -282,7 +282,7 @@ def short_list(names: Iterable[str]) -> str:
 
 
 def check_tied(policy: PreTrainedModel, source: str) -> None:
-    """Raises a UserError if the files hold two values for weights that config.json ties.
+    """Raises a UserError if config.json ties two weights that differ in the weight files.
 
     transformers would load them as two separate weights, but an inference engine or a reload of the
     exported model would tie them.
@@ -360,7 +360,7 @@ def disable_noise(config: PretrainedConfig) -> None:
             setattr(config, name, 0.0)
 
 
-# Token limits
+# Functions that check the data against a model's vocabulary and length limits
 
 
 def longest_sequence(config: PretrainedConfig) -> int | None:
@@ -399,7 +399,10 @@ def check_tokenizer(tokenizer: PreTrainedTokenizerBase, name: str) -> None:
 
 
 def limits_of(tokenizer: PreTrainedTokenizerBase) -> TokenLimits:
-    """Returns the limits that `load_tokenizer` stored; other tokenizers get empty limits."""
+    """Returns the model's token limits, which `load_tokenizer` stores on the tokenizer.
+
+    A tokenizer that was loaded in another way gets empty limits.
+    """
     return getattr(tokenizer, "token_limits", TokenLimits("the model", None, None))
 
 
@@ -425,7 +428,7 @@ def check_length(
 
 
 def check_prompts(limits: TokenLimits, prompts: Iterable[Prompt]) -> None:
-    """Raises a UserError if a prompt has a token beyond the model's embedding."""
+    """Raises a UserError if a prompt has a token id too large for the model's embedding."""
     for prompt in prompts:
         check_ids(limits, f"Prompt {prompt.id!r}", max(prompt.token_ids, default=0))
 

@@ -1,4 +1,4 @@
-"""Computes the log-probs of response tokens, without padding and with logits in tiles.
+"""Computes the log-probs of response tokens, skipping padding and computing logits in blocks.
 
 The full [tokens, V] logits never exist at once: they are computed in tiles, which are small blocks
 of that matrix. All rows of a microbatch are packed into one sequence, with attention only within
@@ -125,7 +125,9 @@ def use_tiles(head: nn.Module, enabled: bool) -> None:
 def plain_scores(
     hidden: Tensor, head: Head, tokens: Tensor, entropy_gradient: bool
 ) -> tuple[Tensor, Tensor]:
-    """Computes the same results as `Scored`, but with PyTorch's softmax and autograd.
+    """Computes token log-probs and entropies with PyTorch's own softmax and autograd.
+
+    The results are the same as those of `Scored`.
 
     It processes one block of tokens at a time, and the backward pass recomputes each block's
     logits.
@@ -287,8 +289,9 @@ def packed_attention(
     rows = zip(*(x.split(sizes, dim=2) for x, sizes in parts), strict=True)
     outputs = []
     for q, k, v in rows:
-        # A sequence that reuses another's prompt has fewer queries than keys. If it is long, its
-        # queries are padded with zeros to the number of keys, so that sdpa needs no mask.
+        # A sequence that reuses another sequence's prompt has fewer queries than keys. If the
+        # sequence is long, its queries are zero-padded to the number of keys, so that sdpa needs no
+        # mask.
         shared = k.shape[2] - q.shape[2]
         added = shared if q.shape[2] > max(3 * shared, LONG_ROW) else 0
         q = pad(q, (0, 0, added, 0)) if added else q
@@ -370,7 +373,7 @@ def flash_attention(
 
 
 def causal_mask(query: Tensor, key: Tensor, window: int) -> Tensor | None:
-    """Returns a [1, 1, queries, keys] bool causal mask, or None if sdpa's own mask is the same.
+    """Returns a [1, 1, queries, keys] bool causal mask, or None if `is_causal` is enough.
 
     The queries belong to the last positions of the keys. Each query attends to the last `window`
     keys up to its own position; a window of 0 means all of them.
@@ -465,7 +468,7 @@ def shared_lengths(batch: RolloutBatch) -> Tensor:
 
 
 def sequence_inputs(batch: RolloutBatch) -> tuple[Tensor, tuple[Tensor, Tensor]]:
-    """Returns the model's input for a microbatch, and the positions that predict its responses.
+    """Returns a microbatch's input ids, and the positions that predict its response tokens.
 
     The input is [Q, S] token ids with one row for each sequence. It is padded on the right, with
     the row's last token or with the microbatch's own padding. The positions are [M] row indices and
@@ -551,6 +554,9 @@ def sequence_logprobs(
 
 
 def scatter(values: Tensor, mask: Tensor) -> Tensor:
-    """Returns [B, T] float32 with the [M] values in order where the mask is True, else 0."""
+    """Writes [M] values to the True positions of a [B, T] mask, in order.
+
+    The result is float32, with 0 at all other positions.
+    """
     zeros = torch.zeros(mask.shape, dtype=torch.float32, device=mask.device)
     return zeros.masked_scatter(mask, values)

@@ -14,9 +14,9 @@ OPTIONS = {"trim_threshold": -1, "top_pad": -2, "mmap_threshold": -3, "mmap_max"
 NEVER = -1
 KEEPING = {"mmap_max": 0, "trim_threshold": NEVER, "top_pad": 2**26}
 DEFAULTS = {"mmap_max": 65536, "trim_threshold": 2**17, "top_pad": 2**17}
-# The largest values to which glibc raises these two thresholds by itself, as a program frees large
-# blocks. Setting any malloc option turns that adjustment off for good, so rlzoo sets these values
-# explicitly: at the initial 128 KiB, most tensors would need a fresh mmap.
+# glibc raises these two thresholds automatically as a program frees large blocks, up to these
+# values. Setting any malloc option turns that adjustment off for good, so rlzoo sets the values
+# explicitly. At the initial 128 KiB, most tensors would need a fresh mmap.
 RAISED_THRESHOLDS = {"mmap_threshold": 2**25, "trim_threshold": 2**26}
 
 _is_keeping = False
@@ -64,7 +64,10 @@ def keep_freed_memory() -> None:
 
 @contextmanager
 def restored_malloc() -> Iterator[None]:
-    """On exit, undoes a `keep_freed_memory` call made in the context, and releases the memory."""
+    """A context that restores malloc's options on exit, and releases the freed memory.
+
+    It acts only if `keep_freed_memory` first took effect inside the context.
+    """
     global _is_keeping
     was_keeping = _is_keeping
     try:

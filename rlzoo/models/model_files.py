@@ -35,7 +35,7 @@ LAYER = re.compile(r".*?\.\d+\.")
 
 
 def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
-    """Returns a shallow copy of a model, for saving a state_dict as ordinary `dtype` weights.
+    """Returns a shallow copy of a model that saves a state_dict as plain `dtype` weights.
 
     Call its `save_pretrained(state_dict=...)`.
     """
@@ -64,7 +64,10 @@ def saved_config(model: PreTrainedModel) -> PretrainedConfig:
 
 
 def declare_defaults(config: PretrainedConfig) -> None:
-    """Copies the defaults that a model inherits from its base model into its own config."""
+    """Writes a model's default settings into its config, including its base model's.
+
+    The base model's defaults apply only if the model declares none.
+    """
     if defaults := defaults_of_config(config):
         setattr(config, DECLARED, defaults)
 
@@ -92,7 +95,7 @@ def write_model(
 
 
 def shards(weights: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
-    """Yields the weights for each file, on the CPU.
+    """Groups the weights into one CPU state_dict for each weight file, and yields these.
 
     The weights of a layer stay in one file, because transformers joins or splits some of them when
     it saves.

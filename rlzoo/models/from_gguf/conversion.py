@@ -64,7 +64,7 @@ def convert(file: Path, directory: Path) -> None:
 
 
 def read_policy(reader: "GGUFReader", file: Path) -> PreTrainedModel:
-    """Loads the model of a GGUF file in float32; raises a UserError if weights are left out."""
+    """Loads a GGUF file's model in float32; raises a UserError if any weights are skipped."""
     policy = read_model(
         file.parent, str(file), gguf_file=file.name, dtype=torch.float32, trust_remote_code=False
     )

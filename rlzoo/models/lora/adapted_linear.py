@@ -29,7 +29,10 @@ def rounds_once(layer: Any) -> bool:
 
 
 def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tensor:
-    """Computes the `forward` of a peft layer, with `linear_plus` where possible."""
+    """Computes a LoRA layer's `forward`, adding the adapter inside the matmul if possible.
+
+    See `linear_plus`.
+    """
     if options or layer.active_adapters != [adapter] or not rounds_once(layer):
         output: Tensor = type(layer).forward(layer, x, **options)
         return output
@@ -45,7 +48,8 @@ def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tens
 def linear_plus(layer: nn.Linear | Conv1D, x: Tensor, change: Tensor) -> Tensor:
     """Computes `layer(x) + change` in one matrix product, for a layer with a frozen weight."""
 
-    # Runs as the layer's forward pass, because ZeRO-3 gathers the weights only during one.
+    # This function runs as the layer's forward pass, because ZeRO-3 gathers weights only during a
+    # forward pass.
     def forward(x: Tensor) -> Tensor:
         dtype = product_dtype(layer.weight)
         rows, summand = (values.reshape(-1, values.shape[-1]).to(dtype) for values in (x, change))

@@ -1,4 +1,4 @@
-"""Writes LoRA adapters in peft's format, and checks whether a model on disk is their base model."""
+"""Saves LoRA adapters in peft's format, and checks that the base model on disk matches them."""
 
 import json
 from collections.abc import Iterable, Mapping

@@ -148,7 +148,7 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
 
 
 def check_lora_targets(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
-    """Does the checks of `check_lora` that work without peft installed."""
+    """Runs the LoRA settings checks (see `check_lora`) that do not need peft installed."""
     settings = lora_settings(lora)
     target_names(policy, settings["target_modules"])
     if settings.get("experts"):
@@ -285,7 +285,7 @@ def prepare_adapters(policy: PreTrainedModel, settings: dict[str, Any]) -> None:
     vars(policy)["save_pretrained"] = partial(save_merged, policy)
 
 
-# Adapters of a policy
+# Functions that inspect a policy's LoRA adapters or disable them
 
 
 def lora_of(policy: PreTrainedModel) -> dict[str, Any] | None:
@@ -327,7 +327,7 @@ def is_adapter(name: str) -> bool:
     return ".lora_A." in name or ".lora_B." in name
 
 
-# Merged weights
+# Merging LoRA adapters into the base model's weights
 
 
 def has_transposed_weights(named: Mapping[str, Tensor]) -> bool:
@@ -406,7 +406,7 @@ class PolicyWeights:
         return next((state.quant_type for state in states if state is not None), None)
 
     def shapes(self) -> dict[str, torch.Size]:
-        """Returns the shapes of the weights that `base` and `merged` yield."""
+        """Returns each weight's full shape, as the methods `base` and `merged` yield it."""
         shapes = {}
         for name, weight in self.frozen.items():
             is_flipped = self.is_transposed and quant_state(weight) is not None
@@ -424,7 +424,7 @@ class PolicyWeights:
         return ((plain_name(name), self.base_weight(name)) for name in self.frozen)
 
     def merged(self, dtype: torch.dtype | None = None) -> Iterator[tuple[str, Tensor]]:
-        """Yields the weights with adapters merged, in `dtype` or else in each weight's own."""
+        """Yields the weights with adapters merged, in `dtype`; None keeps their dtypes."""
         return ((plain_name(name), self.merged_weight(name, dtype)) for name in self.frozen)
 
     def adapter(self, name: str) -> tuple[Tensor, Tensor] | None:
@@ -452,7 +452,7 @@ class PolicyWeights:
 
     @torch.no_grad()
     def engine_weight(self, name: str, dtype: torch.dtype | None) -> Tensor:
-        """Returns a merged weight for an inference engine that computes in `dtype`.
+        """Returns a weight with its adapter merged, for an inference engine in `dtype`.
 
         `dtype` is None if it is unknown. In half precision, a weight that has an adapter is rounded
         stochastically, so that the adapter's small change is not lost. 4-bit weights and the
@@ -498,7 +498,10 @@ def model_name(policy: PreTrainedModel) -> str:
 
 
 def engine_weights(algo: Any, dtype: str) -> Iterator[tuple[str, Tensor]]:
-    """Returns `merged_weights` of an algorithm's policy, for an engine with this `dtype`."""
+    """Returns the policy's weights with adapters merged, for an inference engine in `dtype`.
+
+    See `merged_weights`.
+    """
     return merged_weights(algo.policy, algo.device, getattr(torch, dtype, None))
 
 
@@ -514,7 +517,7 @@ def merged_weights(
 
 
 def save_merged(policy: PreTrainedModel, *arguments: Any, **options: Any) -> None:
-    """Replaces the `save_pretrained` of a policy with adapters, and saves merged weights.
+    """Saves a LoRA policy with its adapters merged; replaces the policy's `save_pretrained`.
 
     transformers' own method would write peft's names of the weights, which transformers then cannot
     load. All ranks must call this function if the weights are sharded.
@@ -527,7 +530,7 @@ def save_merged(policy: PreTrainedModel, *arguments: Any, **options: Any) -> Non
         plain_view(policy, weights.merged_dtype).save_pretrained(*arguments, **options)
 
 
-# The policy before training
+# Functions that restore the policy's initial adapters, so that it can serve as the reference model
 
 
 def keep_initial_adapters(policy: PreTrainedModel) -> None:
@@ -542,7 +545,9 @@ def keep_initial_adapters(policy: PreTrainedModel) -> None:
 
 
 def add_initial_adapter(layer: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-    """Adds the output of a layer's initial adapter, computed in the same way as the trained one.
+    """Adds the output of a layer's initial LoRA adapter to the layer's output.
+
+    The computation is the same as for the adapter that is being trained.
 
     This is a forward hook.
     """

@@ -56,7 +56,10 @@ def is_expert_weight(policy: PreTrainedModel, name: str, shape: torch.Size) -> b
 
 
 def foreign_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> list[str]:
-    """Returns the added tokens that the tokenizer in the model's own directory does not have."""
+    """Returns the tokenizer's added tokens that the model's original tokenizer lacks.
+
+    The original tokenizer is the one in the model's directory.
+    """
     if not policy.name_or_path:
         return []
     try:
@@ -86,7 +89,7 @@ def resized_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) 
     limit = NEAR_MEAN * (sample - mean).norm(dim=1).median()
     rows = weight[[*added.values()]].float()
     distances = (rows - mean).norm(dim=1)
-    # An embedding of zeros, as padding and reserved tokens have, may be near the mean too, but is
-    # not new.
+    # Padding and reserved tokens have all-zero embeddings. These may be near the mean too, but the
+    # tokens are not new.
     is_new = (distances < limit) & (distances < rows.norm(dim=1) / 2)
     return [token for token, flag in zip(added, is_new.tolist(), strict=True) if flag]

@@ -67,12 +67,18 @@ def is_expert_adapter(layer: Any) -> bool:
 
 
 def adapter_of_experts(name: str) -> str | None:
-    """Returns the name of the peft layer that adapts this weight of experts, or else None."""
+    """Returns the name of the peft layer that adapts an MoE layer's expert weight.
+
+    Returns None if `name` is not an expert weight with an adapter.
+    """
     module, _, weight = name.partition(WRAPPED)
     return {WEIGHTS[0]: f"{module}.base_layer", WEIGHTS[1]: module}.get(weight)
 
 
 def expert_products(a: Tensor, b: Tensor, num_experts: int) -> Tensor:
-    """Returns B A for each expert, [E, out, in], from peft's A [E * r, in] and B [out, r * E]."""
+    """Returns each expert's LoRA product B @ A, as [E, out, in].
+
+    peft stores A as [E * r, in] and B as [out, r * E].
+    """
     by_expert = b.unflatten(1, (-1, num_experts)).permute(2, 0, 1)  # [E, out, r]
     return torch.bmm(by_expert, a.unflatten(0, (num_experts, -1)))

@@ -1,4 +1,4 @@
-"""Translates peft's `LoraConfig`, and models with peft's adapters, for `rlzoo.models.lora`.
+"""Converts a peft `LoraConfig`, or a model with peft adapters, to rlzoo's form of LoRA.
 
 rlzoo merges adapters itself, as W + alpha / r B A, one weight at a time and also from a checkpoint.
 So it refuses features of peft that merge in another way or that also train other weights.
@@ -55,7 +55,10 @@ def is_peft(value: object, class_name: str) -> bool:
 
 
 def unsupported_fields(config: Any, supported: set[str]) -> str:
-    """Lists a LoraConfig's non-default fields that are not `supported`, as `name=value, ...`."""
+    """Lists the LoraConfig fields that are unsupported but differ from their defaults.
+
+    The format is `name=value, ...`. `supported` names the fields to skip.
+    """
     defaults = type(config)()
     names = [field.name for field in dataclasses.fields(config) if field.name not in supported]
     changed = [name for name in names if getattr(config, name) != getattr(defaults, name)]
@@ -168,7 +171,7 @@ def adapter_settings(policy: PreTrainedModel) -> dict[str, Any]:
 
 
 def adopt_adapters(policy: PreTrainedModel) -> None:
-    """Prepares the adapters that a model has for training, as if `add_lora` had added them."""
+    """Makes a model's existing adapters trainable, as if `add_lora` had added them."""
     forget_loaded_adapter(policy)
     prepare_adapters(policy, adapter_settings(policy))
     keep_initial_adapters(policy)

@@ -74,7 +74,7 @@ class FrozenBase:
         }
 
     def omit_from(self, state: dict[str, Tensor]) -> None:
-        """Removes from `state` the tensors that the base model has, and lists them instead."""
+        """Replaces the base model's tensors in `state` with a list of what was omitted."""
         omitted = {}
         for name, tensor in list(state.items()):
             if is_adapter(name) or not isinstance(tensor, Tensor):
@@ -141,8 +141,8 @@ def read_tensors(
 ) -> dict[str, Tensor]:
     """Reads the omitted tensors from a model; raises a UserError if any is missing or differs."""
     weights = load_base(model, images)
-    # Each entry is converted once, so that tied weights and a critic's backbone share their
-    # tensors.
+    # Each omitted tensor is converted to its dtype only once, so that tied weights and a critic's
+    # backbone share their tensors.
     verified = {}
     for entry in set(omitted.values()):
         if entry.base_name in weights:
