@@ -1,4 +1,7 @@
-"""GRPO that trains only on each group's best and worst responses, standardized among themselves."""
+"""GRPO that trains only on each group's best and worst responses.
+
+The advantages are standardized over these responses alone.
+"""
 
 from typing import Any
 

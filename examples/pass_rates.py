@@ -22,5 +22,5 @@ folder = Path("outputs/arithmetic")
 with candidate(cfg, tokenizer, ProgressBars()) as generator:
     # Only responses that the folder lacks are generated, so an interrupted run can resume.
     generate_missing(generator, suite.prompts[:20], 4, folder, params=suite.params)
-# Prints the numbers of correct and of all responses for each question.
+# For each question, prints the number of correct responses and the number of graded responses.
 print(pass_rates(folder))

@@ -28,7 +28,7 @@ class MeanBaseline(GRPO):
 def main(questions: str, max_epochs: int = 4, **settings: Any) -> Trainer:
     seed_everything(1)
     algo = MeanBaseline("HuggingFaceTB/SmolLM2-135M-Instruct", lr=1e-5, lora={"r": 16})
-    # A model that thinks first, such as Qwen3, needs thousands of tokens, or
+    # A reasoning model such as Qwen3 needs thousands of tokens, unless you turn thinking off with
     # template={"arguments": {"enable_thinking": False}}.
     settings = {"max_response_tokens": 256} | settings
     data = RolloutDataModule(questions, reward="math", engine="vllm", **settings)

@@ -18,7 +18,7 @@ from rlzoo.learning.traits import Traits
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import RolloutBatch, Rollouts
 
-BETA = 0.05  # scales a log-prob ratio to a reward, per nat
+BETA = 0.05  # reward per nat of log-prob ratio
 
 
 class ImplicitRewards(PolicyAlgorithm):

@@ -36,7 +36,9 @@ class TopKOPD(OPD):
 
 
 class DirectOPD(TopKOPD):
-    """Rewards the change that RL made in the teacher; `teacher_base` is the teacher before RL.
+    """Rewards tokens by how much RL training raised their log-probs in the teacher.
+
+    `teacher_base` is the teacher before RL.
 
     Set `lr` to a number: `lr="auto"` expects the loss to be a distance from the teacher, and this
     one is not.

@@ -73,9 +73,8 @@ class Findings:
         try:
             yield
         except Undecided as reason:
-            # `check_algorithm` returns `self.unchecked`, the checks that could not decide. The
-            # checks in `ADVISORY` are left out of it, so that users' tests that assert its exact
-            # keys keep passing.
+            # Advisory checks are not reported as undecided. `check_algorithm` returns
+            # `self.unchecked`, and users' tests may assert its exact keys.
             if law not in ADVISORY:
                 self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
         except BrokenLaw as message:

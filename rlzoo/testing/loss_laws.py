@@ -22,7 +22,7 @@ from rlzoo.types import RolloutBatch
 from rlzoo.types.batches import CUTS
 
 SUM = "Return (batch.weights * losses).sum() of [B, T] losses"
-# A per-token score may change by this much with the shape of its microbatch, through rounding.
+# Rounding errors may change a per-token score by this much when the microbatch's shape changes.
 SCORE_ROUNDING = 1e-3
 
 

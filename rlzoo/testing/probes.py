@@ -1,4 +1,4 @@
-"""Tests an algorithm by repeating one rollout step with other inputs, from the same state.
+"""Tests an algorithm by repeating one rollout step from the same state with varied inputs.
 
 A loss may have thresholds, at which a rounding error could decide whether a law holds. To prevent
 that, a response has exactly the same per-token scores in every microbatch, and the laws compare the
@@ -33,17 +33,18 @@ from rlzoo.utils.overriding import overrides
 LOSS_HOOKS = ("policy_loss", "auxiliary_loss", "total_loss")
 # Two gradients of a response count as equal if they differ by at most this fraction of its norm.
 TOLERANCE = 1e-3
-# Differences below this fraction of the largest response's gradient norm are ignored too.
+# A gradient difference is also ignored if it is below this fraction of the largest per-response
+# gradient norm.
 FLOOR = 2e-6
-# Log-probs are moved up to this many nats from the old policy's, so that ratios and clipping
-# matter.
+# The checks shift log-probs by up to this many nats from the old policy's, so that importance
+# ratios and clipping take effect.
 DRIFT = 0.3
 
 Scores = dict[str, Tensor]
 Edit = Callable[[RolloutBatch], RolloutBatch]
 Shift = Callable[[Scores, RolloutBatch], Scores]
-# A key (score name, response index) maps to the gradient at that response's tokens, [L]. A key
-# (module name, None) maps to the gradient of that module's flattened parameters.
+# Gradients by key. The key (score name, response index) gives the [L] gradient at that response's
+# tokens. The key (module name, None) gives the gradient of that module's flattened parameters.
 Gradient = dict[tuple[str, int | None], Tensor]
 
 
@@ -56,7 +57,7 @@ def on_policy(scores: Scores, batch: RolloutBatch) -> Scores:
 
 
 def off_policy(scores: Scores, batch: RolloutBatch) -> Scores:
-    """Moves each log-prob away from the old policy by an amount that depends only on its token."""
+    """Shifts the log-probs to simulate off-policy data. The shift is derived from the token id."""
     logprobs = scores["logprobs"]
     drift = DRIFT * batch.response_ids.double().sin().float() * batch.response_mask
     return scores | {"logprobs": (logprobs + drift).minimum(logprobs / 2)}
@@ -76,7 +77,7 @@ class Losses:
         self.gradients[hook][key] = self.gradients[hook].get(key, 0) + values
 
     def differing_hook(self, other: "Losses", has_same_shapes: bool = False) -> str | None:
-        """Returns the first hook whose gradient differs from that in `other`, or None.
+        """Returns the first loss hook whose gradients differ in `self` and `other`, or None.
 
         A loss that uses random numbers can only be compared between microbatches of the same
         shapes, which get the same random numbers. Otherwise this raises `Undecided`.
@@ -114,7 +115,7 @@ class GeneratorUse(TorchFunctionMode):
 
 
 class Step:
-    """Prepares responses for one update on all of them: selection, scores and advantages.
+    """Selects and scores responses and computes their advantages, for a single update.
 
     Args:
         scores_singly: gives each response its own scoring pass. That is slower, but the rounding
@@ -155,7 +156,7 @@ class Step:
         return all(self.advantages(i).isfinite().all() for i in self.rows)
 
     def token_weights(self) -> TokenWeights:
-        """Returns the weights of the responses in `rows`, and the divisor of the update."""
+        """Returns the token weights of the training responses, and the loss's divisor."""
         algo = self.algo
         lengths = self.rollouts.lengths[self.rows]
         factors = self.rollouts.weights
@@ -246,7 +247,7 @@ class Step:
     def _pin(
         self, scores: Scores, rows: Sequence[int], batch: RolloutBatch, losses: Losses
     ) -> Scores:
-        """Returns [B, T] scores with the values from each response's first forward pass."""
+        """Replaces each response's scores by those from its first forward pass, as [B, T]."""
         pinned = {}
         for name, values in padded_scores(scores, batch).items():
             pinned[name] = values.detach().clone()
@@ -274,7 +275,7 @@ class Step:
             yield i, own
 
     def custom_scores(self, microbatches: Sequence[Sequence[int]]) -> Gradient:
-        """Runs the hook `score_batch` on the microbatches, and returns its scores by response."""
+        """Runs the `score_batch` hook on each microbatch, and returns the scores per response."""
         self.snapshot.restore()
         scores: Gradient = {}
         with torch.no_grad(), seeded_random(0), GeneratorUse() as generators:

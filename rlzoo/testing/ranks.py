@@ -1,4 +1,4 @@
-"""Trains the class on two ranks of this machine, and compares the result with one process."""
+"""Trains the algorithm under test on two local ranks, and compares it with a one-process run."""
 
 import multiprocessing
 import os
@@ -35,7 +35,10 @@ NOT_IMPORTABLE = "Other processes cannot import the class or an argument. Define
 
 
 class Outcome(NamedTuple):
-    """The result of training on two ranks with one strategy. `weights` is empty after a failure."""
+    """The result of a two-rank run with one distributed strategy.
+
+    `weights` is empty if the run failed.
+    """
 
     weights: Weights
     problems: list[str]  # errors and warnings

@@ -29,11 +29,11 @@ from rlzoo.testing import state
 from rlzoo.types import Rollouts, Update
 
 NUM_STEPS = 5  # Weights are compared after this many rollout steps.
-# The resume is tested from a checkpoint after this step. It is odd, since many methods alternate
-# between two kinds of steps.
+# The resume check restarts from a checkpoint saved after this step. The number is odd, since many
+# methods alternate between two kinds of steps.
 SAVED_STEP = 3
-# The sizes add up to 24, which has many divisors. So code that wrongly assumes equal groups usually
-# reshapes without an error, and the checks can then explain the mistake.
+# These group sizes add up to 24, which has many divisors. If code wrongly assumes equal groups, its
+# reshape then usually succeeds, so the checks can explain the mistake.
 GROUP_SIZES = (7, 3, 5, 4, 2, 3)
 # Adam's usual epsilon of 1e-8 would magnify rounding errors and hide the scale of the gradient, so
 # a larger one is used.
@@ -106,7 +106,7 @@ def checksum(weights: state.Weights) -> int:
 
 
 class Probed(Exception):
-    """Raised to end a run after the checks of its last step, which modify the algorithm."""
+    """Raised to end a test run once its final checks are done, since they modify the algorithm."""
 
 
 class CheckedLoop(RolloutLoop):
@@ -188,7 +188,10 @@ class CheckedLoop(RolloutLoop):
         super().clean_up()
 
     def save_and_stop(self, trainer: Trainer) -> None:
-        """Saves and records the state, at the point where `rlzoo run` saves checkpoints."""
+        """Records the weights, saves a checkpoint if one is due, and ends a finished run.
+
+        This happens at the point where `rlzoo run` saves its checkpoints.
+        """
         if self.save_to is not None and self.data.rollout_step == SAVED_STEP:
             trainer.save_checkpoint(self.save_to, weights_only=False)
         if self.data.rollout_step <= NUM_STEPS:
@@ -208,7 +211,7 @@ class CheckedLoop(RolloutLoop):
     ) -> None:
         trainer = Trainer(
             accelerator="cpu",
-            # All runs of a check get the same value, since a learning rate schedule may read it.
+            # Every test run gets the same `max_epochs`, since a learning rate schedule may read it.
             max_epochs=NUM_STEPS + 1,
             callbacks=[self],
             # This keeps Lightning from using SLURM's settings if the check runs inside a SLURM job.

@@ -19,7 +19,7 @@ from rlzoo.utils.overriding import added_classes
 PLAIN_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
 GENERATORS = (*PLAIN_GENERATORS, torch.Generator)
 OF_LIGHTNING = frozenset(vars(LightningModule()))
-# The outer key is the algorithm's attribute that holds a model, and the inner one a parameter name.
+# Model weights, indexed as `weights[model_attribute_name][parameter_name]`.
 Weights = dict[str, dict[str, Tensor]]
 
 

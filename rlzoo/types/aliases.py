@@ -14,6 +14,6 @@ OptimizerFactory = Callable[[Iterable[dict[str, Any]]], "torch.optim.Optimizer"]
 SchedulerFactory = Callable[["torch.optim.Optimizer"], Any]  # builds a learning-rate schedule
 
 T = TypeVar("T")
-# The return type of a hook that subclasses may override. Callers of `super()` see the type T. The
-# `Any` lets an override return the other types that `PolicyAlgorithm` accepts.
+# The return type of a hook that subclasses may override. A `super()` call is typed as T, while
+# `Any` lets an override return any other type that `PolicyAlgorithm` accepts.
 Overridable: TypeAlias = T | Any

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-# The name of a [4, Q] tensor that locates a microbatch's Q training sequences; see `Sequences`. It
-# exists only if some row is not simply a prompt followed by its response.
+# The name of an optional microbatch tensor, [4, Q], with the positions of Q training sequences; see
+# `Sequences`. It is absent if every row is just a prompt followed by its response.
 CUTS = "cuts"
 
 
@@ -31,8 +31,8 @@ class BatchRow(NamedTuple):
     tokens: Mapping[str, Tensor | float] = {}  # name -> [L] float32, or one value for all tokens
     generated: Tensor | None = None  # [L] bool, True on tokens that the policy generated
     media_hash: str = ""  # hash of the prompt's images
-    # The positions of an episode's separate training sequences. Empty if prompt and response form a
-    # single sequence.
+    # The token ranges of the training sequences into which a multi-turn episode is split. Empty if
+    # prompt and response form a single sequence.
     spans: tuple[Span, ...] = ()
     images: Images | None = None  # the prompt's images
 
@@ -42,7 +42,7 @@ class BatchRow(NamedTuple):
         return InputKey(tuple(self.prompt_ids), self.media_hash)
 
     def sequence(self, span: Span) -> BatchRow:
-        """Returns one sequence of an episode as a separate row."""
+        """Returns one training sequence of a multi-turn episode as a separate row."""
         from torch import Tensor
 
         part = slice(span.start, span.stop)
@@ -63,7 +63,7 @@ class BatchRow(NamedTuple):
         )
 
     def sequences(self) -> list[BatchRow]:
-        """Returns each of the row's sequences as a separate row."""
+        """Returns a separate row for each training sequence in this row."""
         return [self.sequence(span) for span in self.spans] or [self]
 
 
@@ -96,7 +96,7 @@ class NoSuchScore(UserError, AttributeError):
 
 
 class DeclaredScores(dict[str, list["Tensor"]]):
-    """The `Rollouts.scores` that `compute_advantages` gets.
+    """A `Rollouts.scores` dict for `compute_advantages`, with a helpful error for missing keys.
 
     A missing key raises an error that says how to declare it.
     """
@@ -138,11 +138,12 @@ class RolloutBatch:
 
     input_ids: Tensor  # [B, S] int64, prompt then response, padded on the right
     prompt_lengths: Tensor  # [B] int64
-    prompt_rows: Tensor  # [B] int64, the first row whose prompt has the same `input_key`
+    # [B] int64, for each row the index of the first row with the same prompt (`input_key`).
+    prompt_rows: Tensor
     response_lengths: Tensor  # [B] int64
     response_ids: Tensor  # [B, T] int64, padded on the right
     response_mask: Tensor  # [B, T] bool, tokens that the policy generated, end-of-sequence included
-    weights: Tensor  # [B, T] float32, 0 off the response
+    weights: Tensor  # [B, T] float32 loss weights, 0 outside the response
     advantages: Tensor  # [B, T] float32
     engine_logprobs: Tensor  # [B, T] float32 nats
     ALWAYS = tuple(__annotations__)  # the names of the tensors above, which every microbatch has
@@ -161,13 +162,15 @@ class RolloutBatch:
 
     def __init__(self, tensors: dict[str, Tensor], divisor: float) -> None:
         self.__dict__.update(tensors)
-        # The sum of weights over all microbatches and ranks of the optimizer step.
+        # The summed loss is divided by this number: the weighted count of tokens or of responses,
+        # depending on `aggregation`. It covers all microbatches and ranks of the optimizer step.
         self.divisor = divisor
 
     def __getattr__(self, name: str) -> Tensor:
         """Raises an error that explains how to declare a missing score."""
         if name.startswith("_"):
-            # `copy` and `pickle` probe for such names and expect a plain AttributeError.
+            # `copy` and `pickle` look up names with a leading underscore, and expect a plain
+            # AttributeError.
             raise AttributeError(name)
         raise NoSuchScore(self._explain_missing(name, sys._getframe(1)))
 
@@ -197,7 +200,7 @@ class RolloutBatch:
 
     @property
     def given_mask(self) -> Tensor:
-        """[B, T] bool, True on tokens that the algorithm supplied instead of sampling them.
+        """[B, T] bool, True on tokens that the algorithm supplied and the policy did not sample.
 
         See `from_responses`.
         """
@@ -300,7 +303,7 @@ class Update:
         return self
 
     def split(self) -> list[Update]:
-        """Splits the update into one part per microbatch.
+        """Splits the update into several `Update`s with one microbatch each.
 
         Only the last can end the rollout step.
         """

@@ -1,4 +1,4 @@
-"""Lets boolean and integer `Credit.targets` act both as floats and as their original type.
+"""Lets boolean and integer loss inputs (`Credit.targets`) act as floats or as their own dtype.
 
 A microbatch holds every target as float32, and losses rely on that in expressions such as `1 -
 batch.flag` or `batch.count.mean()`. The tensor classes here stay float32 in every operation that
@@ -89,7 +89,7 @@ def unwrap(value: Any, choice: int | None) -> Any:
 
 
 def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
-    """Returns `new` as the same `DiscreteFloats` subclass as `old`, the tensor it replaces.
+    """Gives the tensor `new` the same `DiscreteFloats` subclass as the tensor `old`.
 
     This applies only if `new` is a float tensor.
     """
@@ -99,7 +99,7 @@ def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
 
 
 def mark_discrete(padded: Tensor, values: Tensor | Sequence[Tensor]) -> Tensor:
-    """Wraps a target's padded [B, T] floats in `DiscreteFloats` if `values` are bool or integer."""
+    """Marks the [B, T] floats `padded` as `DiscreteFloats` if `values` are booleans or integers."""
     rows = [values] if isinstance(values, Tensor) else values
     if any(row.is_floating_point() for row in rows):
         return padded

@@ -16,20 +16,24 @@ class Episode(NamedTuple):
     # Why the environment failed, if it did. Such a response does not train.
     failed: str | None = None
     tool_errors: int = 0  # tool calls that raised an exception
-    # How many training sequences the agent's requests to the policy were merged into. None without
-    # an agent.
+    # The number of training sequences that were built from the LLM requests of the user's agent
+    # program. None without such a program.
     sequences: int | None = None
-    # The exception that ended an agent, or a game before it was finished.
+    # The exception that aborted the user's agent program or an unfinished game.
     error: str | None = None
-    # The name of the setting whose limit stopped the agent or the game.
+    # The name of the limit setting that stopped the user's agent program or the game.
     limit: str | None = None
-    retries: int = 0  # requests that the agent's client sent again
-    refused_calls: int = 0  # requests from the agent that were answered with an error
+    retries: int = 0  # LLM requests that the agent program's client sent again
+    # The number of LLM requests from the user's agent program that got an error response.
+    refused_calls: int = 0
     # The number of tool calls that were not run, because the episode had reached
     # `environment.max_turns`.
     skipped_calls: int = 0
 
     @property
     def is_aborted(self) -> bool:
-        """Whether an agent or a game ended without a result, possibly by the policy's fault."""
+        """Whether an exception or a limit cut the episode short, possibly by the policy's fault.
+
+        This applies to agent programs and games. A failure of the environment does not count.
+        """
         return self.failed is None and (self.error is not None or self.limit is not None)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-# A placeholder that `of_field` replaces by the name of the field.
+# A placeholder that means "use the field's own name". `Declaration.of_field` fills it in.
 OWN_NAME = "<name>"
 
 Sizes = Sequence[int]  # [N] number of tokens in each response
@@ -42,7 +42,7 @@ class Declaration(ABC):
     temporary: bool = False
 
     def of_field(self, name: str) -> Self:
-        """Returns a copy whose storage key and file column default to the field's `name`."""
+        """Returns a copy of this declaration with the field's `name` as default key and column."""
         default = None if self.temporary else name
         key = default if self.key == OWN_NAME else self.key
         column = default if self.column == OWN_NAME else self.column
@@ -111,7 +111,7 @@ class PerStep(Declaration):
 
 
 class StepTotal(PerStep):
-    """A number, or counts by name, which add up when rollouts are joined."""
+    """A field whose values are summed when `Rollouts` are joined: a number, or a dict of counts."""
 
     def join(self, values: Sequence[Any], sizes: Sequence[Sizes]) -> Any:
         if isinstance(values[0], Mapping):
@@ -244,7 +244,7 @@ class PerToken(Tensors):
         ]
 
     def pack(self, value: Sequence[Tensor]) -> Tensor:
-        """Joins all responses into one tensor, to send them to other ranks faster.
+        """Concatenates all responses' tensors, because one tensor is faster to send to other ranks.
 
         Ranks need 130 us to exchange each tensor.
         """
@@ -325,7 +325,7 @@ class TuplePerResponse(ObjectPerResponse):
 
 @dataclass(frozen=True)
 class Named(Declaration):
-    """A field that is a dict whose values all have the same type.
+    """A field that holds a dict, such as scores by name. All its values have the same type.
 
     Rollout files name their columns `COLUMN/NAME`.
     """

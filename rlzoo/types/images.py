@@ -29,7 +29,10 @@ class ImageFile(NamedTuple):
 
 
 class Images(NamedTuple):
-    """The images of a prompt, in order. Encoding the prompt fills in all fields but `files`."""
+    """A prompt's images, in order.
+
+    All fields except `files` are filled in when the prompt is encoded.
+    """
 
     files: tuple[ImageFile, ...]
     # An image with more pixels than this is scaled down.

@@ -46,7 +46,7 @@ def merge_groups(parts: Sequence[AnyRollouts]) -> AnyRollouts:
 
 
 def check_joinable(parts: Sequence[RolloutFields]) -> None:
-    """Raises a UserError unless these `Rollouts`, which a user's hook made, can be joined."""
+    """Raises a UserError if the `Rollouts` from a user's hook cannot be joined."""
     if not parts:
         raise UserError("Rollouts.join got no parts. `rollouts.at([])` has no responses.")
     inputs: dict[str, InputKey] = {}

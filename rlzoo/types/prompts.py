@@ -18,8 +18,8 @@ import xxhash
 from rlzoo.types.cells import parse_literal
 from rlzoo.types.images import Images
 
-# The keys under which `Prompt.row` holds the numeric tolerance and the accepted answers. `row` is
-# stored with the rollouts.
+# The keys in `Prompt.row` (the prompt's data row) for the numeric tolerance and for the accepted
+# answers. That row is saved with the rollouts.
 TOLERANCE = "answer_tolerance"
 ACCEPTED = "any_of_answers"
 SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
@@ -170,8 +170,8 @@ class Prompt:
         """
         question = self.question
         if self.turns and not self.is_text and self.turns[0].get("role") == "system":
-            # Strip the system message from the question's text. In that text, each message of a
-            # chat begins with its role, unless there is only one message.
+            # Remove the system message from the start of `question`. There, each chat message has a
+            # prefix such as "user: ", unless the chat has only one message.
             system = f"system: {str(self.turns[0].get('content')).strip()}\n\n"
             question = question.removeprefix(system)
             if len(self.turns) == 2:
@@ -185,7 +185,7 @@ class Prompt:
 
     @property
     def reference(self) -> Any:
-        """The reference answer as the data has it: text, or an object."""
+        """The reference answer in the data set's original form, which is a text or an object."""
         return self.answer if self.ground_truth is None else self.ground_truth
 
     @property
@@ -195,5 +195,5 @@ class Prompt:
 
     @property
     def tolerance(self) -> Fraction:
-        """Largest distance from the reference answer at which a number is correct."""
+        """The largest difference from the reference answer that still counts as correct."""
         return Fraction(self.row.get(TOLERANCE, 0))

@@ -13,5 +13,6 @@ class ResponseCounts(NamedTuple):
 
     near_ties: int = 0
     has_unparsed_reference: bool = False
-    # The reward functions that failed on the response, except those that score whole groups.
+    # The reward functions that failed on this response. Functions that score a whole group at once
+    # are not listed.
     failed_parts: Sequence[str] = ()

@@ -55,7 +55,7 @@ class RolloutFields:
     # [N] whether each response is correct, wrong or unverifiable, as values of
     # rlzoo.rewards.base.Verdict.
     verdicts: Annotated[Tensor, PerResponse("int8", key="verdict", column=None)]
-    # How many optimizer steps the weights had taken when they generated these responses.
+    # The number of optimizer steps that the policy had taken when it generated these responses.
     policy_version: Annotated[int, PerStep(key="policy_version", column="policy_version")]
     rollout_step: Annotated[int, PerStep(column="rollout_step")]
     # Whether truncated responses are excluded (`reward.truncated`)
@@ -63,8 +63,8 @@ class RolloutFields:
     # False if the reward gives only a score, and calls no response correct or wrong. Algorithms
     # that need correctness then treat a reward of 1 or more as correct.
     has_verdicts: Annotated[bool, PerStep(combine=all)] = True
-    # The data sets of a mixture whose reward gives only a score, without calling it correct or
-    # wrong.
+    # In a mixture of data sets, the names of those whose reward is only a score and does not mark
+    # responses as correct or wrong.
     sources_without_verdicts: Annotated[frozenset[str | None], StepSet()] = frozenset()
     # How many tokens were sampled in a near tie with another token, so that rounding errors could
     # have changed the choice.
@@ -81,11 +81,11 @@ class RolloutFields:
     # Whether the responses were read from a file instead of generated.
     replayed: Annotated[bool, PerStep()] = False
     lag: Annotated[int, PerStep()] = 0  # optimizer steps between generation and training
-    # N x [L] the age of each token: how many optimizer steps before `policy_version` it was
-    # sampled. It is set only where tokens can be stale: with `max_staleness`, partial rollouts,
+    # N x [L] token ages: how many optimizer steps before `policy_version` each token was sampled.
+    # This field is set only if tokens can be stale: with `max_staleness`, partial rollouts,
     # experience replay, or older pilots (responses that estimated a prompt's difficulty).
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
-    # Whether no earlier rollout step had responses to train on
+    # True if all earlier rollout steps were empty, with no responses to train on.
     follows_empty_steps: Annotated[bool, PerStep()] = False
     # [N] the answer extracted from each response, if any
     answers: Annotated[
@@ -98,8 +98,8 @@ class RolloutFields:
     episodes: Annotated[
         Sequence[Episode | None], ObjectPerResponse(Episode, key="episode", column=None)
     ] = ()
-    # The unweighted scores, [N], of each reward function by name. NaN where the function does not
-    # apply.
+    # Maps each reward function's name to its [N] unweighted scores. A score is NaN if the function
+    # does not apply to the response.
     parts: Annotated[
         Mapping[str, Tensor], Named(PerResponse("float32", fill=nan), column="reward")
     ] = field(default_factory=dict)
@@ -107,10 +107,10 @@ class RolloutFields:
     weights: Annotated[Tensor | None, PerResponse("float32", fill=1, temporary=True)] = None
     # [N] False on rollouts that the sampler excludes from training. None excludes none.
     sampler_mask: Annotated[Tensor | None, PerResponse("bool", fill=True, temporary=True)] = None
-    # [N] True on the rollouts that train; set by `training_groups`.
+    # [N] True on the rollouts that are selected for training; set by `training_groups`.
     selected: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
-    # The number of prompt tokens that the training passes save by computing a prompt once for
-    # several responses; set by `prepare_updates`.
+    # The number of prompt tokens saved by prefix sharing, which computes a prompt once for several
+    # responses in a training pass. Set by `prepare_updates`.
     shared_tokens: Annotated[int, PerStep()] = 0
     # [N] each response's mean advantage times its weight; see `response_advantages`.
     advantages: Annotated[
@@ -151,14 +151,15 @@ class RolloutFields:
     pilot_counts: Annotated[
         Sequence[ResponseCounts | None], ObjectPerResponse(ResponseCounts, key=None, column=None)
     ] = ()
-    # The data needed to repeat this step's training from its recorded rollouts
-    # (`rlzoo.loop.replay`); set by `prepare_updates`.
+    # The data that `rlzoo.loop.replay` needs to repeat this step's training from saved rollouts.
+    # Set by `prepare_updates`.
     training_record: Annotated[dict[str, Any] | None, PerStep(temporary=True)] = None
-    # [N] the result of the algorithm's `shape_rewards`, unless that leaves the rewards as they are
+    # [N] the rewards after the algorithm's `shape_rewards` hook. None if the hook left them
+    # unchanged.
     shaped_rewards: Annotated[Tensor | None, PerResponse("float32", temporary=True)] = None
 
-    # The remaining fields are for algorithms with the hook `extend_rollouts`.
-    # [N] True on responses that the hook added. None if there are none.
+    # This field and the following ones serve the algorithm hook `extend_rollouts`. This mask, [N],
+    # is True on responses that the hook added, and is None if it added none.
     added_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column="added")] = None
     # N x [L] True on tokens that the algorithm supplied through `from_responses`, instead of
     # sampling them.
@@ -166,8 +167,8 @@ class RolloutFields:
     # N x [L] True on tokens that the algorithm supplied without log-probs. Their `engine_logprobs`
     # are 0.
     lacks_logprobs: Annotated[list[Tensor] | None, PerToken("bool")] = None
-    # [N] a number that identifies each response in the run, however `extend_rollouts` slices and
-    # joins the rollouts.
+    # [N] an id for each response, unique within the run. It stays the same when `extend_rollouts`
+    # slices or joins the rollouts.
     serial_numbers: Annotated[
         Tensor | None, PerResponse("int64", fill=-1, key=None, column=None)
     ] = None
@@ -183,8 +184,8 @@ class RolloutFields:
         for name, declared in FIELDS.items():
             if not isinstance(declared, ObjectPerResponse):
                 continue
-            # Resize a list that holds only None, since `dataclasses.replace` may have changed the
-            # number of responses.
+            # If a per-response list holds only None, resize it: `dataclasses.replace` may have
+            # changed the number of responses.
             if all(x is None for x in getattr(self, name) or ()):
                 setattr(self, name, [None] * len(self))
 
@@ -217,7 +218,7 @@ class RolloutFields:
         return replace(self, **values)
 
     def without_totals(self) -> Self:
-        """Returns the rollouts with their step totals, such as generation time, set to zero.
+        """Returns a copy with the per-step counters, such as generation time, reset to zero.
 
         Responses that move to another rollout step must not be counted there again.
         """
@@ -241,7 +242,7 @@ AnyRollouts = TypeVar("AnyRollouts", bound=RolloutFields)
 def collect_per_token(
     values: Sequence[Mapping[str, Tensor]], sizes: Sequence[int]
 ) -> dict[str, Any]:
-    """Turns N responses' dicts of per-token values into one N x [L] list for each field name.
+    """Converts N per-response dicts of token values into one dict of N x [L] lists.
 
     Args:
         sizes: [N] the length of each response, used to fill in a value that it lacks and others

@@ -30,7 +30,9 @@ UNVERIFIABLE = 2
 @renamed_arguments(sampler_logprobs="engine_logprobs")
 @dataclass
 class Rollouts(RolloutFields):
-    """The responses of one rollout step, one validation or one round of pilots.
+    """A batch of generated responses, with their prompts and rewards.
+
+    It holds one rollout step, one validation or one round of pilots.
 
     Pilots are the trial responses that estimate each prompt's difficulty.
 
@@ -135,7 +137,10 @@ class Rollouts(RolloutFields):
 
     @property
     def is_given(self) -> Tensor:
-        """[N] bool, added responses that the policy has not generated; see `from_responses`."""
+        """[N] bool, True on responses that the algorithm supplied through `from_responses`.
+
+        The policy has not generated these responses.
+        """
         if self.given_tokens is None:
             return self.truncated.new_zeros(len(self))
         return self.truncated.new_tensor([bool(mask.any()) for mask in self.given_tokens])
@@ -144,7 +149,9 @@ class Rollouts(RolloutFields):
 
     @property
     def comparable(self) -> bool:
-        """Whether the responses are on-policy: not replayed, nor generated ahead of training."""
+        """Whether the responses are on-policy: neither read from a file nor generated in
+        advance.
+        """
         return not self.replayed and self.lag == 0
 
     @property
@@ -169,7 +176,9 @@ class Rollouts(RolloutFields):
         return self.at((~self.excluded).nonzero()[:, 0].tolist()) if self.excluded.any() else self
 
     def without_added(self) -> Rollouts:
-        """Returns the responses that the sampler asked for, as before `extend_rollouts`.
+        """Returns the rollouts as they were before the hook `extend_rollouts` ran.
+
+        These are the responses that the sampler asked for.
 
         Responses that this hook added are left out, and those that it removed are included.
         """
@@ -219,14 +228,20 @@ class Rollouts(RolloutFields):
         return len(self.prompt_ids(i)) + len(self.responses[i])
 
     def prompt_ids(self, i: int) -> Sequence[int]:
-        """Returns rollout i's prompt tokens, or () if an agent never sent them to the policy."""
+        """Returns the prompt tokens of rollout i.
+
+        The result is () if the user's agent program never sent this prompt to the policy.
+        """
         turns = self.turns[i]
         if turns is not None and all(turn.context is not None for turn in turns):
             return ()
         return self.prompts[int(self.group_ids[i])].token_ids
 
     def spans(self, i: int) -> tuple[Span, ...]:
-        """Returns where episode i's training sequences lie; () if it just continues the prompt."""
+        """Returns the token ranges of episode i's training sequences.
+
+        The result is () if the whole response just continues the prompt.
+        """
         return sequence_spans(self.turns[i], len(self.responses[i]))
 
     def sequence_lengths(self, i: int) -> list[int]:

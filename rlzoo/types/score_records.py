@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 
 class ScoreRecord(NamedTuple):
-    """A response's text, with its scores from the reward functions that score it alone.
+    """A response's text and its scores from the per-response (not group-level) reward functions.
 
     A group can then be scored again when it grows, without calling those functions again. The
     record has only types that a checkpoint can hold.
@@ -14,15 +14,15 @@ class ScoreRecord(NamedTuple):
     text: str = ""
     # For a response with tools, the chat messages that follow the prompt.
     messages: list[dict[str, Any]] | None = None
-    # Those messages rendered as one text.
+    # The chat messages in `messages`, rendered as one text.
     transcript: str | None = None
-    # The unweighted score from each reward function, by its column name. NaN means no score.
+    # Maps each reward function's column name to its unweighted score. NaN means no score.
     scores: Mapping[str, float] = {}
     # Whether the response is correct, wrong or unverifiable, as a value of
     # `rlzoo.rewards.base.Verdict`.
     verdict: int = 0
-    # Which reward function decided whether the response is correct, as an index among the functions
-    # that can decide this.
+    # The index of the reward function that marked the response as correct or wrong. Only functions
+    # that can judge correctness are counted.
     decider: float = float("inf")
     # False if the reward gives only a score, and does not mark the response as correct or wrong.
     is_judged: bool = True

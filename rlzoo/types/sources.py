@@ -1,4 +1,7 @@
-"""`Source`, one data set in a mixture, and helpers for names and weights (docs/data.md)."""
+"""Defines `Source`, one data set in a mixture, with helpers to name and weight sources.
+
+See docs/data.md.
+"""
 
 import math
 import numbers
@@ -49,7 +52,7 @@ class Source:
     def __init__(
         self,
         data: Any,
-        # The annotation has no bounds: `checked_weight` checks the weight instead, so that its
+        # This type has no bounds on purpose. `checked_weight` validates the weight, so that the
         # error can name the data set.
         weight: SupportsFloat | None = None,
         *,
@@ -96,7 +99,7 @@ def checked_weights(weights: Mapping[str, Any]) -> dict[str, float] | None:
     return {name: checked_weight(weight, name) for name, weight in weights.items()}
 
 
-# Naming the sources
+# Functions that choose and validate the names of a mixture's data sets
 
 
 def named_sources(items: Mapping[Any, Any] | Sequence[Any]) -> dict[str, Arguments]:
@@ -138,7 +141,10 @@ def keyed_arguments(key: Any, item: Any) -> Arguments:
 
 
 def check_not_splits(names: Iterable[Any]) -> None:
-    """Raises a UserError for `{"train": ..., "test": ...}`, which would train on the test split."""
+    """Raises a UserError if a mixture's names are data splits, such as "train" and "test".
+
+    Passing `{"train": ..., "test": ...}` as a mixture would train on the test split.
+    """
     if {"train"} < {*names} <= SPLITS:
         raise UserError(
             f"data= has the splits {', '.join(names)}, and a dict is a mixture of sources, which"
@@ -199,7 +205,7 @@ def source_keys(names: Iterable[str]) -> dict[str, str]:
 
 @contextmanager
 def naming_source(name: str | None) -> Iterator[None]:
-    """Rewrites a UserError raised in the block, so that it names one data set of a mixture.
+    """Adds the name of a mixture's data set to any UserError that the block raises.
 
     The message gets the source's name as a prefix, and the settings that it names point to that
     source.

@@ -43,7 +43,10 @@ def store_response(rollouts: RolloutFields, i: int) -> StoredResponse:
 
 
 def restore_responses(step: AnyRollouts, responses: Sequence[StoredResponse]) -> AnyRollouts:
-    """Converts stored responses to rollouts of `step`; see `Rollouts.from_stored`."""
+    """Converts responses saved for experience replay into rollouts of the rollout step `step`.
+
+    See `Rollouts.from_stored`.
+    """
     import torch
 
     empty = step.at([]).without_totals()

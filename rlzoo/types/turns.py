@@ -1,4 +1,4 @@
-"""The turns of an episode (one per answer of the policy), and their training sequences.
+"""Describes an episode's turns (the policy's answers) and the training sequences that they form.
 
 An episode is one response. Its tokens hold all its sequences, one after the other:
 
@@ -55,8 +55,8 @@ def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
 
     The result is () if all tokens simply continue the prompt.
     """
-    # A turn's `context` is the position at which its input begins. This maps each such position to
-    # the start of the first turn that has it.
+    # Maps each position at which a turn's input begins (`Turn.context`) to the start of the first
+    # turn with that input position.
     starts: dict[int, int] = {}
     for turn in turns or ():
         if turn.context is not None:
@@ -70,7 +70,7 @@ def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
 
 
 def turns_fit(turns: Sequence[Turn], generated: Sequence[bool]) -> bool:
-    """Returns whether the turns cover each generated token exactly once and are otherwise valid.
+    """Returns whether the turns are valid and cover each generated token exactly once.
 
     Each context must precede its turn, and each reward must be finite.
 

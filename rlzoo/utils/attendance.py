@@ -12,7 +12,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # public, but
 # How long a rank with an error waits for the other ranks to reach their next `all_gather`.
 PATIENCE_SECONDS = 30.0
 POLL_SECONDS = 0.02
-# A rank that has left writes this value to the store, in place of its count of `all_gather` calls.
+# When a rank stops taking part, it writes this value to the process group's store in place of its
+# `all_gather` count.
 LEFT = -1
 
 
@@ -43,7 +44,7 @@ class Attendance:
         self.store = None
 
     def wait_for_all(self) -> bool:
-        """Returns whether all ranks reach this rank's next `all_gather` in time.
+        """Waits for all ranks to reach the next `all_gather`; returns whether they did in time.
 
         Raises:
             RuntimeError: the process that hosts the store has exited.

@@ -17,7 +17,7 @@ from rlzoo.utils.targets import Node
 DRIVER = Path("/sys/module/nvidia/version")
 # The minimum driver version for each major CUDA version, from NVIDIA's release notes.
 MIN_DRIVER = {12: 525, 13: 580}
-# How many seconds torchrun's processes wait for each other in its store.
+# How many seconds the processes wait for each other in torchrun's key-value store.
 STORE_TIMEOUT = 120.0
 TORCHRUN = ("TORCHELASTIC_RUN_ID", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 # The default parent of run directories. It must match `run_dir` in conf/train.yaml.
@@ -125,7 +125,7 @@ def in_slurm_shell() -> bool:
 
 
 def srun_ranks() -> bool:
-    """Returns whether srun started all ranks.
+    """Returns whether SLURM's srun launched one process for each rank.
 
     If it starts only one task, rlzoo starts the ranks.
     """
@@ -151,7 +151,9 @@ def run_name() -> str:
 
 
 def unused_name() -> str:
-    """Returns the date and time as a name, with a number if another run started in the same second.
+    """Returns a new run name from the date and time.
+
+    A number is appended if another run started in the same second.
 
     It reserves the name by creating the directory, which only one process can do. The directory is
     removed at exit if it is still empty.
@@ -179,7 +181,7 @@ def remove_unused(folder: Path) -> None:
 
 
 def agreed_through_store() -> str:
-    """Returns the run name that rank 0 chose, shared through the store of torchrun's agent.
+    """Returns the run name that rank 0 chose. The ranks share it through torchrun's TCPStore.
 
     The store outlives the worker processes, so the first name is kept after a restart.
     """
@@ -336,7 +338,10 @@ def check_variables(devices: int, nodes: int) -> None:
 
 
 def check_port() -> None:
-    """Raises a UserError if rank 0's port is in use, since other ranks would wait half an hour."""
+    """Raises a UserError if rank 0's port is already in use.
+
+    Without this check, the other ranks would wait half an hour.
+    """
     port = os.environ.get("MASTER_PORT")
     if port is None and srun_ranks():
         # Lightning derives the port from the SLURM job id in this way.

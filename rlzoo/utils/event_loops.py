@@ -28,7 +28,7 @@ class LoopThread:
         self.loop = self.make_loop()
         self.is_closed = False
         self._gpu: int | None = None
-        # This becomes true after `close`, as soon as the loop gets to run `_stop`.
+        # Set when the event loop runs `_stop`, which happens some time after `close` is called.
         self._has_stopped = False
         self.thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.thread.start()

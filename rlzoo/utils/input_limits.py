@@ -16,8 +16,8 @@ class Excess(NamedTuple):
 
     # The text that follows the input's name in an error message: "has more than ...".
     description: str
-    # Whether the nesting limit was exceeded. A row that is nested too deeply counts as invalid,
-    # while one that is too large counts as too long.
+    # True if the input is nested too deeply, False if it is too large. A data row counts as invalid
+    # in the first case, and as too long in the second.
     is_nesting: bool
 
 
@@ -52,8 +52,8 @@ ROW = InputLimits("a row", MAX_DEPTH, 5_000_000, 256_000_000)
 # These limits apply to each value in a data row that is tokenized or searched. They allow about 5
 # million tokens.
 TEXT = InputLimits("a text", MAX_DEPTH, 200_000, 20_000_000, "characters")
-# A reader gives up on a line or JSON document that exceeds these limits, without looking for its
-# end.
+# If a line or JSON document exceeds these limits, the file reader stops at once and does not search
+# for its end.
 DOCUMENT = InputLimits("what is read at once", MAX_DEPTH, 20_000_000, 512_000_000)
 # The limits for settings are low, because OmegaConf needs many stack frames per level and Hydra
 # parses values slowly.

@@ -20,9 +20,10 @@ Declared = TypeVar("Declared", bound=Declaration)
 
 # The instance attribute that stores the arguments for `constructor_arguments`.
 RECORD = "_constructor_arguments"
-# The instance attribute that stores, for `defaulted_arguments`, which arguments were omitted.
+# The name of the instance attribute that lists the omitted constructor arguments; see
+# `defaulted_arguments`.
 DEFAULTS = "_default_arguments"
-# The attribute that marks a constructor as validating its arguments, for `is_checked`.
+# The name of the attribute that marks a constructor that validates its arguments; see `is_checked`.
 IS_CHECKED = "checks_arguments"
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -83,7 +84,7 @@ def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
 def reachable_kind(
     parameter: Parameter, by_position: bool, by_name: bool
 ) -> inspect._ParameterKind | None:
-    """Returns whether a parent's argument is positional or keyword-only in the subclass.
+    """Returns how a parent constructor's argument can be passed to the subclass.
 
     The result is the parameter's kind, or None if the subclass cannot pass it on.
     """
@@ -276,7 +277,10 @@ def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:
 
 
 def running_calls(instance: object) -> Iterator[tuple[Callable[..., None], dict[str, Any]]]:
-    """Yields each running `__init__` of `instance` with its arguments, innermost first."""
+    """Yields the `__init__` calls of `instance` that are on the call stack, innermost first.
+
+    Each item is the function with its arguments.
+    """
     by_code: dict[CodeType | None, Callable[..., None]] = {}
     for ancestor in type(instance).__mro__[:-1]:
         if "__init__" in vars(ancestor):
@@ -337,7 +341,9 @@ def defaulted_arguments(instance: object) -> set[str]:
 
 
 def unset_arguments(instance: object, cls: type) -> list[str]:
-    """Returns the arguments of `cls` that were not passed, and whose attributes are unchanged.
+    """Returns the constructor arguments of `cls` that the user has not set on `instance`.
+
+    Such an argument was not passed, and its attribute still has the default value.
 
     `cls` must be an rlzoo class that is decorated with `checked`.
     """

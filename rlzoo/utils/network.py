@@ -51,8 +51,8 @@ def choose_interface(
         return None
     if route_address is not None and route_address in usable:
         return usable[route_address]
-    # The route to the main machine is of no use on that machine itself, where it goes through the
-    # loopback. So take the first usable interface.
+    # Fall back to the first usable interface. The main machine needs this, because its route to
+    # itself goes through the loopback interface.
     return next(iter(usable.values()), None)
 
 

@@ -11,7 +11,7 @@ TEMPORARY_STATUSES = frozenset({408, 429, *range(500, 600)})
 # Failed authentication (401), payment (402) and proxy authentication (407) are outages too. The
 # other statuses below 500, such as 400, 403 and 404, can be caused by the policy's text.
 HTTP_STATUSES = TEMPORARY_STATUSES | {401, 402, 407}
-# The gRPC status codes that gRPC's gateways map to the HTTP statuses above.
+# The gRPC status codes that correspond to `HTTP_STATUSES`, as gRPC's gateways map them.
 GRPC_CODES = frozenset(
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED"}
     | {"INTERNAL", "UNKNOWN", "UNIMPLEMENTED", "DATA_LOSS"}
@@ -20,8 +20,8 @@ ERRNOS = frozenset(
     {errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET, errno.EHOSTDOWN, errno.EHOSTUNREACH}
     | {errno.EADDRNOTAVAIL, errno.ENOTCONN, errno.EMFILE, errno.ENFILE, errno.ENOSPC, errno.EDQUOT}
 )
-# Exception base classes with these names are outages in any package, such as Python itself,
-# requests, redis, botocore, and API clients like openai.
+# An exception counts as an outage if its class or a base class has one of these names. This holds
+# for any package, such as Python itself, requests, redis, botocore, and API clients like openai.
 CLASSES = frozenset({"ConnectionError", "APIConnectionError", "APITimeoutError", "RateLimitError"})
 HTTPX = ("TimeoutException", "NetworkError", "RemoteProtocolError", "ProxyError")
 CLASSES_BY_PACKAGE = {

@@ -14,7 +14,7 @@ _defaults: WeakSet[Any] = WeakSet()
 
 
 def default_hooks(definition: Definition) -> Definition:
-    """Marks a class as a base class, whose hooks are the defaults that `overrides` compares with.
+    """Marks a class as a base class, so that `overrides` treats its hooks as the defaults.
 
     On a method, it marks an override that rlzoo may treat as the default. Such a method must keep
     every property of the default hook that the callers of `overrides` rely on.
@@ -37,7 +37,7 @@ def class_of(owner: object) -> type:
 
 
 def default_hook(owner: object, hook: str) -> Any:
-    """Returns an object's or class's default implementation of a hook, or None without one."""
+    """Returns the default implementation of a hook for an object or class, or None."""
     for cls in class_of(owner).__mro__:
         method = vars(cls).get(hook)
         if (inspect.isfunction(method) and method in _defaults) or is_base_class(cls):
@@ -51,7 +51,7 @@ def overrides(owner: object, hook: str) -> bool:
 
 
 def added_classes(owner: object) -> list[type]:
-    """Returns the classes in an object's MRO that are not in its base class's, including mixins."""
+    """Returns the subclasses and mixins that an object's class adds to its base class."""
     classes = class_of(owner).__mro__
     base = next(filter(is_base_class, classes), object)
     return [cls for cls in classes if cls not in base.__mro__]

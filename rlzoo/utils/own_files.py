@@ -26,8 +26,8 @@ from rlzoo.errors import UserError, atomic_write
 log = logging.getLogger(__name__)
 
 RECORD = ".rlzoo-files"
-# `.rlzoo-files` stores a content hash for each file that rlzoo wrote. In place of a hash, "any"
-# means that any content counts as rlzoo's, and "removed" that the file was deleted.
+# `.rlzoo-files` stores a content hash for each file that rlzoo wrote. Two words can replace the
+# hash: "any" (the file is rlzoo's whatever it contains) and "removed" (the file was deleted).
 ANY_CONTENT = "any"
 REMOVED = "removed"
 
@@ -55,7 +55,7 @@ def read_record(folder: Path) -> dict[str, list[str]]:
 
 
 def record(folder: Path, name: str, digest: str = ANY_CONTENT) -> None:
-    """Records that rlzoo writes the file or subfolder `name` in `folder`."""
+    """Adds the file or subfolder `name` to the list of files that rlzoo wrote in `folder`."""
     append_entry(folder, read_record(folder), name, digest)
 
 
@@ -86,12 +86,12 @@ def file_digest(path: Path) -> str:
 
 
 def has_content(path: Path) -> bool:
-    """Returns whether a path is a file, a non-empty folder, or a link that is not to a folder."""
+    """Returns whether a path exists (even as a broken link) and is not an empty folder."""
     return any(path.iterdir()) if path.is_dir() else os.path.lexists(path)
 
 
 def is_unedited(folder: Path, name: str) -> bool:
-    """Returns whether a file's content matches a digest that was recorded for it."""
+    """Returns whether a file still matches a content hash that rlzoo saved when writing it."""
     digests = read_record(folder).get(name)
     path = folder / name
     return digests is not None and path.is_file() and file_digest(path) in digests

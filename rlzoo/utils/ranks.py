@@ -85,7 +85,7 @@ def error_for_others(error: BaseException) -> UserError:
 
 @contextmanager
 def sharing_errors() -> Iterator[None]:
-    """Makes the other ranks raise an error from this block too, however long their blocks take.
+    """Re-raises an error from this block on all ranks, however long the others take to finish it.
 
     The block must not communicate, and the next collective after it must be `all_gather`. GPU
     out-of-memory errors are left to `rlzoo.loop.out_of_memory`, which ends all ranks.
@@ -133,7 +133,7 @@ def agree_on_error(error: BaseException) -> bool:
 
 
 def raise_errors_of_others() -> None:
-    """Raises here any error that another rank is waiting to share. All ranks must call it.
+    """Raises the error of any rank that has failed. All ranks must call this function.
 
     Such a rank waits in `agree_on_error`.
 
@@ -144,7 +144,10 @@ def raise_errors_of_others() -> None:
 
 
 class RankCall(NamedTuple):
-    """The description of a call and the digest of its arguments, for `require_same_call`."""
+    """A description of a function call and a hash of its arguments, to compare between ranks.
+
+    See `require_same_call`.
+    """
 
     description: str
     digest: str

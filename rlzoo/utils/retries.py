@@ -9,7 +9,8 @@ from rlzoo.utils.outages import TEMPORARY_STATUSES
 
 # This factor gives pauses of 0, 2, 4, 8, ... seconds between attempts.
 BACKOFF_FACTOR = 1.0
-# The longest pause, in seconds. If a server asks for a longer one, a quota has been used up.
+# The longest pause between retries, in seconds. A server that asks for a longer pause is taken to
+# be out of quota.
 MAX_PAUSE = 120
 
 

@@ -38,7 +38,7 @@ def response_seed(
 
 
 def uniforms(seed: int, count: int, start: int = 0) -> np.ndarray:
-    """Returns the sampling noise for one response's tokens, beginning at token `start`.
+    """Returns the random numbers for sampling a response's tokens, from token `start` on.
 
     The result is [count] float64, uniform in [0, 1).
     """
@@ -54,5 +54,5 @@ def shuffled(count: int, *key: int | str) -> np.ndarray:
 
 
 def default_seed() -> int:
-    """Returns the seed for objects that are given none: that of `seed_everything`, or else 0."""
+    """Returns the default seed: the one given to Lightning's `seed_everything`, or else 0."""
     return int(os.environ.get("PL_GLOBAL_SEED", 0))

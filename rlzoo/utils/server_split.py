@@ -10,7 +10,7 @@ from rlzoo.utils.targets import Node, ancestors
 # These engine settings apply only to servers that rlzoo starts itself.
 OF_OWN_SERVERS = ("tensor_parallel", "dtype", "options")
 
-# The share of a GPU's memory that a server uses. A weight sync needs the rest.
+# The fraction of GPU memory that a vLLM server uses. The rest is needed to sync the weights.
 SERVER_SHARE = 0.92
 
 
@@ -38,7 +38,9 @@ class ServerSplit(NamedTuple):
             )
 
     def assign_gpus(self, taken: Collection[int] = ()) -> list[list[str]]:
-        """Returns each server's GPUs from `visible_gpus`. Without GPUs, the lists are empty.
+        """Returns a list of GPUs for each server. The lists are empty on a machine without GPUs.
+
+        The GPUs are named as in `visible_gpus`.
 
         Args:
             taken: the PyTorch device indices of the trainer's GPUs.

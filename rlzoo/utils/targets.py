@@ -41,7 +41,10 @@ def target_of(node: Node) -> Callable[..., Any]:
 
 
 def missing_module_advice(path: str) -> str:
-    """Returns advice for an error if an import path's top-level module is missing, or else ""."""
+    """Returns a hint for an error message if Python cannot find the top-level module of `path`.
+
+    Otherwise the result is an empty string.
+    """
     module, _, name = path.partition(".")
     if not name or not module.isidentifier() or pydoc.locate(module) is not None:
         return ""

@@ -11,7 +11,10 @@ def current_gpu() -> int | None:
 
 
 def select_gpu(index: int | None) -> None:
-    """Selects a GPU in this thread, given the index that `current_gpu` returned in another."""
+    """Makes GPU `index` this thread's current device.
+
+    The index is what `current_gpu` returned in another thread.
+    """
     if index is not None and index != current_gpu():
         sys.modules["torch.cuda"].set_device(index)
 

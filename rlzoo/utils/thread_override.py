@@ -26,7 +26,10 @@ class ThreadOverride:
 
     @contextmanager
     def replaced_by(self, replacement: Callable[..., Any]) -> Iterator[None]:
-        """Sends this thread's calls to `replacement`, with the original as the first argument."""
+        """Redirects this thread's calls of the function to `replacement` during the block.
+
+        `replacement` gets the original function as its first argument.
+        """
         outer = getattr(self._thread, "replacement", None)
         self._install()
         try:

@@ -115,8 +115,8 @@ FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
     "scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
 }
 
-# Lists of up to this many items are treated as settings. A longer list is assumed to hold numbers
-# or the rows of a data set.
+# A list with at most this many items is treated as part of the settings. A longer list is assumed
+# to hold numbers or data set rows.
 MAX_ITEMS = 16
 # Matches a placeholder such as `<function my_reward>`, which `described` writes in place of an
 # object.
@@ -169,7 +169,7 @@ def convert_argument(annotation: Any, value: object) -> Any:
 
 
 def equal_values(annotation: Any, value: object) -> Iterator[object]:
-    """Yields a value, and then the values of other types that a user may have meant by it."""
+    """Yields `value`, then conversions that the user may have meant, such as 4 for 4.0."""
     yield value
     yield with_integers(value)
     if type(value) is int and value in (0, 1):
@@ -248,7 +248,10 @@ def metadata(annotation: Any) -> tuple[Any, ...]:
 
 
 def without_hints(annotation: Any) -> Any:
-    """Unwraps an `Annotated` type whose only metadata is `Hint`s. Returns others unchanged."""
+    """Returns T for `Annotated[T, ...]` if all its metadata are `Hint`s.
+
+    Other annotations are returned unchanged.
+    """
     items = metadata(annotation)
     only_hints = items and all(isinstance(item, Hint) for item in items)
     return typing.get_args(annotation)[0] if only_hints else annotation
@@ -455,7 +458,10 @@ def plain_value(value: Any, *, lossless: bool = False) -> Any:
 
 
 def plain_equivalent(value: Any) -> Any:
-    """Converts enums, arrays and similar types, whose plain forms keep content but lose methods."""
+    """Converts enums, arrays and similar objects to plain Python values.
+
+    The result keeps the object's content but loses its methods.
+    """
     if isinstance(value, Enum):
         return plain_value(value.value)
     # Arrays, tensors and their scalar items all have `tolist`.

@@ -23,7 +23,7 @@ class WarnOnce:
             kind: a key that groups messages which differ only in details. It defaults to the
                 message.
         """
-        # A study, which compares several runs, uses `kind` to recognize the same warning across its
+        # When several runs are compared in a study, `kind` identifies the same warning across the
         # runs.
         extra = {"kind": kind}
         kind = message if kind is None else kind

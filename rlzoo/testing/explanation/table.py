@@ -1,4 +1,7 @@
-"""Formats an `Explanation` as a table: one algorithm's rows, and those in which another differs."""
+"""Formats an `Explanation` of an algorithm's gradients as a table.
+
+If a second algorithm is given, the table adds the rows in which that one differs.
+"""
 
 import textwrap
 from collections.abc import Sequence
@@ -14,7 +17,7 @@ NOISE = 2e-6  # Smaller gradients are rounding errors, and print as 0.
 
 
 class Behavior(NamedTuple):
-    """The measurements of one algorithm, from which the table and the figure are made.
+    """One algorithm's measured gradients, which `Explanation` shows as a table and a figure.
 
     Attributes:
         title: the name of the class with its arguments.
@@ -32,14 +35,20 @@ class Behavior(NamedTuple):
 
 
 def format_values(values: Values, block: Block) -> str:
-    """Formats the cells of a row. A block without columns holds ratios, which get more digits."""
+    """Formats one table row's numbers as right-aligned text.
+
+    A table section (`block`) without columns holds ratios, which get more digits.
+    """
     digits = 3 if block.columns else 5
     cells = ["-" if x is None else f"{0 if abs(x) < NOISE else x:.{digits}g}" for x in values]
     return "".join(f" {cell}".rjust(CELL_WIDTH) for cell in cells or ["error"])
 
 
 def differing_rows(block: Block, other: Block) -> list[str]:
-    """Returns the labels of the rows that differ visibly, and by more than rounding errors."""
+    """Returns the labels of the rows in which two algorithms' table sections differ.
+
+    A difference counts only if it shows in the printed digits and exceeds rounding errors.
+    """
     if not (block.has_effect or other.has_effect):
         return []
     return [
