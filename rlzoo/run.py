@@ -61,7 +61,8 @@ PARTS = {
     "help": "rlzoo.cli.usage.help_text",
     "plan": "rlzoo.cli.plan.plan_lines",
     "trial": "rlzoo.cli.trial.try_run",
-    # The remaining keys name error classes. Their functions add advice to the error's message.
+    # The keys from here on are names of error classes. Each maps to a function that adds advice to
+    # the error's message.
     "UnknownKeys": "rlzoo.config.other_libraries.explain",
     "DoesNotFit": "rlzoo.memory.fitting.explain",
 }
@@ -182,8 +183,9 @@ def job_score(cfg: DictConfig) -> float | None:
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:
-        # Escape `${` in prompt texts, which Hydra would interpolate. If the command line has
-        # Hydra's flags, Hydra itself composed `cfg`, and the texts are not escaped yet.
+        # Escape `${` in prompt texts, so that Hydra does not interpolate it. The texts are still
+        # unescaped here if the command line has Hydra's flags, since Hydra then composed `cfg`
+        # itself.
         escape_file_texts(cfg)
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():

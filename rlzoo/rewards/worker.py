@@ -1,4 +1,4 @@
-"""The server that forks a pool's workers.
+"""The server process that forks the worker processes in which responses are graded.
 
 Its command is `python -m rlzoo.rewards.worker SOCKET MEMORY_MB GRADER`.
 
@@ -35,7 +35,10 @@ class OutOfMemory(BaseException):
 
 
 def serve(control: Connection, memory_mb: int, grade: Grade) -> None:
-    """Forks one worker for each connection received over `control` and replies with its pid."""
+    """Forks a worker for each connection that arrives over `control`.
+
+    The server replies with the worker's pid.
+    """
     parent = os.getppid()
     server = os.getpid()
     while os.getppid() == parent:
@@ -71,7 +74,9 @@ def work(connection: Connection, grade: Grade) -> None:
 
 
 def set_limits(server: int, memory_mb: int) -> None:
-    """Limits this process's growth to `memory_mb` MiB, and makes it end with its server.
+    """Limits this worker's memory growth, and makes the worker end when its server ends.
+
+    The process may grow by `memory_mb` MiB.
 
     The process then ends even if it is stuck in an endless simplification.
     """

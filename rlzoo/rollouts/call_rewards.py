@@ -13,11 +13,14 @@ from rlzoo.utils.cleanup import warn_on_error
 
 @dataclass(eq=False)
 class OpenReward:
-    # The value that was passed as `reward=`, or one item if that was a list.
+    # The value that the algorithm passed as `reward=`. If it passed a list, this is one item of the
+    # list.
     choice: Any
     reward: WeightedReward
-    is_new: bool = True  # whether it was built in the current rollout step
-    is_used: bool = True  # whether it was used in the current rollout step
+    # Whether the reward was built in the current rollout step.
+    is_new: bool = True
+    # Whether the reward was used in the current rollout step.
+    is_used: bool = True
 
     @property
     def kind(self) -> tuple[str, ...]:
@@ -66,7 +69,10 @@ class CallRewards:
         return self.latest
 
     def end_step(self, algo: object) -> None:
-        """Closes cached rewards that this step replaced with new objects of the same class.
+        """Closes the cached rewards that the algorithm has replaced in this step.
+
+        A reward counts as replaced if the step did not use it, but built a new one of the same
+        class.
 
         A reward that the algorithm still holds in an attribute stays open.
         """
@@ -79,14 +85,17 @@ class CallRewards:
             entry.is_used = False
 
     def close(self) -> None:
-        # Abandon the latest reward's running calls, since after an error a thread may still be
-        # scoring with it.
+        # After an error, a thread may still be scoring with the most recent reward, so that
+        # reward's running calls are abandoned.
         if self.latest is not None:
             self.latest.calls.abandon()
         self.remove(self.entries)
 
     def remove(self, entries: list[OpenReward]) -> None:
-        """Removes `entries` from the cache, and closes the objects that no other reward uses."""
+        """Removes `entries` from the cache, and closes their reward objects.
+
+        An object stays open if another reward still uses it.
+        """
         self.entries = [x for x in self.entries if x not in entries]
         shared = close_methods([self.run_reward, *(x.reward for x in self.entries)])
         for close, name in close_methods(x.reward for x in entries).items():

@@ -179,7 +179,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     tokens_per_microbatch = AUTO_TOKENS
     # The estimate of the run's memory use.
     forecast: Forecast | None = None
-    # Whether the memory estimate calls for moving the trainer to host memory during generation.
+    # True if the trainer must move to CPU memory during generation, according to the memory
+    # estimate.
     needs_offload = False
     has_images = False  # whether any training or validation prompt has images
     source: PromptSource
@@ -329,7 +330,10 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
 
     def use_sampler(self, sampler: Sampler) -> None:
-        """Sets the sampler, and how many steps, prompts and responses it budgets at a time."""
+        """Sets the sampler, and the number of rollout steps that it plans at a time.
+
+        The numbers of prompts and responses that it plans at a time follow from that.
+        """
         self.check_replay(sampler)
         self.sampler = sampler
         responses_per_prompt = self.responses_per_prompt
@@ -411,8 +415,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         limit = self.params.max_response_tokens
         check_prompts(limits, [*train[:NUM_CHECKED], *val])
         longest = max(int(prompts.hashes.max_tokens.max()) for prompts in (train, val))
-        # `longest` is the exact length of the longest prompt only if it is within the limit.
-        # Otherwise it is an upper bound for prompts that are not tokenized yet.
+        # `longest` is the longest prompt's exact length only if it is at most `max_prompt_tokens`.
+        # Above that limit it is only an upper bound, since some prompts are not tokenized yet.
         is_exact = longest <= self.max_prompt_tokens
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
@@ -525,7 +529,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return [size for size in dict.fromkeys(sizes) if size > 0]
 
     def replayed(self) -> Rollouts:
-        """Reads the recorded rollouts of the current rollout step from its `replay` file."""
+        """Reads this step's rollouts from a recorded file, for the setting `replay`."""
         step = self.rollout_step
         return read_rollouts(self.replay_files[step], step, self.tokenizer)
 
@@ -622,7 +626,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             self.builder.restore_discount(self)
 
     def fingerprint(self) -> dict[str, Any]:
-        """Returns hashes of the data, which a resumed run compares with the checkpoint's."""
+        """Returns hashes of the data, so that a resumed run can detect changed data."""
         if not self._fingerprint:
             self._fingerprint = {
                 "train": hash_prompts(self.train_prompts),

@@ -146,7 +146,9 @@ class ResponseGenerator:
         return self._complete(prompts, [1] * len(prompts), starts, "given")
 
     def new_prompt(self, parent: Prompt, name: str | int, **changes: Any) -> Prompt:
-        """Derives a prompt with the id `PARENT/NAME`, whose responses form a separate group.
+        """Returns a modified copy of a prompt, whose responses form a separate group.
+
+        Its id is `PARENT/NAME`.
 
         Args:
             parent: the prompt from which all unchanged fields are copied, such as its source and
@@ -233,8 +235,8 @@ class ResponseGenerator:
         rollouts.prompts = prompts
         rollouts.group_ids = torch.tensor(indices)[rollouts.group_ids]
         rollouts.added_mask = torch.ones(len(rollouts), dtype=torch.bool)
-        # Responses that were scored with a custom `reward` drop their `score_records`, so that the
-        # run's main reward does not rescore them together with their groups.
+        # If a custom `reward` scored these responses, clear their `score_records`. The run's main
+        # reward would otherwise rescore them together with their groups.
         if reward is not None:
             rollouts.score_records = [None] * len(rollouts)
         return self.register(rollouts)
@@ -252,8 +254,8 @@ class ResponseGenerator:
         reward = self._rewards.get(choice)
         reward.run_length = self._generator.reward.run_length
         reward.warn_once = self._warn_once
-        # Marks the reward as already used. Otherwise every call of `generate` would print again how
-        # rlzoo interprets the reward's first scores.
+        # Pretend that the reward has been used before. Otherwise every call of `generate` would
+        # repeat the one-time message on how rlzoo interprets the reward's scores.
         reward.has_totals = True
         return reward
 
@@ -293,7 +295,10 @@ class ResponseGenerator:
         return room
 
     def _within_limit(self, token_ids: Tensor, limit: int) -> tuple[Tensor, bool]:
-        """Truncates tokens to `limit`, and also returns whether the last one is an end token."""
+        """Truncates `token_ids` to `limit` tokens.
+
+        Also returns whether the last remaining token is an end token.
+        """
         if len(token_ids) > limit:
             self._warn_once(
                 f"extend_rollouts has passed a prefix or response of {len(token_ids)} tokens, which"
@@ -330,7 +335,10 @@ class ResponseGenerator:
 
 
 def one_for_each(values: Iterable[Any] | None, name: str, prompts: Sequence[Prompt]) -> list[Any]:
-    """Returns a per-prompt argument as a list of checked length; None becomes a list of Nones."""
+    """Checks that an argument has one entry per prompt, and returns it as a list.
+
+    None becomes a list of Nones.
+    """
     entries = [None] * len(prompts) if values is None else list(values)
     if len(entries) != len(prompts):
         raise UserError(

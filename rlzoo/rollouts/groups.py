@@ -40,12 +40,12 @@ class Member(NamedTuple):
         """Whether the response's environment failed, in which case it has no reward."""
         if self.record.group_size > 0:
             return self.record.has_failed_episode
-        # Before the group is scored, a response is marked UNVERIFIABLE only if its episode failed.
+        # Before the group is scored, UNVERIFIABLE can only mean that the response's episode failed.
         return bool(self.rollouts.verdicts[self.row] == Verdict.UNVERIFIABLE)
 
 
 class RankScores(NamedTuple):
-    """The scores that one rank has computed for its groups, which have N responses in all."""
+    """The scores that one rank has computed for the N responses of its groups."""
 
     scores: Scores
     # [N] whether a judge or a reward service gave the response no grade; see
@@ -102,7 +102,9 @@ def score_groups(
 def score_rank_groups(
     reward: WeightedReward, rollouts: Rollouts, left_out: Collection[str]
 ) -> list[str]:
-    """Works like `score_groups`, but only on this rank's whole groups, without communication.
+    """Scores this rank's groups like `score_groups`, but without contacting other ranks.
+
+    Each group must be whole on this rank.
 
     Args:
         left_out: ids of prompts to skip. Their groups get further responses, and are scored
@@ -118,7 +120,9 @@ def score_rank_groups(
 
 
 def find_groups(pieces: Sequence[Rollouts]) -> list[list[Member]]:
-    """Returns all responses in `pieces` to each prompt of `pieces[-1]`, grouped by prompt.
+    """Collects the responses from all `pieces` into one group per prompt.
+
+    Only the prompts of the last piece get a group.
 
     Within a group, the responses keep the order of `pieces`.
     """
@@ -220,7 +224,7 @@ def write_ungraded(rollouts: Rollouts, rows: list[int], flags: list[bool]) -> No
 
 
 def count_failures(rollouts: Rollouts, names: Sequence[str]) -> None:
-    """Recounts `rollouts.failed`, the failures of each reward function in `names`.
+    """Recounts how often each reward function in `names` failed, in `rollouts.failed`.
 
     The counts come from the latest scoring.
     """

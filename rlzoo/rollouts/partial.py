@@ -40,7 +40,8 @@ Replacement = tuple[int, str | None]
 class RankResult(NamedTuple):
     """The results of one rank's groups in a rollout step."""
 
-    # The responses of the complete groups. `group_ids` are indices into the groups of all ranks.
+    # The responses of the complete groups. Their `group_ids` count the groups of all ranks, not
+    # only of this one.
     rollouts: Rollouts
     unparsed_references: list[str]
     # The indices of the groups that still have an unfinished response.
@@ -114,7 +115,10 @@ class PartialRollouts:
         return rollouts
 
     def start_groups(self, data: RolloutDataModule) -> list[Group]:
-        """Creates the next step's new groups, seeded as they would be without partial rollouts."""
+        """Creates the groups that begin in the next step.
+
+        They get the same seeds as in a run without partial rollouts.
+        """
 
         def start(prompt: Prompt, size: int, round_: int = 0) -> Group:
             key = (data.seed, "train", data.rollout_step, round_, prompt.id)
@@ -355,7 +359,9 @@ def record_costs(
 
 
 def replacements_of(ended: Sequence[Group], data: RolloutDataModule) -> list[Replacement]:
-    """Returns (attempt number, data set) for each new prompt that dynamic sampling asks for.
+    """Lists the replacement prompts that dynamic sampling needs.
+
+    Each entry is (attempt number, data set).
 
     Each of these prompts replaces a group in `ended`.
     """

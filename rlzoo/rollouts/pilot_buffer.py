@@ -37,7 +37,10 @@ class PilotBuffer:
         self._saved: dict[str, Any] | None = None
 
     def fill(self, pilots: Rollouts, budgets: Mapping[str, int]) -> Tensor:
-        """Stores each prompt's first `budgets[id]` responses; returns an [N] mask of those kept."""
+        """Stores up to `budgets[id]` responses per prompt, and returns an [N] mask of them.
+
+        A prompt's earliest responses are the ones that are kept.
+        """
         remaining = Counter(budgets)
         is_kept = torch.zeros(len(pilots), dtype=torch.bool)
         for i, prompt_id in enumerate(prompt_ids(pilots)):
@@ -114,7 +117,11 @@ def prompt_ids(rollouts: Rollouts) -> list[str]:
 
 
 def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
-    """Returns the rollouts in an [N] mask, with step totals such as time reduced to their share."""
+    """Returns the responses that an [N] mask selects.
+
+    Totals of the whole step, such as the sampling time, are reduced to the share of these
+    responses.
+    """
     share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
     part = rollouts.at(mask.nonzero()[:, 0].tolist()).without_totals()
     # Responses restored from old checkpoints have None in `pilot_counts`.

@@ -18,7 +18,7 @@ NUM_CHECKED = 1024
 
 
 class BudgetPosition:
-    """The base class of `RolloutDataModule` that picks each step's prompts and group sizes.
+    """Picks each step's prompts and group sizes. `RolloutDataModule` inherits from it.
 
     A budget is the number of responses to a prompt. An allocation is the set of budgets that the
     sampler chooses at one time, for one or several rollout steps.
@@ -39,14 +39,17 @@ class BudgetPosition:
     steps_ahead: int = 0
     budgets: dict[str, int] | None = None
     next_prompt: int = 0  # index of the next prompt to hand out, in `allocation_prompts`
-    # How many responses were handed out for generation since the sampler last set the number of
-    # responses per prompt.
+    # The number of responses handed out for generation since the sampler last chose the group
+    # sizes.
     drawn: int = 0
 
     # Prompts
 
     def allocation_prompts(self) -> list[Prompt]:
-        """Returns the prompts for which the sampler sets budgets together, in generation order."""
+        """Returns the prompts whose group sizes the sampler chooses at the same time.
+
+        They are in the order of generation.
+        """
         if self.order.chosen.allocation_index != self.allocation_index:
             self.order.advance(self.allocation_index, self.prompts_per_allocation, self.sampler)
             # With at most `NUM_CHECKED` training prompts, `setup` has already checked them all.
@@ -55,7 +58,9 @@ class BudgetPosition:
         return self.order.chosen.prompts
 
     def others(self, used: set[str], sources: Sequence[str | None]) -> list[Prompt]:
-        """Returns one unused prompt for each entry of `sources`, from the data set it names.
+        """Returns an unused prompt from each data set that is listed in `sources`.
+
+        A data set that is listed several times gives a prompt for each entry.
 
         `used` holds the ids of the prompts to avoid. The result is shorter if too few prompts are
         left.
@@ -118,7 +123,9 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """The index of the upcoming step's allocation, counted from the start of the run.
+        """Counts the sampler's choices of group sizes (allocations) up to the upcoming step.
+
+        This is the index of that step's allocation, and the run's first allocation has index 0.
 
         An allocation is the set of response counts that the sampler chooses at one time.
         """

@@ -22,7 +22,8 @@ class ResponseStart(NamedTuple):
     """The tokens, supplied by the algorithm, with which all responses to a prompt begin."""
 
     response: Response  # the given tokens
-    max_new_tokens: int  # 0 if the response is complete
+    # The number of tokens that the engine may add; 0 if the given tokens are the whole response.
+    max_new_tokens: int
 
 
 def prefix_response(token_ids: Tensor, has_ended: bool) -> Response:

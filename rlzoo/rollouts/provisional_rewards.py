@@ -27,9 +27,9 @@ COPYING = frozenset(
         *("empty_like", "zeros_like", "ones_like", "full_like"),
     }
 )
-# Each reward is tagged with a unique number, its marker, that reveals whether a hook has
-# overwritten the reward. Markers count down from this value. No hook assigns such rewards, and
-# float32 represents millions of markers exactly.
+# To detect whether a hook overwrites a reward, each reward is tagged with a unique number, its
+# marker. Markers count down from this value. No hook assigns rewards in this range, and float32
+# represents millions of markers exactly.
 FIRST_MARKER = -1000.25
 
 
@@ -90,7 +90,7 @@ class ProvisionalRewards(Tensor):
         return target.follow_views(result) if isinstance(target, cls) else result
 
     def follow_views(self, result: Any) -> Any:
-        """Extends the tracking of overwritten rewards to `result`, if it is a view of `self`."""
+        """If `result` is a view of this tensor, wraps it so that its writes are tracked too."""
         if type(result) is tuple:
             return tuple(map(self.follow_views, result))
         if not shares_memory(result, self.plain):

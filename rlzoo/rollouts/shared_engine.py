@@ -92,8 +92,8 @@ class OpenResponse:
     """An unfinished response, which waits for the engine or is being generated."""
 
     priority: int
-    # (request index, response index), with requests numbered by the `EngineClient` that submitted
-    # them, and not by the engine.
+    # The pair (request index, response index). The request index is the one that the `EngineClient`
+    # assigned, which can differ from the engine's.
     key: Key
     client: EngineClient = field(compare=False)
     request: Request = field(compare=False)
@@ -217,9 +217,9 @@ class RunningCalls:
         # running ones.
         self.first_priority = shared.oldest_step * STEP_PRIORITIES
         self.running: dict[Key, OpenResponse] = {}  # keyed by the engine's (request, index)
-        # Client and engine number their requests differently. This maps the client's (request,
-        # index) of each finished response to the engine's, so that a later turn can continue the
-        # response.
+        # Maps each finished response's (request, index) in the client to its (request, index) in
+        # the engine, since the two number their requests differently. A later turn of the episode
+        # needs the engine's pair to continue the response.
         self.engine_keys: dict[tuple[EngineClient, Key | None], Key] = {}
         self.num_requests = 0
         self.was_asked = False
@@ -247,9 +247,9 @@ class RunningCalls:
                 shared.wait_for_change()
         if self.is_interrupted:
             return []
-        # Give the engine only as many responses as fit into its batch (`max_rows`). It would serve
-        # any others in order of arrival, ignoring priorities, so they wait in rlzoo's queue
-        # instead.
+        # Give the engine only as many responses as fit into its batch (`max_rows`). The others wait
+        # in rlzoo's queue, since the engine would serve them in order of arrival and ignore their
+        # priorities.
         free_rows = (capabilities(shared.engine).max_rows or math.inf) - len(self.running)
         calls = shared.dequeue(max(0, free_rows))
         return [self._start([*group]) for _, group in itertools.groupby(calls, key=shared_prompt)]
@@ -288,8 +288,8 @@ class RunningCalls:
         if self._was_interrupted and not call.partial.has_ended(params):
             self.shared.enqueue([call])
             return
-        # Let a later turn continue this response in the engine only if it was not cut at a stop
-        # string. After such a cut, the engine would still hold the removed tokens.
+        # A later turn may continue this response inside the engine, unless the response was cut at
+        # a stop string. After such a cut, the engine would still hold the removed tokens.
         if call.partial.length == length:
             self.engine_keys[client, call.key] = (request, index)
         client.deliver(call.key, call.partial)

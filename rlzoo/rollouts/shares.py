@@ -30,7 +30,7 @@ def share_whole_groups(
     num_ranks: int,
     rollout_step: int,
 ) -> list[list[Slice]]:
-    """Assigns whole groups to ranks, for rollout steps that are generated at the same time.
+    """Assigns whole groups to ranks. Used when several rollout steps generate at once.
 
     Unlike `split_over_ranks`, it never splits a group. Each step begins at a different rank, so
     that all ranks have work even if a step has fewer groups than there are ranks.

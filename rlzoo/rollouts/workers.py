@@ -29,7 +29,8 @@ class Report(NamedTuple):
     is_done: bool
     # All tokens that the worker has generated, including those of unfinished responses.
     num_tokens: int
-    # The tokens that the engine processed again after interruptions, since the last report.
+    # The number of tokens that the engine had to prefill again because it was interrupted. Counted
+    # since the last report.
     num_reread_tokens: int = 0
 
 
@@ -47,14 +48,16 @@ class Worker(Protocol):
     def report(self) -> Report: ...
 
     def merge(self, parts: Sequence[Rollouts]) -> list[Rollouts]:
-        """Combines the rollouts that all ranks have reported into whole groups with prompts."""
+        """Combines the rollouts of all ranks into whole groups, and attaches their prompts."""
 
     def stop(self) -> None:
         """Abandons the groups that have no reward yet. The worker never reports them."""
 
 
 class StepWorker:
-    """Generates a whole step with sole use of the engine, and reports all responses at once.
+    """Generates a whole rollout step on an engine that no other step is using.
+
+    It reports all responses at once.
 
     The engine's weights must not change meanwhile. The responses do not depend on timing.
 
@@ -94,7 +97,7 @@ class StepWorker:
         return [merge_ranks(self.request, parts)]
 
     def stop(self) -> None:
-        """Makes the thread end at its next response, and waits briefly for that."""
+        """Tells the thread to stop when its next response arrives, and waits briefly for it."""
         self.is_stopped = True
         wait([self.future], timeout=CLOSE_SECONDS)
 
@@ -140,7 +143,8 @@ class GroupWorker:
         self.ended_groups: SimpleQueue[int | None] = SimpleQueue()
         self.parts: deque[RankRollouts] = deque()
         self.is_stopped = False
-        # This lock ensures that nothing is added to `parts` once `is_stopped` is set.
+        # This lock ensures that no further rollouts are added to `self.parts` once `is_stopped` is
+        # set.
         self.publishing = threading.Lock()
         self.num_reported_rereads = 0
         self.episodes: Episodes | None = None

@@ -20,7 +20,9 @@ log = logging.getLogger(__name__)
 
 
 class WrittenAnswers:
-    """Tokenizes a supplied answer text as SFT does, without changing the prompt's tokens.
+    """Tokenizes an answer text that an algorithm supplies, in the same way as SFT.
+
+    The prompt's tokens stay unchanged.
 
     An answer ends with a token at which the engine stops, even if the chat template uses a
     different one.

@@ -16,17 +16,17 @@ from rlzoo.utils.values import AtLeast1, Positive, ShareAbove0
 
 # A prompt's features are counts of its tokens and token pairs, hashed into this many buckets.
 NUM_FEATURES = 256
-# In each rollout step, past observations lose weight by this factor, both in the regressions that
-# predict a prompt's difficulty and in `Auto.sums`.
+# Each rollout step multiplies the weight of past observations by this factor. It applies to the
+# regressions that predict a prompt's difficulty, and to `Auto.sums`.
 DECAY = 0.95
-# The precision of the Gaussian prior on each regression weight. The intercept has a hundredth of
-# it.
+# The precision of the Gaussian prior on each regression weight. The intercept's precision is 100
+# times smaller.
 PRIOR_PRECISION = 0.5
 # The maximum number of Newton iterations in one fit of the logistic regression.
 NEWTON_STEPS = 20
 # A lower bound on a prompt's reward variance, so that its logarithm is finite.
 MIN_VARIANCE = 1e-9
-# A predicted variance is raised to at least this share of the mean prediction.
+# A prompt's predicted reward variance is at least this fraction of the mean over all prompts.
 MIN_SHARE = 0.1
 # Multiples of this number, modulo 1, cover the unit interval evenly. The sampler uses them in place
 # of uniform random numbers.
@@ -84,8 +84,8 @@ class Auto(Uniform):
         # Scores are rounded, so that the order is the same on every machine.
         order = np.argsort(-score.round(9), kind="stable")
         best = order[:count]
-        # Record each chosen prompt's probability of selection, given the score of the best prompt
-        # that was not chosen.
+        # Record the probability with which each chosen prompt was selected. It is conditional on
+        # the highest score among the rejected prompts.
         if count < len(prompts):
             margin = self.power * (np.log(value[best]) - score[order[count]])
             probabilities = -np.expm1(-np.exp(margin.clip(max=99)))
@@ -103,8 +103,8 @@ class Auto(Uniform):
 
     def observe(self, observation: Observation) -> None:
         self.sums = self.updated_sums(observation)
-        # Remove the selection probabilities only of the prompts that have results. With partial
-        # rollouts, the other prompts finish in a later step.
+        # Forget a prompt's selection probability only once its responses are scored. With partial
+        # rollouts, some prompts finish in a later step.
         for prompt_id in observation.prompt_ids:
             self.probabilities.pop(prompt_id, None)
         self.memory.observe(observation)
@@ -184,7 +184,9 @@ class Difficulty:
         self.source_templates: dict[str | None, tuple[int, int]] = {}
 
     def learn_template(self, prompts: Sequence[Prompt]) -> None:
-        """Finds the prefix and suffix that all prompts share, to leave them out of the features.
+        """Finds the template tokens: the prefix and the suffix that all prompts share.
+
+        These tokens are left out of the features.
 
         This is done only once.
 
@@ -216,7 +218,10 @@ class Difficulty:
         return logistic(x @ self.weights), lengths
 
     def variances(self, prompts: Sequence[Prompt]) -> np.ndarray:
-        """Predicts each group's reward variance, [P], for rewards that are only a score."""
+        """Predicts each prompt's reward variance, [P].
+
+        This serves rewards that give a score without judging correctness.
+        """
         x = self.features(prompts)
         variances = x @ np.linalg.solve(self.gram, self.variance_moment)
         return np.asarray(np.maximum(variances, MIN_SHARE * variances.mean()))

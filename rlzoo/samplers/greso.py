@@ -8,8 +8,8 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import Seed, ShareAbove0
 
-# The lower bound on `chances`, the probabilities of reusing a prompt whose responses were all
-# correct or all wrong. The value is that of the authors' code.
+# A prompt whose responses were all correct or all wrong is reused with a probability that depends
+# on `chances`. This is the lower bound on `chances`, taken from the authors' code.
 MIN_CHANCE = 0.01
 # Each rollout step raises or lowers the probabilities of reusing a prompt (`chances`) by this
 # amount, as in the paper.
@@ -41,8 +41,8 @@ class GRESO(Uniform):
         self.seed = default_seed() if seed is None else seed
         # The number of `choose` calls so far. It is part of the seed of the next call.
         self.offered = 0
-        # Maps a prompt id to its current streak of all-correct ("right") or all-wrong ("wrong")
-        # groups, and to the streak's length z.
+        # Maps a prompt id to (kind, z): its last z groups in a row were all correct (kind "right")
+        # or all wrong (kind "wrong").
         self.visits: dict[str, tuple[str, int]] = {}
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:

@@ -18,8 +18,9 @@ PRIOR_DECAY = 0.9
 # The upper bound on a + b of the prior Beta(a, b). So the prior never weighs more than this many
 # observed responses.
 MAX_STRENGTH = 100.0
-# The starting value of the sums that `moments` computes, from which the prior is fitted. It
-# corresponds to two prompts with two responses each, whose accuracies follow Beta(1/2, 1/2).
+# The prior on a prompt's accuracy is fitted to four running sums; see `moments`. These are their
+# initial values. They correspond to two prompts with two responses each, whose accuracies follow
+# Beta(1/2, 1/2).
 INITIAL_MOMENTS = np.array([4.0, 2.0, 4.0, 1.5])
 
 

@@ -64,8 +64,8 @@ class Dynamic(Uniform):
             self.baseline = "kept"
         # The prompts of the last round whose responses were all correct or all wrong.
         self._unanimous: set[str] = set()
-        # How many groups with both correct and wrong responses a rollout step needs. It stays 0
-        # until a step generates for extra prompts (`oversample`).
+        # The number of mixed groups (with both correct and wrong responses) that a rollout step
+        # needs. It stays 0 until `oversample` makes a step try extra prompts.
         self._num_needed = 0
         # Decayed counts of the mixed groups (with both correct and wrong responses) and of all
         # groups. The initial values make the first step expect half of the groups to be mixed.
@@ -81,7 +81,7 @@ class Dynamic(Uniform):
         return super().bounds(prompts, total)
 
     def num_spare_prompts(self, num_prompts: int) -> int:
-        """Returns how many extra prompts to try, so that `num_prompts` groups are likely usable.
+        """Returns how many extra prompts to try, aiming at `num_prompts` usable groups.
 
         A group is usable if it is mixed, with both correct and wrong responses.
 
@@ -142,7 +142,7 @@ class Dynamic(Uniform):
 
 @checks_arguments
 class Speed(BoundedSampler):
-    """Screens each prompt with a few responses, and continues only if their results differ.
+    """Tries each prompt with a few responses, and generates more if only some are correct.
 
     This is SPEED (arXiv:2506.09016).
 

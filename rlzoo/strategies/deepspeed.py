@@ -82,8 +82,8 @@ class DeepSpeed(DeepSpeedStrategy):
             "gradient_clipping": 0.0,
             "steps_per_print": None,
         }
-        # Stages 2 and 3 accumulate gradients in float32. Stage 1 does not get this option, since it
-        # would select an optimizer class that `group_updates` cannot patch.
+        # In stages 2 and 3, gradients are accumulated in float32. In stage 1, this option would
+        # make DeepSpeed choose an optimizer class that `group_updates` cannot patch.
         if stage > 1:
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         self.timeout = timedelta(seconds=timeout)
@@ -308,20 +308,23 @@ class GroupUpdates:
         self.originals: dict[str, Callable[..., Any]] = {}
         # The factor by which clipping scales each parameter group's gradient in the current update.
         self.scales: dict[str, float] = {}
-        # Tracks which patched methods DeepSpeed called in this update: either "skip", or "step"
-        # followed by the index of each parameter subgroup.
+        # Records the patched methods that DeepSpeed called in this update. The list holds either
+        # "skip", or "step" and then the index of each parameter subgroup that was updated.
         self.calls: list[str | int] = []
         self.around_step: Callable[[], AbstractContextManager[None]] = nullcontext
 
     @property
     def shards(self) -> list[Any]:
-        """This rank's float32 weights of each subgroup."""
+        """This rank's shard of the float32 master weights, one for each parameter subgroup."""
         name = "fp32_partitioned_groups_flat" if self.stage_3 else "single_partition_of_fp32_groups"
         return list(getattr(self.optimizer, name))
 
     @property
     def model_shards(self) -> list[Tensor]:
-        """The flattened weights for forward passes; each step refreshes them from `shards`."""
+        """The flattened weights that forward passes use.
+
+        Each optimizer step refreshes them from the float32 master weights, `shards`.
+        """
         name = "fp16_partitioned_groups_flat" if self.stage_3 else "bit16_groups_flat"
         # A partition is None if it is offloaded to disk.
         return [x for x in getattr(self.optimizer, name) if x is not None]
@@ -346,7 +349,9 @@ class GroupUpdates:
         return [float(norm) if norm >= 0 else math.inf for norm in norms]
 
     def checked_norms(self, *_: Any) -> Any:
-        """Computes the clipping factors, decides whether to skip, and returns norms for ZeRO.
+        """Returns the gradient norms that ZeRO asks for.
+
+        It also computes the clipping factors, and decides whether to skip the update.
 
         The norms are infinite if the update is to be skipped, which ZeRO treats as an overflow.
         """
@@ -369,7 +374,7 @@ class GroupUpdates:
         return list(reported) if self.stage_3 else reported.norm()
 
     def report_overflow(self, has_overflow: bool = False) -> None:
-        """Tells DeepSpeed of a gradient overflow, unless the update was merely empty.
+        """Reports a gradient overflow to DeepSpeed, except for an empty update.
 
         DeepSpeed would otherwise print that the gradients of an empty update are not finite.
         """

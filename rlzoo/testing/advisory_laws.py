@@ -56,10 +56,10 @@ def recompute_advantages(step: Step, rollouts: Rollouts) -> list[Tensor]:
 
 
 # --- reference ------------------------------------------------------------------------------------
-# These checks look for a KL term, which depends only on the difference between the policy's and the
-# reference's log-probs. So they move each of the two in turn, and report an effect only if it
-# appears both times. That excludes other uses of the reference, such as the log-ratio of a reward
-# model.
+# The following checks look for a KL term. Such a term depends only on the policy's log-probs minus
+# the reference's. So the checks shift first one and then the other, and report only an effect that
+# appears both times. This excludes other uses of the reference model, such as the log-ratio of a
+# reward model.
 
 
 def check_reference(probe: Probe) -> None:
@@ -159,7 +159,7 @@ def credit_after_lowering(step: Step, response: int, policy: float, reference: f
 
 
 class UpdateResults(NamedTuple):
-    """The gradient of each module in one update, and the per-token scores that the update read."""
+    """The results of one update: each module's gradient, and the per-token scores it used."""
 
     gradients: Scores
     scores: Scores
@@ -236,8 +236,8 @@ def check_masked_tokens(probe: Probe) -> None:
     algo = probe.algo
     step = probe.step
     if algo.extends_rollouts or any(step.rollouts.turns):
-        # Skip the check: an episode's turns and the values from `extend_rollouts` may store token
-        # positions, which an inserted tool reply would shift.
+        # Skip the check, since inserting a tool reply shifts token positions. Such positions may be
+        # stored in an episode's turns, or in values that `extend_rollouts` has set.
         return
     plain = advantages_with_reply(step, [])
     if plain is None:
@@ -247,8 +247,8 @@ def check_masked_tokens(probe: Probe) -> None:
         first, second = (advantages_with_reply(step, [x] * REPLY_TOKENS) for x in tokens)
     except Exception as error:  # The class under test may raise any exception.
         if overrides(algo, "add_scores"):
-            # Do not report the error, since it may be harmless: `add_scores` may have stored values
-            # for the responses before the tool reply was inserted.
+            # Do not report the error, since the check itself may have caused it. `add_scores` may
+            # have stored values that fit the responses only without the inserted tool reply.
             return
         problem = str(error) if isinstance(error, UserError) else describe_error(error)
     else:

@@ -86,7 +86,10 @@ def with_argument(subject: Subject, name: str, value: object) -> Subject:
 
 
 def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
-    """Returns the attributes whose values change when the class gets `other`'s arguments."""
+    """Builds the algorithm with both sets of arguments; returns the attributes that differ.
+
+    Only numbers and strings count. The values are those that `other`'s arguments give.
+    """
     before, after = (state.attributes(x.build()) for x in (subject, other))
     return {
         name: value
@@ -96,7 +99,10 @@ def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
 
 
 def probe_results(probe: Probe, attributes: dict[str, Any]) -> object:
-    """Repeats the step with these attributes, and returns its gradients, metrics and logs."""
+    """Sets `attributes` on the algorithm, and repeats the tested rollout step.
+
+    Returns the step's gradients, scores, metrics and logs.
+    """
     probe.snapshot.restore()
     vars(probe.algo).update(attributes)
     with mock.patch.object(type(probe.algo), "log") as log, seeded_random(0):
@@ -148,7 +154,9 @@ class ArgumentCheck:
             return True
 
     def check_in_runs(self, run: CheckedLoop, folder: Path) -> None:
-        """Raises if an argument that had no effect on one step has none on a whole run either.
+        """Raises if a constructor argument has no effect on a whole training run.
+
+        Only the arguments that had no effect on a single step are tested.
 
         These arguments are in `suspects`.
         """
@@ -167,7 +175,7 @@ class ArgumentCheck:
             )
 
     def changes_run(self, run: CheckedLoop, folder: Path, name: str, value: object) -> bool:
-        """Returns whether a run with this value ends with other weights or another state."""
+        """Returns whether setting the argument to `value` changes a run's weights or state."""
         other = with_argument(self.subject, name, value)
         initial = (state.comparable_attributes(x.build()) for x in (self.subject, other))
         set_by_value = state.differing_attributes(*initial)

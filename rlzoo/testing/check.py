@@ -222,9 +222,9 @@ def run_probes(
     for law, check in checks:
         if law in findings.skip:
             continue
-        # If rlzoo warns of a `Mistake` in the algorithm, `check_algorithm` reports that mistake as
-        # a failure. The checks in `ADVISORY` must only warn, so any such warning that they trigger
-        # is discarded.
+        # `check_algorithm` fails if rlzoo has warned of a `Mistake` in the algorithm. But the
+        # checks in `ADVISORY` must never cause a failure, so the warnings that they trigger are
+        # discarded.
         undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
         with findings.judging(law), undo_warnings:
             check()

@@ -1,4 +1,6 @@
-"""Checks that the loss applies the importance weights that `tis_cap` puts on the advantages.
+"""Checks that the loss applies the importance weights of `tis_cap`.
+
+The weights reach the loss as factors of the advantages.
 
 This is the law `correction`. A run gets these weights if its inference engine uses half precision.
 """
@@ -19,8 +21,8 @@ from rlzoo.testing.probes import Gradient, Losses, Probe, Step, differ
 from rlzoo.testing.state import Snapshot
 from rlzoo.types import RolloutBatch
 
-# When the importance weights move from 1 by the tiny amount `NUDGE`, the gradient must change by at
-# most `JUMP` times its norm.
+# A continuity test: changing the importance weights from 1 by the tiny amount `NUDGE` may change
+# the gradient by at most `JUMP` times its norm.
 NUDGE = 1e-4
 JUMP = 0.05
 SPREAD = 0.5  # the largest log-weight, in nats, when weights vary between tokens
@@ -57,7 +59,10 @@ def with_cap(step: Step) -> Iterator[Step]:
 
 
 def check_weighted(step: Step, unweighted: Gradient) -> None:
-    """Raises if importance weights break the loss, or if it ignores those of later tokens."""
+    """Raises if importance weights make the gradient jump or become non-finite.
+
+    Also raises if the loss ignores the weights of a response's later tokens.
+    """
     try:
         varied = total_gradient(step.losses(edits=[vary_weights]))
         edits = [partial(scale_weights, sign * NUDGE) for sign in (1, -1)]
@@ -81,7 +86,7 @@ def check_weighted(step: Step, unweighted: Gradient) -> None:
 
 
 def check_single_correction(step: Step, unweighted: Gradient) -> None:
-    """Raises if the loss itself corrects for engine-trainer mismatch, as `tis_cap` does too."""
+    """Raises if the loss may duplicate `tis_cap`'s correction for engine-trainer mismatch."""
     has_weights = step.algo.logprob_passes.tis_cap is not None
     if not has_weights and differ(unweighted, total_gradient(step.losses(edits=[vary_weights]))):
         raise Undecided(

@@ -30,7 +30,10 @@ def members_of_groups(rollouts: Rollouts) -> list[list[int]]:
 
 
 def regrouped(rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Rollouts:
-    """Returns the responses of `groups`, as if their prompts had come in this order."""
+    """Returns the responses reordered by `groups`, which lists the indices of each group.
+
+    The result is as if the prompts had come in this order.
+    """
     return Rollouts.join([rollouts.at([i for group in groups for i in group])])
 
 
@@ -71,7 +74,10 @@ def differing_hook(first: Step, second: Step) -> str | None:
 
 
 def results_by_hook(step: Step) -> dict[str, Gradient]:
-    """Collects each hook's result for every new response, keyed by prompt id and index in group."""
+    """Collects the result of each hook for every newly generated response.
+
+    Each hook's results are keyed by (prompt id, index within the group).
+    """
     rollouts = step.rollouts
     assert rollouts.selected is not None, "set by training_groups"
     shaped = rollouts.rewards if rollouts.shaped_rewards is None else rollouts.shaped_rewards
@@ -145,7 +151,7 @@ def without_advantages(batch: RolloutBatch) -> RolloutBatch:
 
 
 def push_of_advantages(step: Step, moved: float) -> list[Tensor]:
-    """Returns the gradient on each token's log-prob, in the direction of its advantage.
+    """Returns how strongly the loss moves each token's log-prob in its advantage's direction.
 
     The result has an [L] tensor for each response that trains. The gradient with advantages of 0 is
     subtracted, so the other terms of the loss cancel.
@@ -216,8 +222,8 @@ def check_follows_rewards(probe: Probe) -> None:
     is_even[[i for group in groups for i in group[0::2]]] = True
     steps = [probe.step_with(graded(probe.rollouts, correct)) for correct in (is_even, ~is_even)]
     first, second = (total_pushes(step, len(is_even)) for step in steps)
-    # [N] how much more the update raises each response's log-prob when the even-numbered responses
-    # are correct than when the odd-numbered ones are.
+    # [N] the difference between two updates in how much they raise each response's log-prob. In the
+    # first, the even-numbered responses are correct; in the second, the odd-numbered ones.
     gain = first - second
     contrasts = torch.stack([gain[x[0::2]].mean() - gain[x[1::2]].mean() for x in groups])
     noticeable = 1e-3 * first.abs().max()

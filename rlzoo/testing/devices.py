@@ -12,8 +12,8 @@ from rlzoo.testing.probes import Probe
 from rlzoo.utils.overriding import added_classes
 
 Place = Literal["host", "gpu"]
-# The test runs entirely on a CPU. A tensor that would stay in host memory in a GPU run reports this
-# `device`, to distinguish it from the others.
+# The test runs entirely on a CPU, and only simulates a GPU. This `device` marks the tensors that
+# would stay on the CPU in a real GPU run.
 HOST = torch.device("cpu", 0)
 FACTORIES = {
     *("arange", "as_tensor", "empty", "eye", "full", "linspace", "logspace", "ones", "rand"),
@@ -103,8 +103,9 @@ def check_device(probe: Probe) -> None:
     batch = step.batch(step.rows)
     gpu = ImaginedGPU()
     gpu.put([*batch.tensors().values(), *algo.parameters(), *algo.buffers()], "gpu")
-    # A hook that runs before the loss may move the class's constant tensors to the GPU. So if a
-    # class has such a hook, the constants that it uses are not assumed to be on the CPU.
+    # A hook that runs before the loss may move the algorithm's constant tensors to the GPU. So if a
+    # class defines such a hook, the test does not assume that the constants used by that class are
+    # on the CPU.
     earlier_hooks = {*HOOKS} - {*MICROBATCH_HOOKS}
     movers = [cls for cls in added_classes(algo) if not earlier_hooks.isdisjoint(vars(cls))]
     may_move = {name for cls in movers for name in names_used_by(cls)}

@@ -34,8 +34,8 @@ REPLY_LENGTH = 3  # the number of tokens in a tool's reply
 PART_WEIGHTS = (1.0, 0.5)
 MODEL_SCORES = ("old_logprobs", "ref_logprobs", "entropy", "values")
 TEACHER_SCORES = ("teacher_logprobs", "hinted_logprobs")
-# These implementations of `policy_scores` need not run, since a synthetic example specifies all of
-# their results. Each maps to the names of its results.
+# Maps an implementation of `policy_scores` to the names of its results. A synthetic example
+# supplies all of these results, so the implementations listed here need not run.
 REPLACED_RESULTS: dict[object, tuple[str, ...]] = {
     PolicyAlgorithm.policy_scores: ("logprobs", "entropy"),
     PPO.policy_scores: ("logprobs", "entropy", "values"),
@@ -47,7 +47,7 @@ PerToken = float | tuple[float, ...]
 
 @dataclass(frozen=True)
 class Response:
-    """A synthetic response, with the reward and the model outputs that it is to have.
+    """A synthetic response, described by its reward and the model outputs for its tokens.
 
     Attributes:
         reward: the response's reward. It counts as correct if this is at least 1.
@@ -139,7 +139,9 @@ class Example(NamedTuple):
 
 
 class Push(NamedTuple):
-    """The "push": the loss's negative gradient at a response's generated tokens, [length] each.
+    """The negative gradient of the loss (the "push") at each generated token of a response.
+
+    Each tensor has the shape [length].
 
     It is multiplied by the number of tokens in the step, so that GRPO's is ratio times advantage.
     If the example sets the advantage, it is divided by the token's share of the loss instead.
@@ -184,7 +186,7 @@ class ExampleStep(Step):
         self.credit = self.credit._replace(advantages=advantages)
 
     def _response(self, index: int) -> Response:
-        """Returns the example's response `index`, or defaults if the example has no such one.
+        """Returns the synthetic response at `index`, or a default one if there is none.
 
         That is the case for a response that the class stored in an earlier step.
         """
@@ -210,7 +212,10 @@ class ExampleStep(Step):
                     rows[i] = prescribed.clone()
 
     def _find_policy_copies(self) -> set[str]:
-        """Returns the names of the class's own scores that equal the policy's log-probs."""
+        """Finds the custom per-token scores that are copies of the policy's log-probs.
+
+        Returns their names.
+        """
         rollouts = self.rollouts
         names = rollouts.scores.keys() - self._response(0).old_scores.keys()
         if not names:

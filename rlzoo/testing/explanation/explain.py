@@ -52,7 +52,9 @@ class Explanation:
         return [(one.title, label) for one, other in pairs for label in differing_rows(one, other)]
 
     def figure(self) -> "Figure":
-        """Plots a token's gradient against pass rate, length, ratio and the reference model.
+        """Plots the gradient on a token in four panels.
+
+        The x-axes are pass rate, response length, importance ratio and log(reference / policy).
 
         Returns a matplotlib figure.
 

@@ -37,7 +37,9 @@ X_TICKS: dict[str, dict[float, str]] = {
 
 @rc_context(STYLE)
 def plot_explanation(behavior: Behavior, beside: Behavior | None, note: str = "") -> Figure:
-    """Plots a token's gradient against pass rate, length, ratio and the reference model.
+    """Plots the gradient on a token in four panels.
+
+    The x-axes are pass rate, response length, importance ratio and log(reference / policy).
 
     Args:
         note: a text to show below the title.
@@ -58,7 +60,10 @@ def plot_explanation(behavior: Behavior, beside: Behavior | None, note: str = ""
 
 
 def plot_panel(axes: Axes, panel: str, curves: Curves, other: Curves | None) -> None:
-    """Plots one field of `Curves`, with that of another algorithm behind it."""
+    """Plots one panel of the figure, with a second algorithm's curves in the background.
+
+    `panel` names a field of `Curves`.
+    """
     axes.axhline(0, color="black", linewidth=0.4, zorder=1)
     for curve in getattr(other, panel, ()):
         plot_curve(axes, curve, OTHER_LINE)

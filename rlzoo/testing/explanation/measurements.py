@@ -76,7 +76,10 @@ class Block(NamedTuple):
 
 
 class Curves(NamedTuple):
-    """The curves of each panel of the figure: first a correct response's, then a wrong one's."""
+    """The curves of the figure, with one field for each panel.
+
+    In each field, the curve of a correct response comes before that of a wrong one.
+    """
 
     pass_rate: Sequence[Curve]
     length: Sequence[Curve]
@@ -153,7 +156,10 @@ class Measurements:
     # --- reading an example -----------------------------------------------------------------
 
     def by_response(self, example: Example) -> Values:
-        """Returns each response's negative loss gradient on its log-probs, as a token mean."""
+        """Returns each response's negative loss gradient, averaged over its tokens.
+
+        The gradient is taken with respect to the log-probs.
+        """
         return tuple(float(push.logprobs.mean()) for push in self.runner.run(example) or ())
 
     def by_token(self, responses: Group, index: int = 0, score: str = "logprobs") -> Values:
@@ -162,7 +168,7 @@ class Measurements:
         return FAILED if pushes is None else tuple(getattr(pushes[index], score).tolist())
 
     def change(self, responses: Group, **changes: Any) -> Values:
-        """Returns how `changes` to the first response alter the gradient at its tokens."""
+        """Applies `changes` to the first response; returns how its token gradients change."""
         changed = (replace(responses[0], **changes), *responses[1:])
         pairs = zip(self.by_token(changed), self.by_token(responses), strict=False)
         return tuple((after or 0.0) - (before or 0.0) for after, before in pairs)
@@ -207,7 +213,10 @@ class Measurements:
     # --- advantages and averaging -----------------------------------------------------------
 
     def pass_rate_curves(self, size: int) -> list[Curve]:
-        """Measures one step that has a group for each number of correct responses."""
+        """Returns the gradient on correct and wrong responses as a function of pass rate.
+
+        It measures one step, which has a group for each number of correct responses.
+        """
         counts = range(size + 1)
         groups = tuple((CORRECT,) * count + (WRONG,) * (size - count) for count in counts)
         if not (pushes := self.by_response(Example(groups))):
@@ -257,7 +266,10 @@ class Measurements:
         return Block("Rewards and groups", description, "response number", range(1, 7), rows)
 
     def nearly_equal_block(self) -> Block:
-        """Measures groups in which a leave-one-out variance is 0, except for rounding errors."""
+        """Measures the gradient in groups where all rewards but one are equal.
+
+        There, a leave-one-out variance is 0 except for rounding errors.
+        """
         size = 8
         groups = tuple(group(0, *[reward] * (size - 1)) for reward in INEXACT_REWARDS)
         pushes = self.by_response(Example(groups))
@@ -274,7 +286,10 @@ class Measurements:
         return Block("Nearly equal rewards", description, axis, INEXACT_REWARDS, rows)
 
     def length_curves(self, lengths: Sequence[int]) -> list[Curve]:
-        """Measures one group that has a correct and a wrong response of each length."""
+        """Returns the gradient on correct and wrong responses as a function of length.
+
+        It measures one group, which has a correct and a wrong response of each length.
+        """
         responses = tuple(Response(reward, length) for length in lengths for reward in (1, 0))
         pushes = self.by_response(Example((responses,)))
         return [dict(zip(lengths, pushes[i::2], strict=False)) for i in (0, 1)]
@@ -470,7 +485,7 @@ def clip_intervals(curve: Curve) -> list[tuple[float, float]]:
 
 
 def probability_at(distance: float) -> float:
-    """Returns a token probability that stays at most 1 if its log rises by `distance` nats."""
+    """Returns a token probability p that is small enough that p * exp(`distance`) <= 1."""
     return min(PROBABILITY, math.exp(-distance))
 
 
