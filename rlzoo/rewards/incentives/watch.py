@@ -76,7 +76,7 @@ class IncentiveWatch:
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
 
     def harmful(self, level: float = LEVEL) -> list[Incentive]:
-        """Finds reward functions that favour wrong responses, except those already reported.
+        """Finds parts of the reward that favour wrong responses, unless already reported.
 
         For each such part, it returns the strongest harmful `Incentive`.
         """
@@ -97,7 +97,7 @@ class IncentiveWatch:
         return [*incentives.values()]
 
     def check(self, rollouts: Rollouts, run_dir: Path | None = None) -> None:
-        """Samples a rollout step's groups; warns if a reward function favours wrong responses.
+        """Samples a step's groups, and warns if a part of the reward favours wrong responses.
 
         Each part causes at most one warning.
 

@@ -258,7 +258,7 @@ def _continuation(rest: str, content: str) -> str:
 
 
 def _later_answer(rest: str, boxed: str) -> str | None:
-    """Returns the answer stated in the last line, if it replaces an earlier \boxed result.
+    """Returns the answer stated in the last line, if it replaces an earlier boxed result.
 
     The line does not count if it may restate the box in another form: with the same numbers, as a
     decimal number or percentage for a fraction, or as the value of an option.
@@ -301,7 +301,7 @@ def encode_answer(answer: str) -> bytes:
 
 
 def shorten(response: str) -> str:
-    """Cuts a response down to the text that is graded: its last \boxed answers.
+    """Cuts a response down to the text that is graded: its last boxed answers.
 
     For a response without a box, it is the result of `final_section`.
     """
@@ -343,7 +343,7 @@ def closed_boxes(text: str) -> list[Box]:
 
 
 def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]:
-    """Collects the last \boxed value, and earlier ones that belong to the same answer.
+    """Collects the last boxed value, and earlier ones that belong to the same answer.
 
     Returns the contents of those that are certainly joined, the contents of those that may be, and
     the position at which the first of the latter begins.
