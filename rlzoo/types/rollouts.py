@@ -149,9 +149,7 @@ class Rollouts(RolloutFields):
 
     @property
     def comparable(self) -> bool:
-        """Whether the responses are on-policy: neither read from a file nor generated in
-        advance.
-        """
+        """Whether the responses are on-policy: not read from a file or generated in advance."""
         return not self.replayed and self.lag == 0
 
     @property
