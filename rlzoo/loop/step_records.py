@@ -105,7 +105,7 @@ def record_passes(
 ) -> None:
     """Counts the tokens computed in training passes, and the tokens saved by optimizations.
 
-    Tokens are avoided by skipping a response's pass, or by sharing a prompt.
+    Tokens are saved by skipping a response's pass, or by sharing a prompt.
     """
     assert rollouts.needs_forward is not None, "set by prepare_updates"
     tokens = algo.passes * sum(rollouts.num_tokens(i) for i in trained if rollouts.needs_forward[i])

@@ -176,7 +176,7 @@ def is_ending(run: Run) -> bool:
 
 @contextmanager
 def outside_of_step(device: torch.device) -> Iterator[None]:
-    """Temporarily undoes Lightning's autocast, default dtype and inference mode for validation.
+    """Temporarily undoes the autocast, dtype and inference mode of Lightning's validation.
 
     An engine keeps the tensors that it computes at its start: under autocast, vLLM's rotary table
     would be rounded to bfloat16. It also keeps the weights that it receives, and inference mode

@@ -234,7 +234,7 @@ def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
 
     They come on top of the bytes for the log-probs, which `head` returns.
 
-    These are further tiles, the hidden states of both models, the float32 sum of the head's
+    They hold further tiles, the hidden states of both models, the float32 sum of the head's
     gradients, and the heads that are gathered or cast as a whole.
     """
     teachers = setting.teachers or (shape,)
@@ -388,7 +388,7 @@ def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
 
     They come on top of `idle_bytes`.
 
-    They take a forward pass without gradients, and tiles of logits.
+    The norms need a forward pass without gradients, and tiles of logits.
     """
     tiles = TILES * TILE[setting.device]
     # This pass has no backward, so only one layer's bfloat16 weight copies exist at a time.

@@ -597,7 +597,8 @@ def flat(part: str | Chat | Sequence[int]) -> str | Sequence[int]:
 def further_parts(pair: Pair) -> str:
     """Returns the extra content of an example as one string, or "" if there is none.
 
-    That is further messages, further fields of the last message, template arguments and images.
+    Extra content is whatever the question and solution do not cover: further messages, further
+    fields of the last message, template arguments and images.
     """
     if not isinstance(pair, Example):
         return ""
