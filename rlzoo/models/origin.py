@@ -22,12 +22,13 @@ class Origin(TypedDict, total=False):
     """Where a policy came from and how it was trained. Unknown values are missing or None."""
 
     model: str | None  # the directory or hub name that the model was loaded from
-    # The model's files other than weights, in the format of `read_files`. Set only if the model was
-    # passed as an object.
+    # The contents of the model's files other than weights, by relative path; see `read_files`. Set
+    # only if the model was passed as an object.
     model_files: dict[str, str] | None
     # The directory or hub name of the tokenizer, if it is not the model's own.
     tokenizer: str | None
-    tokenizer_files: dict[str, str] | None  # the files of that tokenizer
+    # The contents of the tokenizer's files, by relative path.
+    tokenizer_files: dict[str, str] | None
     template: dict[str, Any] | None  # arguments of the `PromptTemplate`
     end_ids: list[int]  # tokens that ended a response
     stop: list[str] | None  # texts that ended a response
@@ -58,7 +59,10 @@ def unpacked(files: Mapping[str, str]) -> Iterator[str]:
 
 
 def tokenizer_files(tokenizer: PreTrainedTokenizerBase) -> dict[str, str] | None:
-    """Returns a tokenizer's files, or None if they include code, which no checkpoint may hold."""
+    """Returns the contents of a tokenizer's files, for storing in a checkpoint.
+
+    The result is None if they include Python code, because a checkpoint must not hold code.
+    """
     with tempfile.TemporaryDirectory() as directory:
         tokenizer.save_pretrained(directory)
         files = read_files(Path(directory))
@@ -68,7 +72,7 @@ def tokenizer_files(tokenizer: PreTrainedTokenizerBase) -> dict[str, str] | None
 def trained_tokenizer(
     origin: Origin, path: str, trust_remote_code: bool
 ) -> PreTrainedTokenizerBase:
-    """Loads the tokenizer with which a policy based on the model at `path` was trained.
+    """Loads the tokenizer that a policy was trained with. `path` is the policy's base model.
 
     Raises:
         UserError: only the tokenizer's directory was recorded, and it no longer exists.
@@ -89,7 +93,10 @@ def trained_tokenizer(
 def trained_generation_config(
     policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, origin: Origin
 ) -> GenerationConfig:
-    """Returns the model's generation config with the end tokens and stop strings of training."""
+    """Returns the model's generation config, updated with the stop conditions used in training.
+
+    The stop conditions are the end tokens and the stop strings.
+    """
     config = copy.deepcopy(getattr(policy, "generation_config", None)) or GenerationConfig()
     own_ids = as_list(config.eos_token_id)
     if added := {*as_list(tokenizer.eos_token_id), *origin.get("end_ids", ())} - {*own_ids}:

@@ -130,7 +130,7 @@ def load_checkpoint(model: PreTrainedModel, checkpoint: Path) -> None:
 
 
 def warn_of_second_quantization(path: str) -> None:
-    """Warns if a model or a checkpoint has adapters that were trained on weights in 4 bits."""
+    """Warns that a model or checkpoint from 4-bit training (QLoRA) is being quantized again."""
     local = Path(path).expanduser()
     if is_checkpoint(local):
         was_quantized = QUANTIZATION in read_state(local)
@@ -145,7 +145,7 @@ def warn_of_second_quantization(path: str) -> None:
 
 
 def check_when_placed(policy: PreTrainedModel, source: str, attention: str) -> None:
-    """Checks a model's log-probs and sets up sequence packing, now or once the model can run.
+    """Checks a model's log-probs and sets up sequence packing, as soon as the model can run.
 
     `check_after_placement` does the deferred work once the model is on its device.
     """
@@ -164,7 +164,10 @@ class DequantizedFactory(functools.partial[PreTrainedModel]):
 
 
 def without_lora(policy: PolicyFactory) -> PolicyFactory:
-    """Returns a factory for the same model without adapters, since engines get merged weights."""
+    """Returns a factory that builds the same model without LoRA adapters.
+
+    Inference engines need no adapters, because they get merged weights.
+    """
     if not isinstance(policy, functools.partial) or policy.keywords.get("lora") is None:
         return policy
     if policy.func is not load_policy:

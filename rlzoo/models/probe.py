@@ -91,7 +91,9 @@ class Probe:
         self.num_scored = response
 
     def run(self) -> Results:
-        """Returns the model's scores and gradients with the optimizations that are now on.
+        """Returns the model's log-probs, entropies and gradients on the test sequences.
+
+        The model runs with the optimizations that are currently enabled.
 
         All ranks must call it if the model is sharded.
         """
@@ -115,7 +117,10 @@ class Probe:
         return results
 
     def run_pass(self, rows: Sequence[Row], head: nn.Module) -> dict[str, Tensor]:
-        """Returns the scores of some rows, and the gradients of their share of the loss."""
+        """Runs the model on some test sequences; returns log-probs, entropies and gradients.
+
+        The gradients are those of these sequences' share of the loss.
+        """
         # The indices into `self.tokens` of the tokens in this pass.
         indices = torch.cat([torch.cat(row) for row in rows])
         if shares_prompts(self.model):
@@ -157,7 +162,7 @@ class Probe:
     def gradients(
         self, loss: Tensor, embeddings: Tensor, indices: Tensor, head: nn.Module
     ) -> dict[str, Tensor]:
-        """Returns the gradients of the embeddings, the head's weights and the norms' weights.
+        """Returns the gradients of the embeddings, the output head and the normalization layers.
 
         `embeddings` is [1, S, D], and belongs to the tokens at `indices`.
         """
@@ -236,7 +241,7 @@ def detached_head(head: nn.Module) -> nn.Module:
 
 
 def norm_weights(model: PreTrainedModel) -> list[nn.Parameter]:
-    """Returns the trainable weights of the norms that can be fused, unless they are sharded."""
+    """Returns the trainable, unsharded weights of the normalization layers that can be fused."""
     if isinstance(model, FSDPModule):
         return []
     norms = [module for module in model.modules() if hasattr(module, "variance_epsilon")]

@@ -22,7 +22,8 @@ from rlzoo.errors import UserError, import_optional
 from rlzoo.models.vocabulary import product_dtype
 
 Quantization = Literal["nf4", "fp4"]
-# State_dict keys that contain this string hold the parts of a `quant_state`.
+# A state_dict key that contains this string belongs to a 4-bit weight's `quant_state` (its scales
+# and other quantization data).
 STATE = ".weight."
 # The layers to leave unquantized, by model family. transformers multiplies by their weights
 # directly instead of calling the layers.
@@ -30,8 +31,8 @@ UNQUANTIZED = {
     family: ["x_proj", "dt_proj", "out_proj", "lm_head"] for family in ("mamba", "falcon_mamba")
 }
 
-# Silences the message in which bitsandbytes asks for a package whose kernel rlzoo does not use. It
-# appears whenever bitsandbytes is imported, also by peft.
+# Silences a message in which bitsandbytes asks for an optional kernel package. rlzoo does not use
+# that kernel. The message appears whenever bitsandbytes is imported, even indirectly by peft.
 logging.getLogger("bitsandbytes.backends.cpu.ops").addFilter(
     lambda record: "kernels-community" not in record.getMessage()
 )
@@ -42,7 +43,7 @@ def bitsandbytes() -> Any:
 
 
 def check_quantization(quantization: str | None, lora: object) -> None:
-    """Raises a UserError if a policy with these settings would have nothing to train."""
+    """Raises a UserError for quantization without LoRA, which would leave nothing to train."""
     if quantization is not None and lora is None:
         raise UserError(
             f"quantization={quantization}: weights in 4 bits are frozen, so the policy needs"
@@ -100,7 +101,7 @@ def replaces_conv1d(model: nn.Module) -> bool:
 
 
 def plain_config(model: PreTrainedModel) -> PretrainedConfig:
-    """Returns a copy of a model's config that describes its dequantized weights."""
+    """Returns a copy of a model's config without the quantization settings."""
     config: PretrainedConfig = copy.deepcopy(model.config)
     for key in ("quantization_config", "_is_quantized"):
         vars(config).pop(key, None)
@@ -148,7 +149,10 @@ def load_quant_state(layer: Any, state: dict[str, Tensor], prefix: str, *_: Any)
 
 
 def quantize_like(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Converts plain weights to a state_dict for `model`, quantizing those of its 4-bit layers."""
+    """Builds a state_dict for `model` from unquantized weights.
+
+    The weights of the model's 4-bit layers are quantized.
+    """
     state = dict(weights)
     is_transposed = replaces_conv1d(model)
     for name, layer in quantized_layers(model).items():

@@ -1,4 +1,4 @@
-"""The rule for "equal up to rounding", which all checks of log-probs and gradients share.
+"""Defines when two results are "equal up to rounding", for all log-prob and gradient checks.
 
 A GPU chooses the order of summation by the shape of a matrix product, so two correct passes differ.
 How much depends on the model, number format, device and strategy, so it is measured. The trusted
@@ -38,9 +38,9 @@ MAX_MEASUREMENTS = 3
 # nats for log-probs; gradient differences are relative.
 SAME_KERNELS = 1e-4
 OTHER_KERNELS = 1e-3
-# The log-prob differences between trainer and inference engine that are accepted without measuring
-# the rounding error, by number format. The trainer cannot run the engine's kernels. 8-bit formats
-# count as bfloat16.
+# The tolerance for log-prob differences between trainer and inference engine, by number format.
+# Smaller or equal differences are accepted without measuring the rounding error. The trainer cannot
+# run the engine's kernels. 8-bit formats count as bfloat16.
 ENGINE_KERNELS = {"float32": OTHER_KERNELS, "tf32": 0.0125, "float16": 0.0125, "bfloat16": 0.1}
 
 CHECKS_VARIABLE = "RLZOO_CHECKS"
@@ -48,7 +48,7 @@ CHECKS_VARIABLE = "RLZOO_CHECKS"
 
 @dataclass(eq=False)
 class Tolerance:
-    """Decides how much rounding can make results differ from a known-correct forward pass.
+    """Decides how far a result may differ from a known-correct forward pass due to rounding.
 
     Args:
         floor: differences up to this size are always accepted.
@@ -127,7 +127,10 @@ def typical_error(model: nn.Module, errors: Tensor) -> Tensor:
 
 
 def number_format(model: nn.Module) -> str:
-    """Returns the least precise format of a model's matrix products under the current autocast."""
+    """Returns the least precise number format that a model's matrix products use.
+
+    The current autocast setting is taken into account.
+    """
     weight = next(model.parameters())
     backend = torch.backends.cuda if weight.is_cuda else torch.backends.mkldnn
     of_float32 = backend.matmul.fp32_precision.replace("bf16", "bfloat16")
@@ -142,7 +145,10 @@ def coarsest_format(*formats: torch.dtype | str) -> str:
 
 @contextmanager
 def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int) -> Iterator[None]:
-    """Temporarily adds noise to a model, at least as large as the rounding errors of `formats`."""
+    """Temporarily adds noise to a model's activations, to simulate rounding errors.
+
+    The noise is at least as large as the rounding errors of the number formats in `formats`.
+    """
 
     def perturb(values: Tensor) -> Tensor:
         # Computed inside the pass, because autocast and the dtype in which FSDP gathers weights are
@@ -157,9 +163,9 @@ def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int)
             device = next(model.parameters()).device
             stack.enter_context(torch.autocast(device.type, getattr(torch, coarsest)))
         stack.enter_context(changed_output(model.get_input_embeddings(), perturb))
-        # For comparisons with an inference engine, noise is added to the logits too. Otherwise
-        # large logits would round to the same values as before, which they do not in an engine with
-        # another dtype.
+        # For comparisons with an inference engine, add noise to the logits too. Otherwise large
+        # logits would round to the same values as without noise. In an engine with another dtype,
+        # they round to different values.
         if formats:
             stack.enter_context(changed_output(model.get_output_embeddings(), perturb))
         yield

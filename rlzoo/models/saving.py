@@ -1,4 +1,7 @@
-"""Saves a policy, for `save_pretrained`, for `policy/` and `adapter/`, and for `rlzoo export`.
+"""Saves a policy as a Hugging Face model directory, and its adapters in peft's format.
+
+`save_pretrained` and `rlzoo export` use this module, and it writes a run's `policy/` and `adapter/`
+folders.
 
 The files work with transformers or peft alone. They give the policy's log-probs, end responses
 where the policy ended them, and include its tokenizer and templates.
@@ -132,7 +135,7 @@ def write_directory(
 
 
 def stored_base(description: Description, weights: NamedWeights, folders: list[Path]) -> str | None:
-    """Returns the hub name or absolute path of an unchanged copy of the adapters' base model.
+    """Finds an unchanged copy of the adapters' base model; returns its hub name or absolute path.
 
     The result is None if there is no such copy, so that the base model must be saved too.
 
@@ -152,8 +155,8 @@ def stored_base(description: Description, weights: NamedWeights, folders: list[P
 def describe_adapter(description: Description, folder: Path) -> None:
     """Adds tokenizer and template to the folder of an adapter."""
     embedding = next(description.model.get_input_embeddings().parameters())
-    # With a tokenizer that is larger than the embedding, peft would add random rows when it loads
-    # the adapter.
+    # Skip a tokenizer that has more tokens than the embedding matrix has rows. Otherwise peft would
+    # add random rows when it loads the adapter.
     if len(description.tokenizer) <= full_shape(embedding)[0]:
         description.tokenizer.save_pretrained(folder)
         add_old_tokenizer_names(folder)

@@ -89,7 +89,8 @@ class PolicySource:
         # The user's model object, or the first model that the user's function has returned.
         self.model: PreTrainedModel | None = None
         self.is_prepared = False
-        # True if a checkpoint is known to overwrite the model's trainable weights later.
+        # True if the run is known to resume from a checkpoint, which will overwrite the model's
+        # trainable weights.
         self.is_resumed = False
         self.is_taken = False  # whether `build` has returned `model`
         if isinstance(policy, str | os.PathLike):
@@ -114,7 +115,7 @@ class PolicySource:
             check_quantization(self.options["quantization"], self.options["lora"])
 
     def add_option(self, name: str, value: Any) -> None:
-        """Passes an argument of the algorithm on to `load_policy`, unless it is None."""
+        """Sets an argument of `load_policy` to the algorithm's value, unless that is None."""
         if value is None:
             return
         if self.options[name] not in (None, value):
@@ -145,7 +146,7 @@ class PolicySource:
 
     @property
     def initial_model_path(self) -> str | None:
-        """The `init_from` path if it is a model with weight files, otherwise None.
+        """The `init_from` path if it points to a model with weight files, otherwise None.
 
         It is None for a checkpoint, and for a model that no longer exists.
         """
@@ -159,7 +160,9 @@ class PolicySource:
         return path if files else None
 
     def find_path(self) -> str:
-        """Returns `path`, building the model first if the policy is given as a function.
+        """Returns the directory or hub name that has the model's config and tokenizer (`path`).
+
+        If the policy is given as a function, the model is built first.
 
         That model is kept for `build`.
         """
@@ -169,7 +172,7 @@ class PolicySource:
         self.name = model.name_or_path or None
         self.options = self.options_of(model) | self.options
         if self.name is not None and has_remote_code(model):
-            # The original location is used, because it has the model's remote code.
+            # Use the model's original directory or hub name, because its remote code is there.
             self.path = self.name
             return self.path
         self.path = tempfile.mkdtemp(prefix=LOADED_MODEL)
@@ -228,9 +231,9 @@ class PolicySource:
         The first model is copied if the function may return the same object on every call.
         """
         first = self.initial_model()
-        # The user's function is not called again if the first model has LoRA adapters, unless
-        # ZeRO-3 shards it. A second call of `lambda: get_peft_model(model, ...)` would replace
-        # those adapters.
+        # Do not call the user's model-building function again if the first model has LoRA adapters.
+        # A second call of `lambda: get_peft_model(model, ...)` would replace those adapters. A
+        # model that ZeRO-3 shards is exempt from this rule.
         is_safe = lora_of(first) is None or any(map(is_partitioned, first.parameters()))
         if self.factory is not None and is_safe:
             model = self.factory()
@@ -294,7 +297,7 @@ class PolicySource:
             add_lora(model, self.lora)
 
     def options_of(self, model: PreTrainedModel) -> dict[str, Any]:
-        """Returns the arguments with which `load_policy` would load such a model."""
+        """Returns the `load_policy` arguments that match an already loaded model."""
         attention = model.config._attn_implementation
         return {
             "dtype": str(loaded.weight_dtype(model)).removeprefix("torch."),
@@ -308,7 +311,10 @@ class PolicySource:
 
 
 def loading_options(policy: PolicyFactory | None) -> dict[str, Any]:
-    """Returns the arguments of a `partial(load_policy, ...)` by name; {} for other functions."""
+    """Returns the arguments of a `partial(load_policy, ...)` as a dict.
+
+    The dict is empty for any other function.
+    """
     if not isinstance(policy, partial) or policy.func is not load_policy:
         return {}
     arguments = inspect.signature(load_policy).bind(*policy.args, **policy.keywords)

@@ -93,7 +93,7 @@ def load_tokenizer(
 def adopt_processor_template(
     tokenizer: PreTrainedTokenizerBase, directory: str, config: PretrainedConfig
 ) -> None:
-    """Gives a vision-language model's tokenizer the chat template of the model's processor.
+    """Copies the chat template of a vision-language model's processor to its tokenizer.
 
     This applies to models that can only be loaded with their vision tower. The processor's template
     renders images. If necessary, it is extended to accept messages whose content is a plain string.
@@ -151,7 +151,7 @@ def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTraine
 
 
 def eos_token_ids(path: str, tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Returns the ids that end a response: the tokenizer's and generation_config.json's.
+    """Returns the end-of-sequence token ids of the tokenizer and of generation_config.json.
 
     Raises:
         UserError: see `generation_eos_ids`.
@@ -182,7 +182,8 @@ def generation_eos_ids(path: str) -> list[int]:
 # Responses are decoded in batches of this size, because their tokens are held as Python objects
 # meanwhile.
 DECODED_TOGETHER = 64
-# transformers cleans up the spaces of a BPE tokenizer's text only if this attribute is set too.
+# transformers applies `clean_up_tokenization_spaces` to a BPE tokenizer only if this attribute is
+# also set.
 FORCES_CLEAN_UP = "clean_up_tokenization_spaces_for_bpe_even_though_it_will_corrupt_output"
 
 
@@ -226,7 +227,7 @@ def decode_all(tokenizer: PreTrainedTokenizerBase, sequences: Sequence[Tensor]) 
 
 
 def decodes_in_backend(tokenizer: PreTrainedTokenizerBase) -> bool:
-    """Returns whether `decode` passes on the text of the `tokenizers` library unchanged."""
+    """Returns whether `tokenizer.decode` leaves the Rust backend's output unchanged."""
     is_inherited = all(
         getattr(type(tokenizer), name, None) is getattr(PreTrainedTokenizerFast, name, None)
         for name in ("decode", "_decode")
@@ -243,7 +244,11 @@ def cleans_up_spaces(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def end_ids_of(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Returns the `eos_token_ids` of the model for which `load_tokenizer` loaded a tokenizer."""
+    """Returns the end-of-sequence token ids of the model that a tokenizer belongs to.
+
+    These are the `eos_token_ids` if `load_tokenizer` loaded the tokenizer. Otherwise the result is
+    only the tokenizer's own end token.
+    """
     limits = getattr(tokenizer, "token_limits", None)
     return _end_ids(tokenizer, limits.path) if limits else [tokenizer.eos_token_id]
 

@@ -35,7 +35,7 @@ PLAIN = NO_TEXTS | {
 
 
 def trained_template(*paths: str | None) -> dict[str, Any] | None:
-    """Returns the prompt template of the first path that records one, or None.
+    """Returns the first saved prompt template that is found in `paths`, or None.
 
     The result has the keys of `PLAIN`.
 
@@ -86,7 +86,7 @@ def template_in(settings: Any) -> Mapping[str, Any] | None:
 
 
 def prompt_keys(template: Mapping[str, Any]) -> dict[str, Any]:
-    """Reduces a template to the keys of `PLAIN`.
+    """Keeps only the template settings that affect a prompt, which are the keys of `PLAIN`.
 
     The result names no class, because settings that are read from files must not run code.
     """

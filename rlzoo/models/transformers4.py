@@ -32,7 +32,7 @@ LONGROPE = ("short_factor", "long_factor")
 
 
 def add_old_names(folder: Path, config: PretrainedConfig) -> None:
-    """Adds the names of transformers 4 to config.json and tokenizer_config.json.
+    """Adds the keys that transformers 4 expects to config.json and tokenizer_config.json.
 
     Args:
         config: the config of the saved model. The file that it was loaded from may have the old
@@ -68,7 +68,7 @@ def add_old_tokenizer_names(folder: Path) -> None:
 def missing_keys(
     new: Json, original: Json, section: str | None = None
 ) -> Iterator[tuple[str | None, Json]]:
-    """Yields (section of config.json, the transformers 4 keys that this section lacks).
+    """Yields each section name of config.json with transformers 4 keys that it lacks.
 
     Keys that only make sense together, such as those of RoPE, are yielded in one dictionary.
     """

@@ -1,4 +1,4 @@
-"""The output head: each model family's logits, and the softmax over the vocabulary in tiles.
+"""Computes the output head's logits and softmax in tiles, for each model family.
 
 rlzoo calls backbone and head separately, so that the [tokens, V] logits never exist at once. They
 are computed in tiles: blocks of m tokens and v vocabulary entries. Some families transform the
@@ -34,8 +34,8 @@ TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
 # The logits are stored for the backward pass if there are at most this many (1 GiB). Otherwise they
 # are recomputed.
 MAX_STORED_LOGITS = 2**28
-# Where no kernel multiplies half precision into float32, `float32_product` casts the output head's
-# weight to float32, this many rows at a time.
+# On devices that cannot multiply half-precision matrices with a float32 result, `float32_product`
+# casts the output head's weight to float32. It casts this many rows at a time.
 CAST_ROWS = 4096
 
 
@@ -162,12 +162,12 @@ class Head(NamedTuple):
         return cls(weight, bias, dtype, temperature, transform, has_float32_output(module))
 
     def part(self, indices: slice | Tensor) -> Self:
-        """Returns the head for some vocabulary indices, with its weights cast to `dtype`."""
+        """Returns the head restricted to some vocabulary indices, with weights cast to `dtype`."""
         bias = None if self.bias is None else self.bias[indices].to(self.dtype)
         return self._replace(weight=self.weight[indices].to(self.dtype), bias=bias)
 
     def parts(self, blocks: Sequence[slice]) -> Iterator[tuple[slice, Self]]:
-        """Yields slices of the vocabulary, each with its part of the head.
+        """Splits the vocabulary into slices, and yields each slice with its rows of the head.
 
         The slices are narrow enough to bound the size of each part and of its tiles.
 
@@ -194,7 +194,10 @@ class Head(NamedTuple):
         return logits if self.temperature == 1 else logits.div_(self.temperature)
 
     def tile(self, hidden: Tensor) -> Tile:
-        """Returns the logits as a `Tile`, not yet cast or scaled unless they are soft-capped."""
+        """Computes the logits of some hidden states as a `Tile`.
+
+        The cast to float32 and the scaling are deferred, unless the logits are soft-capped.
+        """
         if self.transform.cap is not None:
             return Tile(self.logits(hidden), 1.0)
         if takes_onednn(hidden, self.weight):
@@ -213,12 +216,14 @@ class Head(NamedTuple):
         return self.transform.slope(logits * self.temperature) / self.temperature
 
 
-# The fields of a `Head` that follow its weight and bias.
+# The types of a `Head`'s fields other than its weight and bias, in order.
 HeadSettings = tuple[torch.dtype, float, LogitTransform, bool]
 
 
 class Float32Linear(torch.autograd.Function):
-    """`float32_product` with a derivative, which PyTorch lacks for a product with `out_dtype`.
+    """A differentiable `float32_product`.
+
+    PyTorch has no derivative for a matrix product with `out_dtype`.
 
     The backward pass rounds the gradient of the output, so its products are in half precision too.
     """
@@ -239,7 +244,7 @@ class Float32Linear(torch.autograd.Function):
 
 
 def float32_product(hidden: Tensor, weight: Tensor) -> Tensor:
-    """Multiplies half-precision `hidden @ weight.T` into [m, v] float32, without rounding.
+    """Computes `hidden @ weight.T` from half-precision inputs, as unrounded float32, [m, v].
 
     A GPU multiplies in half precision and returns its float32 sums, as vLLM does with `head_dtype`.
     Other devices cast the factors, which gives the same numbers more slowly.
@@ -251,7 +256,7 @@ def float32_product(hidden: Tensor, weight: Tensor) -> Tensor:
 
 
 def has_out_dtype(like: Tensor) -> bool:
-    """Returns whether products on a tensor's device take `out_dtype`, also for bfloat16."""
+    """Returns whether `torch.mm` supports `out_dtype` on a tensor's device, even for bfloat16."""
     return like.is_cuda and torch.cuda.get_device_capability(like.device) >= (8, 0)
 
 
@@ -267,7 +272,7 @@ def full_precision(like: Tensor) -> torch.autocast:
 
 
 def takes_onednn(one: Tensor, other: Tensor) -> bool:
-    """Returns whether oneDNN is the faster CPU library for this product in the output head.
+    """Returns whether to use oneDNN for a matrix product of the output head, for speed on a CPU.
 
     `other` is a part of the head's weight, or hidden states. Only a model with a large hidden size
     gains from oneDNN.
@@ -319,7 +324,7 @@ def square_side(device: torch.device) -> int:
 
 
 def square_blocks(tokens: Tensor) -> list[slice]:
-    """Cuts the tokens into slices that give nearly square tiles."""
+    """Splits the token positions into slices, so that the tiles of logits are nearly square."""
     return slices(len(tokens), square_side(tokens.device))
 
 
@@ -368,7 +373,7 @@ class RunningSoftmax:
     def add(
         self, rows: slice, tile: Tile, index: TokenIndex, overwrite: bool = True
     ) -> tuple[Tensor, Tensor]:
-        """Adds a tile of logits to the running sums of these rows.
+        """Updates the running softmax sums of the positions `rows` with one tile of logits.
 
         Args:
             overwrite: whether the tile's memory may be reused.
@@ -442,7 +447,10 @@ def softmax_of(
 
 
 def hidden_gradient(hidden: Tensor, head: Head, tokens: Tensor) -> tuple[RunningSoftmax, Tensor]:
-    """Returns the softmax, and each log-prob's gradient for its hidden state, [M, D] float32."""
+    """Returns the softmax statistics, and the gradient of each token's log-prob.
+
+    The gradient is taken with respect to the token's hidden state, and is [M, D] float32.
+    """
     gradient = torch.zeros_like(hidden, dtype=torch.float32)
     softmax = softmax_of(hidden, head, tokens, gradient)
     token_slope = (softmax.others / softmax.mass) * head.slope(softmax.token_logits)

@@ -69,7 +69,7 @@ def stored_tensors(file: Path) -> Iterator[tuple[str, Tensor]]:
 
 
 def tensor_digest(tensor: Tensor) -> str:
-    """Returns two hashes of a tensor as "OLD:NEW".
+    """Returns two hashes of a tensor, joined by a colon as "OLD:NEW".
 
     OLD covers only the leading values, and is what released rlzoo versions stored. NEW covers all
     values.

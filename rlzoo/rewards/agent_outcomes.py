@@ -1,4 +1,6 @@
-"""Records the rewards that agents (user programs that call the policy) return (docs/agents.md).
+"""Records the rewards that agents return for their episodes (docs/agents.md).
+
+An agent is a user's program that calls the policy.
 
 Such a reward is added to the scores of the reward functions, or replaces them.
 """
@@ -15,29 +17,31 @@ from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.failures import worst_score
 from rlzoo.types import Rollouts
 
-# This value in `ScoreTable.deciders` means that a response's reward comes only from the agent
-# program that produced it. No reward function scores such a response.
+# Marks a response whose reward comes only from the user's agent program, so that no reward function
+# scores it. The value is stored in `ScoreTable.deciders`.
 BY_AGENT = -1.0
 
 
 class AgentOutcome(NamedTuple):
-    """The result of an agent's episode, which `ScoreTable.environments` stores.
+    """The result of one episode of the user's agent program.
+
+    It is stored in `ScoreTable.environments`.
 
     It takes the place that an environment instance has in other episodes.
     """
 
     reward: float
-    # If True, the reward functions also score the agent's answer, and the agent's `reward` is added
-    # to their sum.
+    # If True, the reward functions also score the agent program's answer. The `reward` that the
+    # program returned is added to their sum.
     scores_text: bool = False
-    # Whether the agent ended without a result; see `Episode.is_aborted`.
+    # Whether the user's agent program ended without a result; see `Episode.is_aborted`.
     is_aborted: bool = False
 
 
 def write_outcomes(
     table: ScoreTable, indices: Sequence[int], correct_above: float | None
 ) -> list[int]:
-    """Writes the rewards that agents returned for their episodes into the `ScoreTable`.
+    """Writes the episode rewards from the user's agent program into the `ScoreTable`.
 
     Returns the indices of the responses that the reward functions must still score.
     """
@@ -59,7 +63,10 @@ def write_outcomes(
 
 
 def lower_aborted(rollouts: Rollouts) -> None:
-    """Marks agent and game episodes that crashed or hit a limit as wrong, with the lowest reward.
+    """Gives aborted episodes the lowest reward, and marks them as wrong.
+
+    An episode of an agent or a game is aborted if it crashed or hit a limit. Its reward is lowered
+    to a common floor.
 
     That is the lowest reward among the rollouts, and at most 0. Otherwise a policy whose rewards
     are negative would learn to crash its agent, or to be cut off before its moves cost anything.
@@ -79,7 +86,10 @@ def aborted_mask(rollouts: Rollouts) -> Tensor:
 
 
 def reward_without_agent(rollouts: Rollouts) -> Tensor:
-    """Returns each total reward minus the reward that the agent gave, [N]; NaN if aborted."""
+    """Subtracts the reward returned by the user's agent program from each total reward.
+
+    The result is [N], with NaN for aborted episodes.
+    """
     rewards = rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)
     return rewards.masked_fill(aborted_mask(rollouts), torch.nan)
 
@@ -116,7 +126,7 @@ def comparable_scores(
 def restore_only_column(
     rewards: Tensor, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """Recovers a missing per-function score from the total reward, and returns all `scores`.
+    """Fills in a reward function's missing scores from the total reward; returns all `scores`.
 
     `WeightedReward.total` omits a column that makes up the whole reward. It decides this separately
     for each rank and each round of generation, so some responses may lack the column.

@@ -43,7 +43,8 @@ class Scores(NamedTuple):
     verdicts: Tensor
     # [N] the answer that was extracted from each response. An empty sequence means None for all.
     answers: Sequence[str | None] = ()
-    # Further unweighted scores by name, each [N] float32. NaN means that a score does not apply.
+    # Additional named scores, such as those of each reward function. Each is unweighted and [N]
+    # float32. NaN means that a score does not apply.
     parts: Mapping[str, Tensor] = {}
 
 

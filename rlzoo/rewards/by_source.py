@@ -1,4 +1,4 @@
-"""The reward for a data mixture in which each source may have its own reward (docs/data.md)."""
+"""The reward for a mixture of data sets that may each have their own reward (docs/data.md)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -15,7 +15,7 @@ from rlzoo.types.score_records import ScoreRecord
 from rlzoo.types.sources import source_keys
 
 # These attributes of a `ScoreTable` describe its responses. They are copied to the separate table
-# of each data set in the mixture.
+# of each reward in a data mixture.
 INPUTS = (
     *("texts", "truncated", "token_ids"),
     *("messages", "transcripts", "environments", "failed_episodes"),
@@ -23,7 +23,7 @@ INPUTS = (
 
 
 class RewardBySource(WeightedReward):
-    """Scores each response with the reward of its source, one data set of a mixture.
+    """Scores each response of a data mixture with the reward of its data set (its source).
 
     The reward of a source sees only the responses of that source.
 
@@ -65,15 +65,15 @@ class RewardBySource(WeightedReward):
         super().__init__(
             parts, verdict=self.label(source, first.verdict), truncated=first.truncated
         )
-        # A validation that spans all data sets uses the default reward's limit on unverifiable
-        # responses.
+        # A validation over all data sets takes its limit on unverifiable responses from the default
+        # reward.
         self.max_unverifiable = default.max_unverifiable
         self.streamed = [self.label(s, name) for s, x in members for name in x.streamed]
         self.deferred = [self.label(s, name) for s, x in members for name in x.deferred]
         self.grouped = [self.label(s, name) for s, x in members for name in x.grouped]
 
     def split_stages(self) -> list[list[str]]:
-        """Returns an empty list of reward parts for each `Stage`; `__init__` fills them.
+        """Returns an empty list of reward function names per `Stage`, for `__init__` to fill.
 
         The stages are not computed over all parts, because a part waits only for the verdicts of
         its own source.
@@ -159,7 +159,7 @@ class RewardBySource(WeightedReward):
         return Scores(rewards, table.verdicts, table.answers, dict(table.values))
 
     def collect_problems(self, table: ScoreTable) -> None:
-        """Copies reward failures and related flags from each data set's table to `table`."""
+        """Copies reward failures and related flags from the subtables to the full `table`."""
         for source, (subtable, rows) in self.subtables(table).items():
             for name, count in subtable.failed.items():
                 table.failed[self.label(source, name)] = count
@@ -178,7 +178,7 @@ class RewardBySource(WeightedReward):
         super().close()
 
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
-        """Returns a reason to stop the run, from the first data set's reward that has one.
+        """Checks each data set's reward for a reason to stop the run, and returns the first.
 
         Each source is checked separately, so that a small one cannot fail unnoticed among the
         others.
@@ -193,7 +193,11 @@ class RewardBySource(WeightedReward):
 
 
 def trained_rewards(reward: WeightedReward) -> list[WeightedReward]:
-    """Returns the rewards used in training: one per data set of a mixture, or else `reward`."""
+    """Returns the rewards that are used in training.
+
+    In a data mixture, these are the data sets' own rewards, plus the default reward if a training
+    data set has none of its own. Otherwise the list holds only `reward`.
+    """
     return reward.trained if isinstance(reward, RewardBySource) else [reward]
 
 

@@ -112,7 +112,7 @@ class Part:
     def call(
         self, arguments: Sequence[object], keywords: Mapping[str, object]
     ) -> tuple[object, list[str]]:
-        """Calls the reward, and returns its result and the references it could not parse.
+        """Calls the reward; returns its result and a list of unparsable reference answers.
 
         Unless the reward limits its own time, the call runs in a thread that is abandoned after
         `seconds`.
@@ -194,7 +194,7 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
 
 @dataclass(eq=False)
 class ScoreTable:
-    """N responses of a rollout step, with the scores that they have received so far."""
+    """Holds N responses of a rollout step, and the scores that they have received so far."""
 
     prompts: Sequence[Prompt]  # [N] the prompt of each response
     step: int = 0  # optimizer steps taken by the weights that generated the responses
@@ -206,9 +206,9 @@ class ScoreTable:
         self.truncated = [False] * count
         # The token ids of each response, or an empty tensor if they are unknown.
         self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count
-        # `messages`, `transcripts` and `environments` are set only for a policy with tools. They
-        # hold the conversation after the prompt as messages, the same as text, and the episode's
-        # environment object.
+        # The next three lists are filled only for a policy with tools. `messages` holds each
+        # conversation after the prompt as chat messages, and `transcripts` holds it as text.
+        # `environments` holds each episode's environment object.
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
         self.transcripts: list[str | None] = [None] * count  # all tokens of the episode, decoded
         self.environments: list[Any] = [None] * count
@@ -216,20 +216,22 @@ class ScoreTable:
         # scored.
         self.failed_episodes = [False] * count
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
-        # For each response, which reward function decided its correctness, as an index into
+        # Records which reward function decided each response's correctness, as an index into
         # `WeightedReward.deciding`. The value is infinite until a function has decided.
         self.deciders = torch.full((count,), torch.inf, dtype=torch.float32)
-        # Marks responses that are excluded from training although the policy is not at fault.
-        # Either a service had an outage, or a reward with the attribute `excludes` gave no score.
+        # Marks responses that are excluded from training through no fault of the policy. This
+        # happens if a service had an outage, or if a reward with the attribute `excludes` gave no
+        # score.
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
-        # Maps each reward part to its scores, [N] float32. NaN means that there is no score.
+        # Maps each reward function's name to its scores, [N] float32. NaN means that there is no
+        # score.
         self.values: dict[str, Tensor] = {}
-        # Counts, for each reward part, the responses on which it failed.
+        # For each reward function, the number of responses on which it failed.
         self.failed: Counter[str] = Counter()
-        # For each response, the names of the reward parts that failed on it.
+        # For each response, the names of the reward functions that failed on it.
         self.failed_parts: list[list[str]] = [[] for _ in range(count)]
-        # The first error message for each pair of reward part and exception type.
+        # The first error message for each pair of reward function and exception type.
         self.errors: dict[tuple[str, str], str] = {}
         # The prompt id of each response whose reference answer could not be parsed.
         self.unparsed_references: list[str] = []

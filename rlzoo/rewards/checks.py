@@ -30,7 +30,8 @@ from rlzoo.types.sources import naming_source
 
 # At most this many reference answers are checked before training.
 MAX_CHECKED = 256
-# Test responses in the formats that format rewards ask for, without the opening `<think>` tag.
+# Made-up responses for testing rewards that check the response format. They lack the opening
+# `<think>` tag.
 FORMATTED = (
     "\nSo it is 7.\n</think>\n<answer>\n\\boxed{7}\n</answer>",
     "So it is 7.</think><answer>\\boxed{7}</answer>",
@@ -71,7 +72,7 @@ def try_reward(
 def try_sum(
     reward: WeightedReward, prompts: Sequence[Prompt], environment: Any, group_sizes: Sequence[int]
 ) -> None:
-    """Runs the checks of `try_reward` on the reward of a single data source."""
+    """Runs the checks of `try_reward` on one data set's weighted sum of reward functions."""
     check_rows(reward, prompts)
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
     is_agent = getattr(environment, "may_give_reward", False)
@@ -124,7 +125,9 @@ def check_rows(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
 
 
 def warn_of_guess(reward: WeightedReward) -> None:
-    """Asks the user to set `reward.verdict` if rlzoo guessed which part decides correctness.
+    """Warns if rlzoo had to guess which reward function decides correctness.
+
+    The warning asks the user to set `reward.verdict`.
 
     Such a guess rests on the names, the code or the order of the functions.
     """
@@ -134,14 +137,14 @@ def warn_of_guess(reward: WeightedReward) -> None:
 
 
 def describe_verdict(reward: WeightedReward) -> str:
-    """Returns a log message that names the reward part that decides correctness.
+    """Returns a log message that says which reward function decides correctness.
 
     The message also says how to choose another part.
     """
     part = reward.parts[reward.verdict]
     name = reward.verdict
-    # Call the math verifier `math` in the message. That is the name that users know, not its key in
-    # `reward.parts`.
+    # The message refers to the math verifier as `math`, because users know that name better than
+    # its key in `reward.parts`.
     if type(part.function) is MathReward:
         name = f"math (reward/{reward.verdict} in metrics.csv)"
     sentences = [f"The reward {name} decides which responses are correct."]
@@ -217,7 +220,7 @@ def check_get_reward(reward: WeightedReward, instances: Sequence[Any], environme
 def score_texts(
     reward: WeightedReward, name: str, prompt: Prompt, texts: Sequence[str], group_size: int
 ) -> Tensor:
-    """Scores made-up responses with one reward part, and returns [len(texts)] scores.
+    """Scores made-up responses with one reward function, and returns [len(texts)] scores.
 
     The part is told that all of them are correct.
     """
@@ -255,7 +258,7 @@ def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_si
 
 
 def check_opening_tag(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a reward expects responses to open with `<think>`, which the prompt has."""
+    """Warns if a reward expects `<think>` in the response, although it is already in the prompt."""
     # `[think]` is a control that is as long as `<think>`. It shows whether a higher score is due to
     # the tag or only to the extra length.
     openings = ("", "[think]", "<think>")

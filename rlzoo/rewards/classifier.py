@@ -70,7 +70,7 @@ class Classifier:
     # Scoring waits for the end of generation. The model shares the GPU with the inference engine,
     # and the rounding of its scores depends on how texts are batched.
     after_generation = True
-    # rlzoo sets no time limit for this reward, and an error in it, such as running out of GPU
+    # rlzoo sets no time limit for this reward. Any error in the reward, such as running out of GPU
     # memory, ends the run.
     limits_itself = True
     ignores_answer = True
@@ -144,7 +144,7 @@ class Classifier:
         return 0
 
     def find_label(self, label: str | None) -> int:
-        """Returns the index of the model's output for `label`."""
+        """Returns the index of the classifier's logit for `label`."""
         names = {int(index): str(name) for index, name in self.model.config.id2label.items()}
         if len(names) == 1:
             return 0
@@ -232,7 +232,9 @@ class Classifier:
 
 
 class LoadedClassifier(Classifier):
-    """A `Classifier` for a model that the user has already loaded; `reward=model` creates one.
+    """A `Classifier` that wraps a model that the user has already loaded.
+
+    Passing `reward=model` creates one.
 
     Args:
         model: a model for sequence classification. It keeps its device and its precision.

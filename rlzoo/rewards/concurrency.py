@@ -16,8 +16,8 @@ T = TypeVar("T")
 # A waiting call checks at this interval whether it has been abandoned.
 POLL_SECONDS = 0.05
 
-# In a background thread, the `time.monotonic_ns()` at which its job began. Nested threads inherit
-# the time at which the outermost one was created.
+# Holds the time (`time.monotonic_ns()`) at which a background thread's job began. A thread that is
+# started by another background thread inherits that thread's value.
 _began: ContextVar[int | None] = ContextVar("rlzoo_began", default=None)
 # Holds one function for each reward call that this thread is running. The function returns True
 # once the call is abandoned, because its reward was closed.
@@ -75,7 +75,7 @@ def raise_if_abandoned() -> None:
 
 
 def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
-    """Wraps a new thread's target, so that cancelling the current reward call also cancels it."""
+    """Wraps a new thread's target, so that it is cancelled with the current reward call."""
     began = _began.get() or time.monotonic_ns()
     checks = _checks.get()
 
@@ -88,7 +88,7 @@ def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
 
 
 class OfLastCall(Generic[T]):
-    """A list attribute with a separate value in each thread, for details of the last call."""
+    """A descriptor for a thread-local list that holds details of a reward's last call."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self.key = f"_{name}_by_thread"

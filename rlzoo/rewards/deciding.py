@@ -1,4 +1,4 @@
-"""Chooses the reward parts that decide correctness if `reward.verdict` is not set.
+"""Chooses which reward functions decide correctness when `reward.verdict` is not set.
 
 Imports nothing heavy, because the command line uses this module before it imports torch.
 """
@@ -10,7 +10,7 @@ from rlzoo.rewards.declaration import gives_verdicts, guess_about, is_verifier
 
 
 def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> list[str]:
-    """Returns the names of the reward parts that decide correctness, in order of priority.
+    """Returns the names of the reward functions that decide correctness, by priority.
 
     For each response, the first of these parts that scores it decides.
 
@@ -46,9 +46,9 @@ def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
     column and names that column as a parameter.
     """
     verifiers = [name for name in deciding if is_verifier(rewards[name])]
-    # Collect the reward functions that could have been chosen to decide correctness. A verifier
-    # that does not decide is left out, because a reward in conf/reward may include one only to log
-    # it.
+    # Collect the reward functions that could have been chosen to decide correctness. Leave out
+    # verifiers that were not chosen, because the configs in conf/reward may include a verifier only
+    # for logging.
     rivals = {
         name: x
         for name, x in rewards.items()

@@ -19,8 +19,8 @@ from rlzoo.rewards.inspection import (
     missing_arguments,
 )
 
-# These attributes describe a particular `__call__`. A subclass that overrides `__call__` does not
-# inherit them.
+# These reward attributes apply only to the `__call__` of the class that sets them. A subclass that
+# overrides `__call__` does not inherit them.
 OF_CALL = {"by_response", "after_generation", "by_group", "ignores_answer", "accepts_made_up"}
 
 
@@ -35,11 +35,13 @@ class Declaration:
     takes_lists: bool  # False if the function takes one response per call
     by_response: bool
     by_group: bool
-    # Whether the reward asks which responses form a group, with `by_group` or `group_ids`.
+    # Whether the reward compares the responses to one prompt: it sets `by_group` or takes
+    # `group_ids`.
     compares: bool
     after_generation: bool
-    # Whether the reward's scores mean correct or wrong. If it does not declare this (None), rlzoo
-    # decides from `guess` and the reward's first scores.
+    # Whether the reward's scores mean correct or wrong. None means that the reward does not say.
+    # rlzoo then infers it from the function's parameters and code (`guess`), and from its first
+    # scores.
     gives_verdicts: bool | None
     is_relative: bool
     # Whether the reward takes `is_training`, and so may score differently in a validation.
@@ -67,7 +69,9 @@ class Declaration:
 
     @property
     def none_is_wrong(self) -> bool:
-        """Whether a score of None means wrong, provided that another reward function scores it.
+        """Whether a response counts as wrong when this function returns None for it.
+
+        This applies only if another reward function scores the response.
 
         Such a response then trains, as in TRL.
         """
@@ -119,7 +123,10 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
 
 
 def declared(reward: Any, name: str, default: Any = None) -> Any:
-    """Returns an attribute of a reward or of a function that it wraps, or else `default`."""
+    """Looks up an attribute on a reward and on the functions that it wraps.
+
+    Returns `default` if none of them has the attribute.
+    """
     for layer in layers(reward):
         if name not in OF_CALL:
             if hasattr(layer, name):

@@ -1,4 +1,4 @@
-"""Scores the responses on which a reward function failed, so that a failure is never rewarded."""
+"""Assigns the worst score wherever a reward function failed, so failure is never rewarded."""
 
 from collections.abc import Mapping
 

@@ -1,1 +1,4 @@
-"""Reads checkpoints without running code (`loading`), and checks that this will work (`saving`)."""
+"""Reads checkpoints without running any code that they contain.
+
+`loading` is the reader. `saving` checks that a new checkpoint can be read in this way.
+"""

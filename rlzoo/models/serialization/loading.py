@@ -32,8 +32,8 @@ from rlzoo.models.serialization.stand_ins import (
 from rlzoo.utils.thread_override import ThreadOverride
 
 torch_load = ThreadOverride(torch, "load")
-# Lets one thread unpickle rlzoo's harmless substitutes for OmegaConf's and NumPy's classes.
-# `add_safe_globals` would allow them in all threads.
+# Lets a single thread unpickle rlzoo's harmless substitutes for OmegaConf and NumPy classes.
+# torch's `add_safe_globals` is not used, because it would allow them in all threads.
 user_globals = ThreadOverride(_weights_only_unpickler, "_get_user_allowed_globals")
 
 
@@ -99,7 +99,10 @@ def replace_stand_ins(state: Any) -> Any:
 
 
 def restore_attribute_access(state: Any) -> Any:
-    """Restores `mapping.key` access for the mappings that had it when they were saved."""
+    """Restores attribute access (`mapping.key`) to the dicts of a loaded checkpoint.
+
+    This applies only to the dicts that allowed it when they were saved.
+    """
     if type(state) is not dict or ATTRIBUTE_DICTS not in state:
         return state
     paths = set(state.pop(ATTRIBUTE_DICTS))
@@ -139,7 +142,7 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
 
 
 def belongs_to(file: Any, checkpoint: Any) -> bool:
-    """Tells whether a path or a stream that `torch.load` gets is a part of a checkpoint."""
+    """Returns whether a path or stream passed to `torch.load` belongs to the given checkpoint."""
     if not isinstance(checkpoint, str | os.PathLike) or "://" in str(checkpoint):
         # The checkpoint is a URL or a file object, so paths cannot be compared (a download gets
         # another path). In this case Lightning reads only that one file and runs no hook meanwhile,

@@ -49,7 +49,8 @@ def plain_config(config: Any) -> Any:
     try:
         return omegaconf.OmegaConf.to_container(config, resolve=True)
     except omegaconf.errors.OmegaConfBaseException:
-        # An unused reference that cannot be resolved must not make a save fail.
+        # The config has a `${...}` interpolation that cannot be resolved. An unused interpolation
+        # must not make the save fail, so keep the config unresolved.
         return omegaconf.OmegaConf.to_container(config, resolve=False)
 
 
@@ -111,7 +112,7 @@ class CheckpointPreparer:
 
 
 def needs_trial(value: Any, is_key: bool) -> bool:
-    """Returns whether only a trial save and load can show that a value is safely loadable.
+    """Returns whether a value must be test-saved and reloaded to know that it loads safely.
 
     A container needs a trial only as a dict key, because `Converter` does not look into keys.
     """

@@ -71,7 +71,9 @@ def numpy_scalar(dtype: Dtype, data: bytes) -> Any:
 
 
 def marked_mapping(build: partial[Any]) -> OrderedDict[Any, Any]:
-    """Returns an OrderedDict in place of a pickled dict subclass, noting how to rebuild it.
+    """Returns an OrderedDict that replaces a dict subclass during unpickling.
+
+    It records how to build the real subclass later.
 
     torch's safe unpickler only adds items to the dict classes that it knows.
     """
@@ -123,7 +125,7 @@ STAND_INS: dict[str, Any] = {
 
 
 def allowed_globals() -> dict[str, Any]:
-    """Returns the objects allowed in a checkpoint beyond torch's defaults, by pickled name."""
+    """Returns the extra objects that torch's safe unpickler may load, by their pickled names."""
     classes: list[Any] = [*BUILTINS]
     # Only if DeepSpeed is imported already: its import takes seconds, and only its shards need
     # these classes.

@@ -109,7 +109,7 @@ def launch(
 
 
 def own_uid(uid_map: str = "/proc/self/uid_map") -> int:
-    """Returns the user id under which programs run if root started the run.
+    """Returns the user id for sandboxed programs, for use when rlzoo runs as root.
 
     Each process gets a different id, because the limit on processes counts per user. The id is 0 in
     a container that has no user but root.

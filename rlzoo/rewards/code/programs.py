@@ -57,7 +57,7 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     ]
 
     def rank(i: int) -> tuple[int, int]:
-        """Returns a sort key that is highest for the code block that ends the program."""
+        """Ranks code block `i`. The highest-ranked block is taken as the program's last block."""
         if called:
             tested = defined[i] & {*called, "Solution"}
             # Imports do not count here, because a usage example may import the tested function.
@@ -301,7 +301,7 @@ def is_predicate(statement: ast.stmt) -> bool:
 
 
 def has_only_uncalled_check(module: ast.Module) -> bool:
-    """Returns whether the only test is a HumanEval-style `check` that is never called."""
+    """Returns whether test code only defines a HumanEval-style `check`, and never calls it."""
     functions = {node.name for node in module.body if isinstance(node, ast.FunctionDef)}
     if "check" not in functions or any(name.startswith("test") for name in functions):
         return False

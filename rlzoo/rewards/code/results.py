@@ -40,7 +40,7 @@ class Results:
             self.failures.append(error)
 
     def conclude(self) -> str | None:
-        """Returns None if the program passed, or why the script could not test it.
+        """Returns None if the program passed, or else the reason why it could not be tested.
 
         Raises:
             BaseException: the program failed; this is the exception of the first failure.

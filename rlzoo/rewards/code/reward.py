@@ -43,7 +43,8 @@ COLUMNS = (
 )
 # The environment variables that programs inherit.
 VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")
-# A worker process gets this many seconds more than the time limits of the programs that it runs.
+# A worker process's timeout is this many seconds longer than the time limits of the programs that
+# it runs.
 SPARE_SECONDS = 5.0
 
 # Only one thread reads tests at a time. Reading lifts the process-wide limit on the digits of

@@ -205,7 +205,7 @@ def wait(child: int, seconds: float, errors: int) -> tuple[int, float, bytes]:
 
 
 def execute(job: Job, files: Sequence[int]) -> NoReturn:
-    """Runs a program, then the test code `job.call`, whose result is written to `files[-1]`."""
+    """Runs a program and then its test code (`job.call`); writes the result to `files[-1]`."""
     status = 1
     try:
         os.setsid()
@@ -273,7 +273,7 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
 
 
 def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
-    """Raises a NameError if a test used only a pre-imported function, not the program's own.
+    """Raises a NameError if a test called a pre-imported function instead of the program's.
 
     Otherwise every program would pass the task of writing `gcd`, which programs get without an
     import.

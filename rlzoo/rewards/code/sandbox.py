@@ -170,8 +170,8 @@ def run(program: str, test: Test, limits: Limits) -> Outcome:
     """
     outcome = run_once(program, test, limits)
     is_killed = any(outcome.error == number.name for number in STOP_SIGNALS)
-    # Also repeat the test if a stop signal killed the program, because this worker may not have
-    # received the signal yet.
+    # Repeat the test if this worker received a stop signal, such as SIGTERM. Also repeat it if such
+    # a signal killed the program, because the worker may not have received the signal yet.
     if take_stop_signals() or is_killed:
         return run_once(program, test, limits)
     return outcome

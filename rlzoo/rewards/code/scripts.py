@@ -142,7 +142,7 @@ def has_checks(tree: ast.Module) -> bool:
 
 
 def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a script's test functions and classes, after wrapping each test in `completed`."""
+    """Collects a script's test functions and classes, and wraps each test with `completed`."""
     tests: dict[str, Any] = {}
     for name, value in members.items():
         if is_test_function(name, value):

@@ -84,7 +84,7 @@ class ScriptPlugin:
         elif report.failed and call.when == "setup" and is_from_pytest(raised.value):
             self.results.problems.append(setup_problem(raised.value))
         elif report.failed or is_skip(raised.value):
-            # A failure that the script marks as expected is ignored.
+            # Record failures and skips. An expected failure (pytest's xfail) is not recorded.
             self.results.add_exception(raised.value)
 
 

@@ -1,4 +1,4 @@
-"""Finds the behaviours that each part of a reward teaches the policy (docs/why.md).
+"""Finds out which behaviours each reward function teaches the policy (docs/why.md).
 
 Advantages depend only on the differences within a group. So a reward part teaches the behaviours
 with which it is correlated within groups. `sample` selects some groups of a run, `behaviours` and

@@ -1,4 +1,4 @@
-"""Finds the behaviours that each reward part favours, and relates them to correctness."""
+"""Finds which behaviours each reward function favours, and how they relate to correctness."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,27 +12,29 @@ from rlzoo.rewards.incentives.phrases import Phrases
 from rlzoo.rewards.incentives.sample import WHOLE, Group, Response, Values
 from rlzoo.rewards.incentives.statistics import Grouping
 
-# The significance level: the allowed probability of reporting any correlation that is due to
-# chance.
+# The significance level: the allowed probability of reporting at least one spurious correlation.
 LEVEL = 0.05
-# At most this many behaviours are reported for one reward part.
+# At most this many behaviours are reported for one reward function.
 MAX_BEHAVIOURS = 3
-# A behaviour is reported only if its correlation with a reward part is at least this strong.
+# A behaviour is reported only if its correlation with a reward function's scores is at least this
+# strong.
 MIN_CORRELATION = 0.2
-# Each behaviour after the first must explain at least this share of the reward part's variance.
+# After the first behaviour, another is reported only if it explains at least this additional share
+# of the variance in a reward function's scores.
 MIN_ADDED = 0.1
-# A behaviour ties with the best one if its unexplained variance is at most this factor times that
-# of the best.
+# A behaviour ties with the best behaviour if it leaves at most this many times as much variance
+# unexplained.
 TIE = 1.1
 # A fit counts as exact if it leaves less than this share of the variance unexplained.
 EXACT = 1e-9
 MAX_ALTERNATIVES = 2
-# The curve of a behaviour over the run has at most this many points.
+# The curve that tracks a behaviour during training has at most this many points.
 MAX_POINTS = 20
-# Each point of a curve averages about this many responses or more, if the sample has enough.
+# Each point of a behaviour's curve is a mean over roughly this many responses or more, if enough
+# were sampled.
 MIN_POINT = 64
-# The smallest change of a behaviour over the run that is reported. It is an absolute change for a
-# share of responses, and a relative change for a mean.
+# A behaviour's change during training is reported only if it is at least this large. The threshold
+# is absolute for a share of responses, and relative for a mean such as the length.
 MIN_CHANGE = 0.01
 CAUTION = "These are correlations within groups, not proofs of a cause."
 
@@ -40,13 +42,13 @@ CAUTION = "These are correlations within groups, not proofs of a cause."
 class Point(NamedTuple):
     """A point of a behaviour's curve: its mean over some consecutive rollout steps."""
 
-    step: float  # the mean of these steps' numbers
+    step: float  # mean step number of the averaged rollout steps
     mean: float
     error: float  # standard error, with each group as one observation
 
 
 class Incentive(NamedTuple):
-    """A behaviour that a part of the reward favours within groups.
+    """A behaviour that one reward function favours among the responses to the same prompt.
 
     Attributes:
         behaviour: a phrase that completes "responses that ...", such as "are longer".
@@ -77,7 +79,10 @@ class Incentive(NamedTuple):
 
     @property
     def is_harmful(self) -> bool:
-        """Whether this reward part favours wrong responses, and no other part outweighs it."""
+        """Whether the favoured behaviour goes with wrong answers, and training reinforces it.
+
+        It is reinforced if it has higher advantages, and no other reward function outweighs it.
+        """
         return self.accuracy == "lower" and self.is_advantaged and not self.is_outweighed
 
     @property
@@ -122,17 +127,18 @@ def with_unit(mean: float, unit: str | None) -> str:
 
 
 class Choice(NamedTuple):
-    """A behaviour that was chosen to explain the scores of a reward part."""
+    """A behaviour that was chosen to explain the scores of a reward function."""
 
     part: str
     behaviour: Behaviour
-    sign: int  # 1 if the part favours more of the behaviour, -1 if less
+    # 1 if the reward function favours more of the behaviour, and -1 if it favours less.
+    sign: int
     p_value: float  # already multiplied by the number of tests
     alternatives: Sequence[str] = ()
 
 
 class Analysis:
-    """Analyses which behaviours the parts of a reward favour in a sample of groups.
+    """Analyses which behaviours each reward function favours, in a sample of response groups.
 
     Args:
         groups: at least one group of responses, in the order of their rollout steps.
@@ -155,16 +161,21 @@ class Analysis:
         self.scores = {name: values for name, values in scores.items() if values.any()}
 
     def part_scores(self, name: str) -> Values:
-        """Returns a part's [N] scores minus their group's mean. A missing score counts as 0."""
+        """Returns one reward function's [N] scores, centred within each group.
+
+        A missing score counts as 0.
+        """
         scores = [x.reward if name == WHOLE else x.parts.get(name, 0.0) for x in self.responses]
         return self.grouping.centred(np.nan_to_num(scores))
 
     def is_verdict(self, part: str) -> bool:
-        """Returns whether a part's scores only mirror which responses are correct."""
+        """Returns whether a reward function's scores only reflect correctness."""
         return self.grouping.correlation(self.correct.values, self.scores[part]) > 0.999
 
     def search(self, parts: Sequence[str] | None = None) -> list[Incentive]:
-        """Searches all behaviours for those that `parts` favour; None means all parts.
+        """Finds the behaviours that the reward functions named in `parts` favour.
+
+        With `parts=None`, all reward functions are analysed.
 
         The harmful incentives come first.
         """
@@ -178,7 +189,7 @@ class Analysis:
         return self.incentives(choices)
 
     def test(self, behaviour: Behaviour) -> list[Incentive]:
-        """Tests one behaviour against each reward part, and returns the significant results."""
+        """Tests one behaviour against each reward function; returns the significant results."""
         choices = (self.choice(part, behaviour, num_tried=1) for part in self.scores)
         return self.incentives([choice for choice in choices if choice.p_value < self.level])
 
@@ -186,7 +197,7 @@ class Analysis:
         return behaviours.from_pattern(pattern, self.responses)
 
     def choice(self, part: str, behaviour: Behaviour, num_tried: int) -> Choice:
-        """Tests whether a behaviour is correlated with the scores of a reward part.
+        """Tests whether a behaviour is correlated with the scores of a reward function.
 
         The p-value has Bonferroni's correction for all parts, behaviours and both directions.
         """
@@ -197,13 +208,13 @@ class Analysis:
     def choose(
         self, part: str, measures: list[Behaviour], phrases: Phrases, limits: list[Behaviour]
     ) -> Iterator[Choice]:
-        """Greedily yields the behaviours that explain a part's scores.
+        """Greedily yields the behaviours that explain a reward function's scores.
 
         The first explains the most variance, the second the most of what remains, and so on.
         """
         scores = self.scores[part]
-        # Add "is correct" as a candidate behaviour, except for a reward part that only grades
-        # correctness, where that finding would be trivial.
+        # Add "is correct" as a candidate behaviour. Skip this for a reward function that only
+        # grades correctness, since the finding would be trivial.
         if not self.is_verdict(part):
             measures = [self.correct, *measures]
         num_tried = len(measures) + phrases.num_tried + len(limits)
@@ -260,7 +271,9 @@ class Analysis:
         )
 
     def accuracy(self, values: Values, level: float) -> Literal["lower", "higher"] | None:
-        """Returns whether responses with higher `values` [N] are more or less often correct.
+        """Returns whether a behaviour goes with "higher" or "lower" accuracy.
+
+        `values` [N] says how strongly each response shows the behaviour.
 
         They are compared with the others of their groups. None means no significant difference.
         """
@@ -284,7 +297,7 @@ class Analysis:
         return points
 
     def examples(self, favoured: Values, scores: Values) -> tuple[Response, Response]:
-        """Returns two responses of one group that differ most in behaviour and score.
+        """Picks two responses to the same prompt that differ most in behaviour and score.
 
         `favoured` and `scores` are [N]. If the behaviour is correlated with wrong responses, a pair
         of a wrong and a correct response is preferred.

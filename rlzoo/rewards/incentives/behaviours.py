@@ -49,7 +49,7 @@ def correctness(responses: Sequence[Response]) -> Behaviour:
 
 
 def measures(responses: Sequence[Response]) -> Iterator[Behaviour]:
-    """Yields the behaviours that are not phrases, such as length and tool calls.
+    """Yields the measurable behaviours other than phrases, such as length and tool calls.
 
     Simpler ones come first, because the first of two equally good behaviours is reported.
     """

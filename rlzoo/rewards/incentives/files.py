@@ -29,7 +29,8 @@ MAX_STEPS = 32
 ADDED = "added"
 REQUIRED = ("prompt_id", "question", "response", "reward", "verdict", "length", "truncated")
 OPTIONAL = ("advantage", "tool_calls", "turns", "aborted_by", ADDED)
-PART = "reward/"  # the prefix of the columns with the scores of reward parts
+# The prefix of the columns that hold each reward function's scores.
+PART = "reward/"
 # The key in a rollout file's metadata that stores `Rollouts.drop_truncated` as JSON.
 DROP_TRUNCATED = b"drop_truncated"
 
@@ -48,14 +49,14 @@ def step_files(run_dir: Path) -> dict[int, Path]:
 
 
 def own_mask(table: pyarrow.Table) -> NDArray[np.bool_]:
-    """Returns an [N] mask of the responses that the algorithm's `extend_rollouts` did not add."""
+    """Returns an [N] mask that is False for responses added by the `extend_rollouts` hook."""
     if ADDED not in table.column_names:
         return np.ones(len(table), bool)
     return ~np.array(table[ADDED].to_pylist(), bool)
 
 
 def spread(count: int) -> list[int]:
-    """Picks up to MAX_STEPS of `count` indices, from the first to the last.
+    """Picks at most MAX_STEPS indices from `range(count)`, including the first and the last.
 
     Early indices are picked more densely, since a behaviour stops varying once all responses have
     it.

@@ -17,8 +17,8 @@ from rlzoo.rewards.incentives.statistics import Grouping
 MAX_WORDS = 4
 # A phrase is tested only if at least this many responses contain it.
 MIN_RESPONSES = 4
-# Each `PhraseTable` returns this many phrases with the highest correlation, and as many with the
-# lowest.
+# Each `PhraseTable` returns this many phrases from each end of its ranking by correlation with the
+# scores.
 NUM_BEST = 6
 # Phrases are counted in blocks of this many responses.
 BLOCK = 64
@@ -38,7 +38,10 @@ Unit = Literal["word", "number", "character"]
 
 
 class Counts(NamedTuple):
-    """A sparse table of how often K phrases occur in N responses: E entries, sorted by phrase."""
+    """A sparse table of how often K phrases occur in N responses.
+
+    It has E entries, which are sorted by phrase.
+    """
 
     hashes: Keys  # [K] the hash of each phrase
     phrases: Indices  # [E] index into hashes
@@ -103,7 +106,7 @@ def count_phrases(units: Sequence[Keys], size: int) -> Counts:
 
 
 class PhraseTable:
-    """The counts of all phrases of one length.
+    """Counts how often each phrase of a given length occurs in each response.
 
     Each phrase gives two behaviours: whether it occurs, and how often.
     """
