@@ -94,7 +94,10 @@ class Offload(NoOffload):
         engine.sleep()
 
     def move_out(self) -> None:
-        """Moves the trainer to host memory, if not yet offloaded, to free the GPU."""
+        """Moves the trainer to host memory so that the engine can use the GPU.
+
+        Does nothing if the trainer is already offloaded.
+        """
         if self.state.moved:
             return
         with self.algo.ledger.phase("offload"):

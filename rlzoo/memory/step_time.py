@@ -33,8 +33,8 @@ class TrainerWork(NamedTuple):
     sequences: float
     length: float  # Mean tokens of a sequence.
     forward: float  # Operations of the policy's forward pass over a sequence.
-    # The number of forward passes that score all sequences before training. The passes of the
-    # policy, the reference model and the critic are added up.
+    # The number of scoring (forward-only) passes over all sequences. The passes of the policy, the
+    # reference model and the critic are added up.
     scoring_passes: float
     # The number of teacher passes over all sequences, each weighted by the teacher's size relative
     # to the policy's.

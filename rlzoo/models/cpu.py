@@ -42,7 +42,10 @@ def has_avx2() -> bool:
 
 @cache
 def has_slow_mkl() -> bool:
-    """Returns whether PyTorch multiplies float32 with MKL on AMD, for which MKL is untuned."""
+    """Returns whether PyTorch uses MKL for float32 matrix products on an AMD CPU.
+
+    MKL is not tuned for such CPUs.
+    """
     is_amd = "AMD" in torch.cpu.get_capabilities().get("cpu_name", "")
     return is_amd and torch.backends.mkl.is_available() and onednn_supports(torch.float32)
 

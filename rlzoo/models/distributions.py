@@ -129,7 +129,7 @@ def reduce_distributions(
 
     The result is [M, *shape] float32.
 
-    The result has a gradient. It is 0 at positions that are in no block.
+    It has a gradient, and is 0 at positions that are in no block.
 
     Args:
         hidden: [M, D] last hidden states of the model.

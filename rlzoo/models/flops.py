@@ -115,7 +115,7 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
 
 
 def installed_gpu(memory: float) -> Gpu:
-    """Returns the specifications of this machine's first GPU; `memory` gives its bytes."""
+    """Returns the specifications of this machine's first GPU, given its memory in bytes."""
     gpu = find_gpu(torch.cuda.get_device_name(0), memory)
     is_integrated = getattr(torch.cuda.get_device_properties(0), "is_integrated", False)
     return gpu._replace(is_integrated=gpu.is_integrated or bool(is_integrated))

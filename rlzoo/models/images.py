@@ -1,4 +1,4 @@
-"""Chooses the class for loading a vision-language model, and marks models that take images.
+"""Chooses the class for loading a vision-language model, and records if prompts may have images.
 
 See docs/vision.md.
 """

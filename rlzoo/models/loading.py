@@ -149,7 +149,10 @@ def load_config(
 
 
 def explain_errors(source: str, load: Callable[[], T]) -> T:
-    """Calls `load`, and turns any error into a UserError whose message names `source`."""
+    """Calls `load`, and turns its errors into a UserError whose message names `source`.
+
+    A UserError from `load` passes through unchanged, unless it is an `UnreadableCheckpoint`.
+    """
     try:
         return load()
     except UnreadableCheckpoint as error:

@@ -64,7 +64,7 @@ def keep_freed_memory() -> None:
 
 @contextmanager
 def restored_malloc() -> Iterator[None]:
-    """A context that restores malloc's options on exit, and releases the freed memory.
+    """Restores malloc's options when the context exits, and releases the freed memory.
 
     It acts only if `keep_freed_memory` first took effect inside the context.
     """

@@ -35,7 +35,7 @@ LAYER = re.compile(r".*?\.\d+\.")
 
 
 def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
-    """Returns a shallow copy of a model that saves a state_dict as plain `dtype` weights.
+    """Returns a shallow model copy, used to save a state_dict as plain `dtype` weights.
 
     Call its `save_pretrained(state_dict=...)`.
     """

@@ -1,4 +1,4 @@
-"""Saves LoRA adapters in peft's format, and checks that the base model on disk matches them."""
+"""Saves LoRA adapters in peft's format, and checks whether the base model on disk matches them."""
 
 import json
 from collections.abc import Iterable, Mapping

@@ -89,7 +89,7 @@ def resized_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) 
     limit = NEAR_MEAN * (sample - mean).norm(dim=1).median()
     rows = weight[[*added.values()]].float()
     distances = (rows - mean).norm(dim=1)
-    # Padding and reserved tokens have all-zero embeddings. These may be near the mean too, but the
-    # tokens are not new.
+    # An all-zero embedding, such as that of a padding or reserved token, may be near the mean too.
+    # Such a token is not new.
     is_new = (distances < limit) & (distances < rows.norm(dim=1) / 2)
     return [token for token, flag in zip(added, is_new.tolist(), strict=True) if flag]

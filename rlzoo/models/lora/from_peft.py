@@ -55,7 +55,7 @@ def is_peft(value: object, class_name: str) -> bool:
 
 
 def unsupported_fields(config: Any, supported: set[str]) -> str:
-    """Lists the LoraConfig fields that are unsupported but differ from their defaults.
+    """Lists the unsupported LoraConfig fields that are set to non-default values.
 
     The format is `name=value, ...`. `supported` names the fields to skip.
     """
