@@ -96,7 +96,7 @@ class NoSuchScore(UserError, AttributeError):
 
 
 class DeclaredScores(dict[str, list["Tensor"]]):
-    """A `Rollouts.scores` dict for `compute_advantages`, with a helpful error for missing keys.
+    """The dict that `compute_advantages` receives as `Rollouts.scores`.
 
     A missing key raises an error that says how to declare it.
     """

@@ -89,7 +89,7 @@ def unwrap(value: Any, choice: int | None) -> Any:
 
 
 def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
-    """Gives the tensor `new` the same `DiscreteFloats` subclass as the tensor `old`.
+    """Returns a replacement tensor, `new`, cast to the `DiscreteFloats` subclass of `old`.
 
     This applies only if `new` is a float tensor.
     """
