@@ -78,7 +78,7 @@ def set_limits(server: int, memory_mb: int) -> None:
 
     The process may grow by `memory_mb` MiB.
 
-    The process then ends even if it is stuck in an endless simplification.
+    It ends with the server even if it is stuck in an endless simplification.
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     limit_process(server, memory_mb * 2**20)

@@ -123,7 +123,7 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """Counts the sampler's choices of group sizes (allocations) up to the upcoming step.
+        """Tells which of the sampler's choices of group sizes applies to the upcoming step.
 
         This is the index of that step's allocation, and the run's first allocation has index 0.
 
