@@ -130,7 +130,7 @@ def load_checkpoint(model: PreTrainedModel, checkpoint: Path) -> None:
 
 
 def warn_of_second_quantization(path: str) -> None:
-    """Warns that a model or checkpoint from 4-bit training (QLoRA) is being quantized again."""
+    """Warns if a model or checkpoint from 4-bit training (QLoRA) is being quantized again."""
     local = Path(path).expanduser()
     if is_checkpoint(local):
         was_quantized = QUANTIZATION in read_state(local)

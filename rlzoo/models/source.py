@@ -162,9 +162,7 @@ class PolicySource:
     def find_path(self) -> str:
         """Returns the directory or hub name that has the model's config and tokenizer (`path`).
 
-        If the policy is given as a function, the model is built first.
-
-        That model is kept for `build`.
+        If the policy is given as a function, the model is built first, and kept for `build`.
         """
         if self.path is not None:
             return self.path

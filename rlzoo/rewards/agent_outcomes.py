@@ -1,8 +1,7 @@
 """Records the rewards that agents return for their episodes (docs/agents.md).
 
-An agent is a user's program that calls the policy.
-
-Such a reward is added to the scores of the reward functions, or replaces them.
+An agent is a user's program that calls the policy. The reward that it returns is added to the
+scores of the reward functions, or replaces them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,9 +24,7 @@ BY_AGENT = -1.0
 class AgentOutcome(NamedTuple):
     """The result of one episode of the user's agent program.
 
-    It is stored in `ScoreTable.environments`.
-
-    It takes the place that an environment instance has in other episodes.
+    It is stored in `ScoreTable.environments`, where other episodes have their environment instance.
     """
 
     reward: float
@@ -65,11 +62,9 @@ def write_outcomes(
 def lower_aborted(rollouts: Rollouts) -> None:
     """Gives aborted episodes the lowest reward, and marks them as wrong.
 
-    An episode of an agent or a game is aborted if it crashed or hit a limit. Its reward is lowered
-    to a common floor.
-
-    That is the lowest reward among the rollouts, and at most 0. Otherwise a policy whose rewards
-    are negative would learn to crash its agent, or to be cut off before its moves cost anything.
+    An episode of an agent or a game is aborted if it crashed or hit a limit. It gets the lowest
+    reward among the rollouts, and at most 0. Otherwise a policy whose rewards are negative would
+    learn to crash its agent, or to be cut off before its moves cost anything.
     """
     is_scored = rollouts.verdicts != Verdict.UNVERIFIABLE
     aborted = aborted_mask(rollouts) & is_scored

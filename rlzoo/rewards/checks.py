@@ -127,9 +127,8 @@ def check_rows(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
 def warn_of_guess(reward: WeightedReward) -> None:
     """Warns if rlzoo had to guess which reward function decides correctness.
 
-    The warning asks the user to set `reward.verdict`.
-
-    Such a guess rests on the names, the code or the order of the functions.
+    Such a guess rests on the names, the code or the order of the functions. The warning asks the
+    user to set `reward.verdict`.
     """
     functions = {name: part.reward for name, part in reward.parts.items()}
     if not reward.is_verdict_named and is_guess(functions, reward.deciding):
@@ -139,7 +138,7 @@ def warn_of_guess(reward: WeightedReward) -> None:
 def describe_verdict(reward: WeightedReward) -> str:
     """Returns a log message that says which reward function decides correctness.
 
-    The message also says how to choose another part.
+    The message also says how to choose another function.
     """
     part = reward.parts[reward.verdict]
     name = reward.verdict

@@ -71,9 +71,8 @@ class Declaration:
     def none_is_wrong(self) -> bool:
         """Whether a response counts as wrong when this function returns None for it.
 
-        This applies only if another reward function scores the response.
-
-        Such a response then trains, as in TRL.
+        This applies only if another reward function scores the response. The response is then used
+        for training, as in TRL.
         """
         return self.convention == "trl"
 

@@ -175,9 +175,7 @@ class Analysis:
     def search(self, parts: Sequence[str] | None = None) -> list[Incentive]:
         """Finds the behaviours that the reward functions named in `parts` favour.
 
-        With `parts=None`, all reward functions are analysed.
-
-        The harmful incentives come first.
+        With `parts=None`, all reward functions are analysed. The harmful incentives come first.
         """
         parts = [*self.scores] if parts is None else parts
         if not parts:
@@ -273,9 +271,8 @@ class Analysis:
     def accuracy(self, values: Values, level: float) -> Literal["lower", "higher"] | None:
         """Returns whether a behaviour goes with "higher" or "lower" accuracy.
 
-        `values` [N] says how strongly each response shows the behaviour.
-
-        They are compared with the others of their groups. None means no significant difference.
+        `values` [N] says how strongly each response shows the behaviour. Responses are compared
+        within their groups. None means no significant difference.
         """
         if self.grouping.p_value(-values, self.correct.values) < level:
             return "lower"
