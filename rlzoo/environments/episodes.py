@@ -25,7 +25,7 @@ RESET_SECONDS = 5.0
 
 @dataclass(eq=False)
 class Episodes:
-    """Runs the tool-calling episodes of one `Engine.generate` call.
+    """Runs the episodes of one `Engine.generate` call, with tools or in a game.
 
     This object is passed to `generate` as `follow_ups`.
     """

@@ -144,7 +144,7 @@ def attention_mask_view(
 ) -> Tensor | None:
     """Builds the attention mask for transformers.
 
-    With one query token per row, the result is just a view of the [R, S] padding mask.
+    With one query token per row and full attention, it is a view of the [R, S] padding mask.
     """
     if q_length == 1 and attention_mask is not None and local_size is None and not use_vmap:
         return attention_mask[:, None, None]

@@ -149,8 +149,8 @@ class VLLMBase(BaseEngine):
     def sampling(self, params: SamplingParams) -> dict[str, Any]:
         """Converts `params` to the arguments of `vllm.SamplingParams`.
 
-        Stop strings are left out, since vLLM runs without a tokenizer. `StreamedResponse` handles
-        them.
+        Stop strings are left out, since vLLM has no tokenizer in text-only runs. `StreamedResponse`
+        handles them.
         """
         check_temperature(params.temperature)
         return {

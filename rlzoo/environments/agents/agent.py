@@ -177,7 +177,7 @@ class Agent:
                 )
 
     def _check_results(self, episodes: Sequence[Episode]) -> None:
-        """Raises a UserError if the agent did not await `set_reward`, or has no valid result.
+        """Raises a UserError for an unawaited `set_reward` or an invalid return value.
 
         An invalid return value is tolerated once any episode has had a valid one, since the
         policy's text may have caused it.
@@ -215,7 +215,10 @@ class Agent:
         return None if owner is None else owner.api_key
 
     def wait_until_idle(self) -> None:
-        """Waits until the agent's coroutines are all blocked, and so send no further requests."""
+        """Waits until the agent's coroutines are all blocked, and so send no further requests.
+
+        It gives up after `event_loop.RESPONSE_SECONDS`.
+        """
         if self.loop is not None:
             self.loop.wait_until_idle()
 

@@ -27,8 +27,8 @@ from rlzoo.utils.open_files import allow_open_files
 HOST = "127.0.0.1"
 MAX_BODY_BYTES = 16 * 2**20  # about four million tokens
 BACKLOG = 4096  # the number of connections that may wait to be accepted
-# The limit on open files is raised to this. Each connection of an agent framework takes two files,
-# and Linux allows only 1,024 by default.
+# The limit on open files is raised to this, as far as the system allows. Each connection of an
+# agent framework takes two files, and Linux allows only 1,024 by default.
 MIN_OPEN_FILES = 2**16
 PROCESSING = b"HTTP/1.1 102 Processing\r\n\r\n"
 REQUESTS: dict[str, type[ChatRequest | RewardRequest]] = {

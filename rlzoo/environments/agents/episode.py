@@ -62,7 +62,8 @@ class Completion:
     # The position of this request among the episode's requests. Concurrent requests have the same
     # position.
     position: int
-    # The messages of this request that the policy has not seen earlier in the conversation.
+    # The messages of this request that the policy has not seen earlier in the conversation. The
+    # list is empty for the episode's first request.
     new_messages: list[dict[str, Any]]
     # One future for each time that the client has sent this request, including retries.
     waiting: list[Future[HttpReply]]
@@ -72,7 +73,7 @@ class Completion:
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the client cancelled every attempt, so that nobody got or awaits the reply."""
+        """Whether no client has received the reply or still waits for it."""
         return all(future.cancelled() for future in self.waiting)
 
 
@@ -129,7 +130,7 @@ class AgentEpisode:
         # answers and tool results. See `_turn`.
         self.num_turns = 0
         self.sampled_tokens = 0
-        # the errors of the requests that were refused since the last accepted one
+        # the errors of the requests that were refused since the last new chat completion began
         self.refusals: list[ApiError] = []
         # When the timer for the agent's time limit last started. The timer pauses while the agent
         # waits for the policy.

@@ -115,8 +115,8 @@ class AgentEpisodes:
         self.events: SimpleQueue[Event] = SimpleQueue()
         # The agents' requests that have not been passed to the engine yet.
         self.new: list[tuple[Running, Sampling]] = []
-        # The agents' requests that the engine is generating, keyed by (request index, response
-        # index).
+        # The agents' requests that the engine is generating, keyed by their (request index,
+        # response index) in the engine.
         self.in_engine: dict[Key, tuple[Running, Sampling]] = {}
         # The answers that a later request may still continue. Each maps to its (request index,
         # response index) in the engine.

@@ -99,7 +99,8 @@ def with_checked_value(ending: Ending) -> Ending:
 
     In the returned `Ending`, the value is None, a string or a float.
 
-    NumPy and PyTorch scalars count as numbers. Any other value becomes an `InvalidResult` error.
+    NumPy and PyTorch scalars count as numbers. A number that is not finite in float32, or a value
+    of any other type, becomes an `InvalidResult` error.
     """
     value = ending.value
     if value is None or isinstance(value, str):

@@ -202,8 +202,8 @@ class Renderer:
         if not ends:
             return None
         start, end = min(ends)
-        # Give up if there is text between the answer and the next end token. That end token then
-        # belongs to a later message.
+        # Give up if there is text between an answer without tool calls and the next end token. That
+        # end token then belongs to a later message.
         if rest[:start].strip() and not functions:
             return None
         if last_token in self.stop_ids:

@@ -23,7 +23,8 @@ class NoForm(ValueError):
 def reply_instructions(request: ChatRequest, describes_tools: bool) -> str:
     """Returns the instructions on the reply's format, or "" if the request demands none.
 
-    They are placed before the user's first message.
+    They are placed before the user's first message. A forced tool call gets instructions only if
+    `describes_tools` is True.
     """
     if request.forces_call:
         sentence = call_instruction(request.tool_choice) if describes_tools else ""
