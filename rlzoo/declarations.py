@@ -23,8 +23,8 @@ class Effect(Declaration, Enum):
     NOTHING = "nothing"
     # The setting changes only how long a run lasts, what it reports or how it uses the machine.
     EXECUTION = "execution"
-    # The setting chooses the prompts or the model weights. On resume, rlzoo compares the prompts or
-    # weights themselves, and ignores the setting's value.
+    # The setting chooses the prompts or the model weights. A resume compares the prompts or weights
+    # themselves.
     CONTENT = "content"
     # Changing the setting affects the results only through rounding.
     ROUNDING = "rounding"

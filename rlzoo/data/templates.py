@@ -82,7 +82,7 @@ DEFAULT_DATE = "2024-07-26"
 PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")
 # A token limit so high that it never applies.
 ANY_LENGTH = 2**31
-# This many prompts are sampled to estimate how many tokens the template adds.
+# The number of tokens that the template adds is estimated from the first NUM_PROBED prompts.
 NUM_PROBED = 64
 # A safety margin for length estimates: a question may take up to this many more tokens inside the
 # template than on its own.
@@ -672,8 +672,8 @@ def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizer
     """Returns the largest number of tokens that the template added to any of these prompts."""
     whole = [prompt for prompt in prompts if not isinstance(prompt.token_ids, LeadingTokens)]
     if not whole:
-        # No prompt was fully tokenized, so there is no estimate. This huge bound makes the caller
-        # measure every prompt.
+        # No prompt was fully tokenized, so there is no estimate. With this huge bound, every prompt
+        # counts as possibly too long.
         return ANY_LENGTH
     questions = tokenize([prompt.question for prompt in whole], tokenizer)
     return max(len(p.token_ids) - len(ids) for p, ids in zip(whole, questions, strict=True))

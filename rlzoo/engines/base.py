@@ -69,7 +69,8 @@ class Response(NamedTuple):
     # The number of tokens that were sampled in a near tie, where a rounding error could have
     # selected another token.
     near_ties: int
-    # Extra per-token values, keyed by the name of the `Rollouts` field in which they are stored.
+    # Extra per-token values, each [L], keyed by the name of the `Rollouts` field in which they are
+    # stored.
     per_token: Mapping[str, Tensor] = {}
 
 
@@ -327,7 +328,7 @@ class BaseEngine:
     ) -> list[list[Response]]:
         check_version(self, expected_version)
         responses = Responses(requests, on_response)
-        # Some subclasses accept no new requests during generation, and have no `follow_ups`
+        # A subclass that accepts no new requests during generation may have no `follow_ups`
         # parameter. So the argument is passed only if it is not None.
         further = () if follow_ups is None else (follow_ups,)
         self.sample_responses(requests, params, responses.add, *further)

@@ -98,8 +98,9 @@ class ImagePass:
             arguments[token_types_name(self.model)] = self.is_image.long()
 
         # Find the image placeholder tokens that the policy itself sampled. The model would treat
-        # them as images, so pad tokens replace them in the input. A hook restores the sampled ids
-        # at the embedding layer, where they are embedded as ordinary tokens.
+        # them as images, so pad tokens replace them in the input. A hook then gives the embedding
+        # layer the same id for them as for the placeholders of real images. They are thus embedded
+        # as they would be in a pass without images.
         is_sampled = (input_ids == config.image_token_id) & ~self.is_image
 
         def restore(_: nn.Module, inputs: tuple[Tensor]) -> Tensor:

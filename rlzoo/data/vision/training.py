@@ -118,7 +118,8 @@ def probe_batch(policy: PreTrainedModel, path: str) -> RolloutBatch:
 def choose_packing(model: PreTrainedModel, batch: RolloutBatch, precision: Precision) -> None:
     """Selects the most efficient sequence packing that gives the same log-probs as padding.
 
-    It tries packing with shared prompts, then plain packing, and falls back to padding.
+    It tries packing with shared prompts, if the model uses that, then plain packing, and falls back
+    to padding. A model whose image tokens all attend to each other always uses padding.
     """
     padded = "sdpa" if model._supports_sdpa else "eager"
     if has_image_blocks(model.config):

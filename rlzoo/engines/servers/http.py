@@ -38,7 +38,7 @@ CallHere = Callable[[Callable[[], object]], None]
 POLL_SECONDS = 0.005
 # The longer wait after a poll that found no request, since each poll takes the GIL from training.
 IDLE_POLL_SECONDS = 0.025
-# A request is retried this often on one replica before another replica gets it.
+# A request is retried up to this many times on one replica before another replica gets it.
 NUM_RETRIES = 4
 # A server that answers /health but sends no token or result counts as failed after `MAX_TIMEOUTS *
 # Replicas.timeout` seconds.
@@ -91,7 +91,8 @@ class Replicas:
     start_command: str | None
     setting: str = "engine.addresses"  # the name of the setting that lists the addresses
     alive: list[str] = field(default_factory=list, init=False)
-    # Maps a replica's address to its last error. A successful answer removes the entry.
+    # Maps a replica's address to its last error. The entry is removed when the replica answers in
+    # `call_all`.
     errors: dict[str, str] = field(default_factory=dict, init=False)
     # The time at which each replica last sent a token or a result.
     progress_at: dict[str, float] = field(default_factory=dict, init=False)

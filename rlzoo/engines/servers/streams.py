@@ -15,8 +15,9 @@ from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.vllm.base import StreamedResponse, make_response
 from rlzoo.types.images import vision
 
-# The server sends this many tokens in each streamed message. Fewer would slow training, since
-# parsing each message takes the GIL. More would lose more tokens when generation is interrupted.
+# Without stop strings, the server sends this many tokens in each streamed message. Fewer would slow
+# training, since parsing each message takes the GIL. More would lose more tokens when generation is
+# interrupted.
 TOKENS_PER_EVENT = 32
 # This is the largest priority that vLLM 0.36 accepts.
 MAX_PRIORITY = 2**31 - 1
