@@ -39,7 +39,7 @@ class PolicyCall:
 class MergedCalls(NamedTuple):
     """All turns of an episode, merged into a single response for `Rollouts`."""
 
-    # The tokens of all turns of the episode, concatenated. Tokens that the policy did not sample
+    # The token sequences of the episode, one after the other. Tokens that the policy did not sample
     # have log-prob 0.
     response: Response
     generated: Tensor  # [L] bool, True for the tokens that the policy sampled

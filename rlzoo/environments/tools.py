@@ -167,7 +167,8 @@ class ToolRunner:
         Returns the instance, and the text that `reset` appends to the question, if any.
 
         Raises:
-            EnvironmentFailure: `reset` raised an error, or did not return in time.
+            EnvironmentFailure: the constructor or `reset` raised an error, or `reset` did not
+                return in time.
         """
         if self.target is None:
             return None, None

@@ -145,7 +145,7 @@ def candidate(
         cfg: has `model`, `engine`, `reward` and `seed`, as conf/evaluate.yaml.
         tokenizer: the model's tokenizer.
         environment: the tools of the model, if it has any.
-        unchecked: prompts whose reference answers the reward checks before generation begins.
+        unchecked: prompts whose reference answers the reward checks before any response is scored.
     """
     engine: Engine = instantiate(
         cfg.engine,

@@ -396,7 +396,7 @@ def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> lis
 
 
 def read_episodes(path: Path) -> list[Episode]:
-    """Reads each response's tool calls and failure flag.
+    """Reads each response's number of tool calls, and its environment's error if any.
 
     The list is empty without an environment.
     """

@@ -294,7 +294,7 @@ def ask(
 def limit_by_longest(
     name: str, prepared: PreparedSuite, tokenizer: PreTrainedTokenizerBase
 ) -> PreparedSuite:
-    """Lowers the response length limit, so that the longest question still fits the context."""
+    """Lowers the response length limit to the context that the longest question leaves."""
     params = prepared.params
     limits = limits_of(tokenizer)
     longest = prepared.longest_prompt

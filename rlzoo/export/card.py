@@ -181,7 +181,7 @@ def validation(summary: Mapping[str, Any]) -> dict[str, str]:
 
 
 def summary_at(run_dir: Path, rollout_step: int) -> dict[str, float]:
-    """Rebuilds the contents of `summary.json` as of `rollout_step`, from metrics.csv."""
+    """Reads the costs and scores of `summary.json` as of `rollout_step`, from metrics.csv."""
     rows = [x for x in read_rows(run_dir / "metrics.csv") if int(x["rollout_step"]) <= rollout_step]
     summary: dict[str, float] = {}
     for row in rows:

@@ -43,7 +43,8 @@ def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: boo
     Args:
         checkpoint: a file or a sharded folder; see `rlzoo.models.checkpoints`.
         out: a directory that does not exist yet, or is empty.
-        model: the directory or hub name of the base model; None uses the one that the run names.
+        model: the directory or hub name of the base model; None uses the one that the run or the
+            checkpoint names.
         untrusted: whether to refuse a model that needs custom code (`trust_remote_code`).
 
     Raises:

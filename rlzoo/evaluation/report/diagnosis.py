@@ -31,13 +31,14 @@ from rlzoo.rewards.incentives.analysis import CAUTION
 LAST = 5
 # Updates are too large if the KL within a rollout step reaches this many nats per token.
 LARGE_KL = 0.1
-# If the validation score has fallen, this stricter KL threshold is used instead of `LARGE_KL`.
+# If the validation score has fallen and the reward does not explain that, this stricter KL
+# threshold is used instead of `LARGE_KL`.
 SUSPECT_KL = 0.01
 # The acceptable range for the ratio (learning rate that `lr=auto` would choose) / (the run's
 # learning rate). Within this range, the diagnosis advises no change.
 SOUND_CORRECTIONS = (0.4, 2.5)
-# If the validation score has fallen, this value replaces the lower bound of `SOUND_CORRECTIONS`.
-# The diagnosis then advises a lower learning rate more readily.
+# If the validation score has fallen and the reward does not explain that, this value replaces the
+# lower bound of `SOUND_CORRECTIONS`. The diagnosis then advises a lower learning rate more readily.
 SUSPECT_CORRECTION = 0.6
 # The diagnosis reports a problem if at least this fraction of episodes ends without a result.
 SOME_EARLY = 0.1

@@ -196,8 +196,7 @@ def trained_prompts(run: Run) -> list[list[str]]:
 def prompt_cells(figures: dict[str, Any]) -> list[str]:
     """Formats statistics on how evenly the prompts were used in training, as table cells.
 
-    If known, each cell also gives the value for uniform sampling, where all prompts get equally
-    many responses.
+    If known, each cell also gives the value that uniform sampling of prompts would give.
     """
     styles: dict[str, Callable[[float], str]] = {
         "trained_share": format_share,
@@ -383,7 +382,7 @@ def calibration(pairs: Sequence[tuple[float, float]]) -> list[list[float]]:
 def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> list[list[Any]]:
     """Lists how many responses the sampler gave each prompt and why, the most first.
 
-    Each row is [number of responses, reason, question].
+    Each row is [number of responses, reason, question]. There are at most `MAX_BUDGETS` rows.
     """
     rows = []
     for row in allocation.sort_by([("budget", "descending")]).slice(0, MAX_BUDGETS).to_pylist():

@@ -25,7 +25,8 @@ class Conflict(NamedTuple):
     # The mean reward at the start and at the end of the period.
     rewards: tuple[float, float]
     accuracies: tuple[float, float]
-    part: str | None  # the reward function that rose most; None if the functions are unknown
+    # The reward function that added most to the reward; None if none is known to have risen.
+    part: str | None
 
 
 def find_conflict(run: Run) -> Conflict | None:

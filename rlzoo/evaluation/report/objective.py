@@ -67,8 +67,8 @@ class Groups(NamedTuple):
     Every tensor is [G] float64.
     """
 
-    # The number of correct responses, including those sampled only to estimate the prompt's
-    # difficulty (pilot responses).
+    # The number of correct responses, including pilot responses, which a sampler generates to
+    # estimate the prompt's difficulty.
     correct: Tensor
     wrong: Tensor
     correct_advantage: Tensor  # summed over the group's correct responses
@@ -189,7 +189,7 @@ def advantages_by_correct(outcomes: Counter[Outcome]) -> tuple[Tensor, Tensor] |
 def objective_if_known(run_dir: Path) -> PromptWeights | None:
     """Estimates how training weights prompts by accuracy, or returns None if it cannot.
 
-    That happens if the run has too few groups or no advantages. See `objective`.
+    That happens if the run has too few groups, no advantages or no accuracies. See `objective`.
     """
     try:
         return objective(run_dir, MIN_GROUPS)

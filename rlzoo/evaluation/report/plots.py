@@ -34,7 +34,7 @@ Metrics = Mapping[str, Sequence[float | None]] | Mapping[str, NDArray[np.float64
 
 
 def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
-    """Plots all metrics of a run into `run_dir/learning.png`.
+    """Plots a run's metrics into `run_dir/learning.png`.
 
     The x-axis counts the generated responses, or the updates if the run has generated none.
 

@@ -340,7 +340,7 @@ def run_labels(runs: Sequence[Run]) -> list[str]:
     Runs that differ only in the seed share a label.
 
     If a run is a branch of another run, all runs are labelled by their folder names instead, unless
-    some differ only in the seed.
+    two runs differ only in the seed or have the same folder name.
     """
     labels = setting_labels(runs)
     names = [run.name for run in runs]

@@ -89,8 +89,8 @@ class Result:
     totals: dict[str, float] = field(default_factory=dict)
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True
-    # For each benchmark, the settings under which its responses were generated and scored, apart
-    # from the model.
+    # For each benchmark, the settings under which its responses were generated and scored, as far
+    # as they are stored.
     conditions: dict[str, dict[str, Any]] = field(default_factory=dict)
     # For each benchmark, a checksum of every question; see `read_questions`.
     questions: dict[str, dict[str, int]] = field(default_factory=dict)

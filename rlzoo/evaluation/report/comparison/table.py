@@ -191,7 +191,8 @@ def add_differences(row: Row, reference: Row, comparison: Comparison) -> None:
 def add_details(row: Row, metric: Metric) -> None:
     """Adds the first and best validation score, the final pass@k, and the totals to a row.
 
-    A value is left out unless all runs of the variant have it.
+    Only the runs that were validated after training count. A value is left out unless all of them
+    have it.
     """
     runs = [result for result in row.results if result.history(metric.kind).trained]
     histories = [run.history(metric.kind) for run in runs]
