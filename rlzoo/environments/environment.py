@@ -122,7 +122,10 @@ class Environment(ToolRunner):
             )
 
     def close(self) -> None:
-        """Closes the environments of unfinished episodes, and ends the tools' processes."""
+        """Closes the environment objects of unfinished episodes.
+
+        A subclass also ends the processes that its tools need.
+        """
         self.abandoned.is_deferring = False
         self.abandoned.close()
 
