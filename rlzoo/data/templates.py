@@ -55,7 +55,7 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1, plain_value, unescape
 from rlzoo.utils.warn_once import WarnOnce
 
-# Not imported at run time: the verifier's workers import this module, but need no transformers.
+# Not imported at run time, since this module needs it only for type annotations.
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
