@@ -43,7 +43,7 @@ class Entry:
         return build
 
     def weak_reference(self) -> Callable[[], "Entry | None"]:
-        """Returns a weak reference: calling it gives this entry, or None if the object is gone.
+        """Returns a weak reference: calling it gives an equal entry, or None once it is freed.
 
         A function without a closure holds almost no memory, so it is kept alive for `rlzoo.load`.
         """
@@ -141,7 +141,8 @@ def path_of(thing: Any, name: str = "") -> str:
     One that cannot be imported is registered in this module, which gives it a path.
 
     Args:
-        name: the name to register it under, which an object without a `__qualname__` needs.
+        name: the name to register it under. If empty, the name of the object or of its type is
+            used.
     """
     module = getattr(thing, "__module__", None) or ""
     qualified = getattr(thing, "__qualname__", "")

@@ -64,8 +64,8 @@ def written_values(node: DictConfig | None) -> dict[str, Any]:
 def num_validated(most: int, *, _root_: DictConfig) -> int:
     """Resolves `${num_validated:MOST}`, the number of validation prompts.
 
-    It is MOST if the run has no limit. A run that is limited to less than an hour, such as a speed
-    test, gets a proportional share, but at least 8.
+    It is MOST if the run has no limit. A time limit below one hour, as in a speed test, lowers it
+    in proportion, but not below 8. Limits on responses or updates may lower it further.
     """
 
     def number(key: str) -> int | None:
@@ -104,7 +104,7 @@ def expected_length(
     sampler: object = None,
     sampled: float = 1.0,
 ) -> tuple[StepCosts, tuple[int, str] | None]:
-    """Estimates the length of an RL run (see `run_length`) from the costs of one rollout step.
+    """Returns the costs of one rollout step, and the RL run's length (see `run_length`).
 
     Args:
         tokens: the mean number of tokens in a response.

@@ -117,11 +117,8 @@ def join_new_mappings(
 ) -> dict[str, Any]:
     """Restores dict-valued settings that were flattened into dotted keys.
 
-    This applies only to a dict that is a new key of a config node.
-
-    This undoes the flattening by `split_settings`.
-
-    An example is a dict that is passed as an argument to a user's class.
+    `split_settings` flattened them. Only a dict that is a new key of a config node is restored,
+    such as an argument of a user's class.
     """
     for name, value in settings.items():
         if isinstance(value, Mapping) and "." in name and full_name(cfg, name) is None:

@@ -1,4 +1,4 @@
-"""A record of everything that a result depends on: settings, code, files and the model.
+"""A record of what a result depends on: settings, code, files and the model.
 
 Runs, studies, evaluations and curations each store one.
 """

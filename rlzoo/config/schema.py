@@ -150,7 +150,7 @@ def check_settings(cfg: DictConfig) -> None:
 
     Raises:
         UserError: a value has a wrong type, a key is unknown, or a key is missing. One message
-            lists all of them.
+            lists up to `MAX_PROBLEMS` of them.
     """
     with open_dict(cfg):
         for key in ("limits", "logger", "callbacks"):

@@ -34,7 +34,10 @@ def reward_keys(cfg: DictConfig) -> list[str]:
 
 
 def all_reward_parts(cfg: DictConfig) -> DictConfig | None:
-    """Returns one config node that lists, under `parts`, every reward function of a run."""
+    """Returns one config node with the parts of all distinct rewards of a run.
+
+    If there is only one reward, its own node is returned.
+    """
     rewards = [cfg.reward]
     for node in reward_nodes(cfg).values():
         if node is not None and node not in rewards:

@@ -275,7 +275,7 @@ def check_partial_rollouts(
 def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None:
     """Raises a UserError if an adaptive sampler has no room to vary its group sizes.
 
-    That happens if its bounds on the number of responses leave it no choice.
+    That happens if the mean group size equals its lower or upper bound.
     """
     if mean not in (least, most) or isinstance(allocator, Uniform):
         return

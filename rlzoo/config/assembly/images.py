@@ -37,10 +37,10 @@ def resolve_image_columns(
 ) -> None:
     """Turns on the search for image columns of any name if the model accepts images.
 
-    It does so by changing `image_column=auto` to `any`.
+    It changes `image_column=auto` to `any`, which also finds columns with unusual names.
 
     This applies to the training data and the evaluation suites, and must happen before they are
-    read. Unlike `auto`, `any` also finds image columns with unusual names.
+    read.
 
     Args:
         resumed: the configuration in the checkpoint. A run that started with `auto` keeps `auto`.

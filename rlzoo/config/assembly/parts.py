@@ -78,9 +78,10 @@ def build_environment(
     tokenizer: PreTrainedTokenizerBase,
     stop_ids: Sequence[int],
 ) -> Environment | None:
-    """Builds the environment, and adds its tool descriptions to every data set's prompts.
+    """Builds the environment, and adds its tool descriptions to the prompts.
 
-    The first source must be the training data.
+    The first source must be the training data. An environment that the user passed as an object is
+    prepared only for that source.
     """
     if given.environment is None:
         return make_environment(cfg.get("environment"), sources, tokenizer, stop_ids)

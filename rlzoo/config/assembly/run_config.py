@@ -80,7 +80,7 @@ def open_arguments(algo: Algorithm) -> set[str]:
     """Returns the argument names that the algorithm's constructor can safely be given.
 
     These are the arguments that its constructor names, and the inherited ones that it leaves at
-    their defaults. Any other would reach the parent class twice.
+    their defaults. Another inherited argument could reach the parent class twice.
     """
     named = {parameter.name for parameter in next(constructors(type(algo)))}
     inherited = constructor_signature(type(algo)).parameters.keys()

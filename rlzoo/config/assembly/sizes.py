@@ -38,7 +38,7 @@ def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> Data
     """Counts or measures the run's prompts, or returns None if neither is needed.
 
     The prompts are measured if an automatic size or limit depends on them. Otherwise, they are only
-    counted, and only if some come from files.
+    counted, and only if some come from files. Supervised training needs neither.
     """
     if is_supervised(cfg):
         return None
@@ -51,7 +51,7 @@ def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> Data
 
 
 def lengths_follow_prompts(cfg: Settings, model: PretrainedConfig) -> bool:
-    """Returns whether a length limit must be lowered to fit the model's context.
+    """Returns whether an automatic length limit must be lowered to fit the model's context.
 
     The lowered limit then depends on the longest prompt.
     """
@@ -174,7 +174,7 @@ def find_sampler(cfg: Settings, given: Given) -> object:
 
 
 def resolve_num_validated(cfg: Settings, resumed: Mapping[str, Any] | None = None) -> None:
-    """Sets the number of validation prompts (`${num_validated:...}`), and logs if it shrank.
+    """Sets the number of validation prompts (`${num_validated:...}`) of each data set.
 
     Args:
         resumed: the configuration in the checkpoint. A resumed run keeps its number even if its
