@@ -118,8 +118,8 @@ class WeightSync(Callback):
         """Starts the engine and copies the weights."""
         refuse_broken(algo.policy)
         if follow := capabilities(run.engine).follow:
-            # engine=transformers needs the policy object, since it shares 4-bit weights with it
-            # instead of copying them.
+            # Some engines need the policy object. For example, engine=transformers shares a 4-bit
+            # policy's weights instead of copying them.
             follow(algo.policy)
         run.offload.move_out()
         bar = run.bars.phase("starting the engine", 1, "engines")

@@ -20,8 +20,8 @@ from rlzoo.logs.machine import machine_bytes
 from rlzoo.loop.launch.run_dir import installed
 from rlzoo.utils.cluster import DRIVER, driver_version, why_no_cuda
 
-# Maps each pip extra in setup.cfg to a pair: the package it installs, and the feature that needs
-# it.
+# The pip extras of setup.cfg that `rlzoo doctor` reports. Each maps to a pair: the package to look
+# for, and the feature that needs it.
 EXTRAS = {
     "vllm": ("vllm", "sampling on GPUs"),
     "deepspeed": ("deepspeed", "strategy=deepspeed_*"),

@@ -73,7 +73,8 @@ class Plan(NamedTuple):
     # The run's counts of steps and responses, one entry for each assumed mean response length.
     # Empty if the run generates no responses.
     work: list[Work]
-    # For each entry of `work`, the hours by phase. The dictionaries are empty on a CPU.
+    # For each entry of `work`, the hours by phase. The dictionaries are empty on a CPU, on a GPU of
+    # unknown speed, and if the run does not fit into memory.
     hours: list[dict[str, float]]
     # The run ends after this many passes over the data. Set only if the size of the data set is
     # unknown; 0 otherwise.

@@ -13,7 +13,7 @@ from rlzoo.config.placeholders import expected_length
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.logs.limits import AddedResponses
 
-# The number of questions in each benchmark of conf/eval.
+# The number of questions in some benchmarks of conf/eval, so that a plan need not load them.
 QUESTIONS = {
     "gsm8k": 1319,
     "math500": 500,

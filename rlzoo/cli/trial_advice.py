@@ -26,7 +26,7 @@ LITTLE = 0.5
 # Another prompt template is advised only if it beats the run's template by this factor, either in
 # learning signal or in shorter responses.
 CLEARLY = 1.5
-# The short run that is advised on a CPU has at most this many responses per rollout step.
+# The short run that is advised on a CPU aims for at most this many responses per rollout step.
 SMALL_STEP = 64
 
 Values = Mapping[str, str | int | None]

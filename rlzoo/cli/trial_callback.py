@@ -42,8 +42,8 @@ START_PHASES = ("engine_start", "logprob_check", "rehearsal")
 TEMPLATES = ("number", "plain", "qwen_boxed")
 # Each alternative template is tried on at most this many prompts.
 MAX_TRIED_PROMPTS = 32
-# A trial estimates the length of validation responses from at most this many prompts, with one
-# response each.
+# If a trial generates responses to estimate their length in validation, it uses at most this many
+# prompts, with one response each.
 MAX_VAL_PROMPTS = 16
 SHORT = 50  # Responses with more tokens than this take long on a CPU.
 
@@ -279,7 +279,7 @@ def longest_validation(
 ) -> SamplingParams:
     """Returns the validation sampling settings, with the largest response length limit.
 
-    That is the largest limit of any validation set.
+    That is the largest limit of any validation set, capped by `max_tokens` and the model's context.
     """
     limit = max(data.val_params.max_response_tokens, val_response_tokens(cfg))
     params = data.val_params._replace(max_response_tokens=min(limit, max_tokens or limit))
@@ -300,7 +300,8 @@ def may_have_other_lengths(val: SamplingParams, train: SamplingParams, rollouts:
 def may_gain_by_template(result: TrialResult, algo: Any) -> bool:
     """Returns whether another prompt template is worth trying.
 
-    It is if few prompts give a learning signal, or if the responses are long for a CPU.
+    It is if few prompts give a learning signal, or if the responses are long for a CPU. It never is
+    if the algorithm learns from a teacher, or if the reward does not grade correctness.
     """
     signal = result.signals[YOURS]
     if result.basis is Basis.TEACHER or signal.correct is None:

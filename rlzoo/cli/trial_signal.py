@@ -127,7 +127,7 @@ class Sources(NamedTuple):
     # The number of prompts that were trained on, through a nonzero advantage or a teacher's signal.
     trained: int = 0
     # For each reward function, the number of trained prompts whose responses got different scores
-    # from that function.
+    # from that function. With an algorithm such as PPO, scores are compared across prompts too.
     parts: Mapping[str, int] = {}
     # True if responses are graded for correctness and rewards differ within some group, but no
     # group has both correct and wrong responses.

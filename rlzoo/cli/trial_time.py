@@ -14,7 +14,8 @@ from rlzoo.config.assembly.memory import val_response_tokens
 from rlzoo.logs.limits import MAX_STEPS, AddedResponses
 from rlzoo.logs.progress import format_count
 
-# These timed phases take equally long, whatever the size of the rollout step.
+# The estimate assumes that these timed phases take equally long, whatever the size of the rollout
+# step.
 FIXED_PHASES = ("weight_sync", "offload", "other")
 # The kinds of responses that the sampler requests: "train" to train on, and "pilot" to estimate a
 # prompt's difficulty.

@@ -300,7 +300,7 @@ def warn_of_possible_copies(
 
     Args:
         rows: the R rows that `near_duplicates` keeps.
-        exact: [R] the hash of each row's numbers, operators and answer.
+        exact: [R] the hash of each row's numbers, operators, answer and `row_hash`.
     """
     if not sentences.ambiguous and not phrases.ambiguous:
         return

@@ -208,7 +208,7 @@ def report(rows: Dataset, results: Sequence[StageResult], head: Mapping[str, obj
 def removed_examples(rows: Dataset, result: StageResult) -> list[tuple[str, str]]:
     """Returns (question, reason) for a few rows that a stage removed.
 
-    The list begins with one row for each reason. The choice is seeded, so it is always the same.
+    Rows with different reasons come first. The choice is seeded, so it is always the same.
     """
     why = result.table[WHY].to_pylist()
     removed = [i for i, reason in enumerate(why) if reason is not None]

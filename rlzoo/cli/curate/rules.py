@@ -248,7 +248,8 @@ class PassRate:
         template: the name of a prompt template in conf/data/template.
         at_least, at_most: a question is kept if its share of correct responses is within these
             bounds, which are in [0, 1].
-        column: the name of the new column, which holds the share of correct responses.
+        column: the name of the new column, which holds the share of graded responses that are
+            correct.
         evaluate: other settings of `rlzoo.cli.evaluate`.
 
     Raises:
@@ -306,7 +307,7 @@ class PassRate:
         return f"solved too often: {rate:.2f} are correct" if rate > self.at_most else None
 
     def evaluate(self, rows: Dataset, folder: Path) -> dict[str, tuple[int, int]]:
-        """Runs `rlzoo evaluate`, and returns (correct, total) response counts by prompt id."""
+        """Runs `rlzoo evaluate`, and returns (correct, graded) response counts by prompt id."""
         path = reserve(folder, "questions.parquet")
         self.source_rows.write(rows, path, ids=ID_COLUMN)
         settings = {

@@ -148,7 +148,8 @@ class SourceRows:
         """Atomically writes rows to a parquet file that `data=file` can read.
 
         The file has the source's columns unchanged, plus the columns of `rows` that the source does
-        not have.
+        not have. STAGE_ONLY is left out, and so are the added `question` and `answer` if
+        `has_more_than_text`.
 
         Args:
             rows: rows from `load_rows`, with the columns that stages have added.

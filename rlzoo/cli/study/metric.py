@@ -21,7 +21,7 @@ NO_SUITES = ("reward", "task", "source")
 
 
 def check_metric(name: str, study: Study) -> None:
-    """Raises a UserError if no variant can produce the metric `name`.
+    """Raises a UserError if the settings show that no variant can log the metric `name`.
 
     If only the user's own code could log it, a note is printed instead.
     """

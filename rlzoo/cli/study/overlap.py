@@ -50,11 +50,10 @@ DATA_SETTINGS = (
 
 
 class Overlap(NamedTuple):
-    """The result of checking a run for train/test overlap: warnings and question hashes.
+    """The result of checking a run for train/test overlap.
 
-    The hashes are those of the run's training questions.
-
-    The run and its evaluation each have a list of warnings.
+    The run and its evaluation each have a list of warnings. `keys` holds the hashes of the run's
+    training questions.
     """
 
     of_training: list[LoggedWarning]
@@ -67,7 +66,8 @@ def compare_with_training_data(
 ) -> list[Result]:
     """Checks, for each job that will train, whether test questions are in its training data.
 
-    Returns one `Result` per job, which holds only the resulting warnings.
+    Returns one `Result` per such job, which holds only the warnings. A job with invalid settings or
+    without test questions is left out.
 
     Finished runs of earlier rlzoo versions are checked too, and the overlap count in their files is
     corrected.
