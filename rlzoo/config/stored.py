@@ -226,7 +226,7 @@ def is_users_module(name: str) -> bool:
 def resumed_settings(content: Any, checkpoint: Path) -> dict[str, Any]:
     """Returns the settings in a checkpoint, which serve as the defaults of a resumed run.
 
-    Nested `_target_` nodes are removed, because the command line names the components. Only the
+    Nested `_target_` keys are removed, because the command line names the components. Only the
     groups themselves keep theirs, and so do an optimizer and a schedule that conf/ gave to a run of
     an earlier version.
     """

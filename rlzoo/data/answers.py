@@ -31,7 +31,8 @@ from rlzoo.utils.input_limits import OverLimit
 
 Turns = tuple[dict[str, Any], ...]
 
-# A number in the data may have at most this many digits when written without an exponent.
+# A number in the data is refused if it has more than about this many digits when written without an
+# exponent.
 MAX_DIGITS = 4000
 # The usual names of a column that holds chats.
 CHATS = ("messages", "conversations")
@@ -569,8 +570,8 @@ def is_chat(value: Any) -> bool:
 def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
     """Reads a question cell, and returns its chat messages (None for plain text) and its text.
 
-    A chat must not end with an assistant message. If it has no system message, `system` is inserted
-    as one.
+    A chat must not end with an assistant message. If it does not begin with a system message,
+    `system` is inserted as one.
     """
     if isinstance(value, str) and is_chat(value):
         value = parse_text(value, "chat")

@@ -14,7 +14,7 @@ import jinja2.meta
 
 from rlzoo.errors import UserError
 
-# Not imported at run time: the verifier's workers import this module, but need no transformers.
+# Not imported at run time, so that a process can import prompts without loading transformers.
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 

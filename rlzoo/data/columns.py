@@ -18,15 +18,16 @@ AUTO = "auto"
 # With `answer_column=optional`, the answer column is detected, but data without answers is accepted
 # too.
 OPTIONAL = "optional"
-# With `solution_column=required` (for SFT), the solution column is detected, and data without
-# solutions is an error.
+# With `solution_column=required` (for SFT), the solution column is detected. If there is none, the
+# answer column is used. It is an error if that is missing too, or holds multiple-choice answers.
 REQUIRED = "required"
 # The usual names of a column with worked solutions. Names other than "solution" are used only if
 # the run requires solutions.
 SOLUTIONS = ("solution", "completion", "response", "output")
 CONTEXTS = ("body", "context", "passage", "article", "premise", "story", "paragraph")
-# Columns with these names are joined to the question text, and may be empty in a row. Those in
-# `CONTEXTS` go before the question; `starter_code` and Alpaca's `input` go after it.
+# When the question column is detected, columns with these names can be joined to it (see
+# `join_parts`). They may be empty in a row. Those in `CONTEXTS` go before the question;
+# `starter_code` and Alpaca's `input` go after it.
 PARTS = (*CONTEXTS, "starter_code", "input")
 # The columns `tools` and `chat_template_kwargs` are passed to the chat template. TRL uses the same
 # names.

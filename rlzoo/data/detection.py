@@ -489,7 +489,9 @@ def rows_with(batch: pyarrow.RecordBatch, names: str) -> Iterable[tuple[int, Any
 
 
 def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tuple[str, bool]:
-    """Returns the question column, and whether it holds complete prompts that need no template.
+    """Returns the question column, and whether it holds complete prompts.
+
+    No instructions are added to a complete prompt.
 
     A column named `prompt` is what TRL and verl train on, whatever other columns there are. A
     plain-text `prompt` counts as complete if it differs from the bare question in another column.

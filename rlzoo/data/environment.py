@@ -12,7 +12,8 @@ from rlzoo.models.loading import limits_of
 from rlzoo.types import Episode, Prompt, Rollouts
 from rlzoo.utils.targets import build
 
-# The default limit on the prompt tokens of each request that an agent sends to the policy.
+# The context limit of an agent's requests leaves room for this many prompt tokens, unless the run
+# sets a prompt limit.
 PROMPT_TOKENS = 1024
 # The messages that follow the prompt, paired with the environment object of that episode.
 Conversation = tuple[list[dict[str, Any]], Any]

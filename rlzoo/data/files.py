@@ -175,9 +175,8 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     }
     visible = [file for file in folder.rglob("*") if not is_metadata(file.relative_to(folder))]
     tables = sorted(filter(file_format, visible))
-    # If the folder contains images, rlzoo assigns its table files to splits without `datasets`.
-    # That library would either treat each image file as a row, or miss the tables that are not
-    # named after a split.
+    # In a folder of images, `datasets` may treat each image file as a row, or miss the tables that
+    # are not named after a split. In those cases rlzoo assigns the table files to splits itself.
     lacks_train = "train" not in splits and not (folder / "README.md").exists()
     has_images = any(re.fullmatch(IMAGE_ENDINGS, file.suffix[1:].lower()) for file in visible)
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)

@@ -243,7 +243,7 @@ def check_same_on_ranks(train: Sequence[Prompt], val: Sequence[Prompt]) -> None:
 
     For example, one node may have an older copy of a file.
     """
-    # Imported lazily, since this module loads torch.
+    # Imported lazily, since `rlzoo.utils.ranks` loads torch.
     from rlzoo.utils.ranks import all_gather
 
     hashes = [part for prompts in (train, val) for part in index_prompts(prompts)[:3]]

@@ -10,8 +10,6 @@ def without_data_log() -> Iterator[None]:
     """Temporarily silences the warnings and info messages about loading data.
 
     Use it when the data module will read the same data again, and log them then.
-
-    Use it when the data module will read the same data again, and log them then.
     """
     logger = logging.getLogger("rlzoo.data")
     level = logger.level

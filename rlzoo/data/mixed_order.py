@@ -116,8 +116,8 @@ class MixedOrder(PromptOrder):
     A sampler chooses among the prompts of one source at a time, so it cannot change the shares.
 
     Attributes:
-        orders: the prompt order of each source. It is empty if the run resumed from a checkpoint
-            with a single order for all prompts, which the run then keeps.
+        orders: the prompt order of each source. It is empty if the run has no weights and resumed
+            from a checkpoint with a single order for all prompts, which the run then keeps.
         deficits: by how many prompts each source is behind its share; see `interleave`.
     """
 

@@ -45,7 +45,8 @@ def log_prompts(
 def writes_prompts(environment: object) -> bool:
     """Returns whether the environment is an agent that writes the policy's prompts itself.
 
-    The policy then never reads the data's prompts, and the agent logs its own first call.
+    The policy then reads the agent's calls instead of the data's prompts, and the agent logs its
+    own first call.
     """
     return bool(getattr(environment, "writes_prompts", False))
 

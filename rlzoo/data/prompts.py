@@ -53,8 +53,9 @@ class FilePrompts:
             else from `path`. If neither a path nor a name is given, the split is held out of the
             training prompts by a hash of question and seed. If the name equals `split`, both splits
             have all prompts, which benchmarks need.
-        solution_column: the column with worked solutions. Solutions that end in `####` lose their
-            calculator notes (`<<48/2=24>>`) and get the answer in a box.
+        solution_column: the column with worked solutions. If it is also the answer column, in
+            GSM8K's `####` format, the solutions lose their calculator notes (`<<48/2=24>>`) and get
+            the answer in a box.
         tolerance_column: the column that says how far a number may be from the reference answer and
             still be correct.
         options_column: the multiple-choice options, as one column with a list or as one column per
@@ -354,9 +355,9 @@ class FilePrompts:
             folders = self.image_folders(table)
             has_episodes = self.needs_row and not self.needs_solution
             layout = detect_layout(table, settings, not self._tables, folders, has_episodes)
-            # Rows may lack an answer if the column is optional, or with `answer_format=any`. In
-            # that format only reward functions read the answers, and each function may apply to
-            # only some rows.
+            # Unless `on_bad_row=skip`, rows may lack an answer if the column is optional, or with
+            # `answer_format=any`. In that format only reward functions read the answers, and each
+            # function may apply to only some rows.
             is_optional = settings.answer == OPTIONAL or settings.answer_format == ANY
             needs_answer = not is_optional or self.on_bad_row == "skip"
             reader = RowReader(

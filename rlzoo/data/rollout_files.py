@@ -513,7 +513,7 @@ def answer_spans(mask: Tensor) -> list[tuple[int, int]]:
 def hash_file(path: Path) -> str:
     """Returns a digest of a file's size and of its first and last bytes.
 
-    The ends suffice, since Parquet and safetensors files keep their statistics there.
+    Parquet keeps its statistics at the end of a file, and safetensors its header at the start.
     """
     size = path.stat().st_size
     hasher = hashlib.blake2b(str(size).encode(), digest_size=16)

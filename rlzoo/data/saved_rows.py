@@ -24,9 +24,9 @@ log = logging.getLogger(__name__)
 
 # This added column numbers the rows, so that identical rows count as separate prompts.
 REPEAT = "rlzoo_repeat"
-# Duplicate rows are kept as separate prompts only in tiny data sets, with at most this many
-# distinct rows. Larger data sets have enough prompts for training and validation without the
-# duplicates.
+# Without `may_repeat`, duplicate rows are kept as separate prompts only in tiny data sets, with at
+# most this many distinct rows. Larger data sets have enough prompts for training and validation
+# without the duplicates.
 MAX_REPEATED = 16
 # A column whose cells are nested deeper than this limit is stored as JSON, since Parquet readers
 # refuse deep schemas.
