@@ -154,7 +154,10 @@ def scored_solutions(prompts: list[Prompt], generator: ResponseGenerator) -> Rol
 
 
 def is_wrong(solutions: Rollouts) -> Tensor:
-    """Returns an [N] mask of the solutions that were judged incorrect and not truncated."""
+    """Returns an [N] mask of the solutions that are neither correct nor truncated.
+
+    It is False where the reward does not judge correctness.
+    """
     return solutions.judged & ~solutions.correct & ~solutions.truncated
 
 

@@ -48,7 +48,7 @@ class TrainedRun:
     def __getstate__(self) -> dict[str, Any]:
         """Returns the state to pickle, without the calling script's tools and reward functions.
 
-        Such objects, for example lambdas, cannot be pickled.
+        Some of them, such as lambdas, cannot be pickled.
         """
         return vars(self) | {"_local_objects": {}}
 

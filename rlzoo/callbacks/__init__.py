@@ -1,6 +1,6 @@
 """Lightning callbacks for the work around a step: weight sync, validation, logs and checkpoints.
 
-Begin with `state.py`, whose `Run` holds the state that all callbacks share. GVM and the other
+Begin with `state.py`, whose `Run` holds the state that the callbacks share. GVM and the other
 samplers are in `rlzoo.samplers`.
 """
 

@@ -114,7 +114,7 @@ def write_state(state: dict[str, Any], path: Path) -> None:
 def removed_on_error(partial: Path) -> Iterator[None]:
     """Removes an incomplete checkpoint if its save fails, which frees space on a full disk.
 
-    The error is replaced by one that names the path and the cause.
+    If possible, the error is replaced by one that names the path and the cause.
     """
     try:
         yield

@@ -130,9 +130,9 @@ def part_means(rollouts: Rollouts) -> Metrics:
 
 
 def accept_rate(rollouts: Rollouts) -> Metrics:
-    """Returns the share of correct responses among those judged either correct or wrong.
+    """Returns the share of correct responses among the graded ones.
 
-    The result is empty if there are no such responses.
+    Only responses whose reward judges correctness count. The result is empty if there are none.
     """
     rate = scored_mean(rollouts.correct.double(), ~rollouts.judged | ungraded(rollouts))
     return {} if math.isnan(rate) else {"accept_rate": rate}

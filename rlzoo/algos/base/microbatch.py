@@ -47,9 +47,9 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
     with counting_extra():
         loss = loss_with_correction_check(algo.logprob_passes, compute_loss, batch)
     algo.means.update(loss.metrics, batch.weights.sum())
-    # `batch.divisor` is the sum of token weights over all microbatches and ranks. The factor
-    # `world_size` cancels the strategy's average over ranks. So the loss of an optimizer step is
-    # one weighted mean over all its tokens.
+    # `batch.divisor` is the weighted count of tokens or of responses, depending on `aggregation`,
+    # over all microbatches and ranks. The factor `world_size` cancels the strategy's average over
+    # ranks. So the loss of an optimizer step is one weighted mean.
     scale = algo.trainer.world_size / batch.divisor if batch.divisor else 0.0
     return loss.loss_sum * scale
 

@@ -206,8 +206,8 @@ class PolicyModule(lightning.LightningModule):
         # Whether normalization layers use a fused bfloat16 kernel. A resumed run keeps its
         # checkpoint's choice, since the fused kernel rounds differently.
         self.fuses_bfloat16_norms = True
-        # The loss's denominator: the sum of the per-token loss weights in the current update. It is
-        # 0 if the update trains on no token.
+        # The loss's denominator in the current update (`RolloutBatch.divisor`). It is 0 if the
+        # update trains on no token.
         self.divisor = 1.0
 
     # --- hooks ------------------------------------------------------------------------------
@@ -395,8 +395,8 @@ class PolicyModule(lightning.LightningModule):
         if self.restored_weights is not None:
             load_full_state(self, self.restored_weights())
         if self.loop is not None:
-            # Move the weights into ordinary CPU tensors, so that offloading can later free their
-            # GPU memory. The strategy moves them to the GPU again.
+            # If the run offloads the trainer, move the weights into ordinary CPU tensors, so that
+            # their GPU memory can be freed later. The strategy moves them to the GPU again.
             self.loop.release_offload()
 
     # Hidden from type checkers: with `__getattr__` they would accept any attribute name.

@@ -78,7 +78,7 @@ def declared_needs(algorithm: type) -> dict[str, Needs | None]:
 def hooks_in_use(algorithm: type) -> Iterator[object]:
     """Yields the algorithm's methods that may declare unused arguments with `@ignores`.
 
-    Only `compute_advantages` and `policy_loss` can have this decorator.
+    The decorator is read only on `compute_advantages` and `policy_loss`.
 
     `compute_advantages` is left out if a subclass of the class that defines it overrides the loss.
     """

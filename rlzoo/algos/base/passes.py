@@ -32,7 +32,7 @@ LOSS_METHODS = (
 )
 SCORE_METHODS = ("policy_scores", "score_batch")
 # The cap on importance weights in rollout steps that contain tokens sampled by older weights. It
-# applies only if the user's `tis_cap` is None.
+# applies only if `algo.tis_cap` is None.
 OLD_TOKENS_CAP = 2.0
 
 

@@ -126,8 +126,6 @@ def tear_down(teardown: Method, trainer: Trainer, cleanup: ExitStack) -> None:
 def unbind_logging(trainer: Trainer) -> None:
     """Unbinds the algorithm's `log` and `log_dict` methods from all callbacks and the sampler.
 
-    Both are methods of the algorithm.
-
     A program may keep those objects for their results, and they would keep the algorithm alive.
     Each run binds the methods again.
     """

@@ -35,8 +35,9 @@ class HDPO(OPSD):
 
     traits = Traits(uses_rewards=True)
     keeps_policy_gradient = True
-    # HDPO uses the loss of `PolicyAlgorithm`, so that the clip settings apply with every
-    # `divergence`. The loss of `Distillation` applies them only with `divergence="sampled"`.
+    # HDPO keeps the policy gradient, so the clip settings apply with every `divergence`. The
+    # inherited `policy_loss` declares them as unused unless `divergence="sampled"`, so it is
+    # replaced.
     policy_loss = PolicyAlgorithm.policy_loss
 
     def __init__(

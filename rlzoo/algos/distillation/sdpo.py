@@ -47,7 +47,8 @@ class SDPO(OPSD):
 def solution_ids(rollouts: Rollouts, i: int) -> Tensor:
     """Returns the tokens of response `i` to use as a hint.
 
-    For an episode that consists of several sequences, these are the tokens of its last turn.
+    If the episode's turns read other prompts than the first one, these are the tokens of its last
+    turn.
     """
     turns = rollouts.turns[i]
     if not turns or not rollouts.spans(i):

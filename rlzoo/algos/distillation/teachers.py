@@ -248,7 +248,7 @@ def load_teacher(path: str, dtype: torch.dtype, images: bool = False) -> PreTrai
 
 
 def check_tokenizers(tokenizer: Any, teacher: str) -> None:
-    """Raises a UserError if the teacher's vocabulary differs from the policy's.
+    """Raises a UserError unless the teacher has all of the policy's tokens, with the same ids.
 
     Warns if the teacher ends its responses with a different token.
     """
