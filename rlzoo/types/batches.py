@@ -150,7 +150,7 @@ class RolloutBatch:
 
     rewards: Tensor
     correct: Tensor
-    # `old_logprobs`, `ref_logprobs` and `entropy` exist only if the algorithm lists them in its
+    # `old_logprobs`, `ref_logprobs` and `entropy` exist if the algorithm lists them in its
     # attribute `scores`.
     old_logprobs: Tensor
     ref_logprobs: Tensor
@@ -320,7 +320,8 @@ def collate(
     """Pads rows into a microbatch. Without rows, it has one dummy row that is fully masked.
 
     Args:
-        divisor: the sum of weights over the whole optimizer step.
+        divisor: the number by which the optimizer step's summed loss is divided; see
+            `RolloutBatch.divisor`.
         names: per-token values that the microbatch has even if no row has them. The default of
             `weights` is 1 on the response, that of any other value 0.
     """

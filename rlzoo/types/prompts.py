@@ -156,9 +156,10 @@ class Prompt:
     def row_key(self) -> int:
         """A 64-bit hash that identifies the prompt's row in the data.
 
-        It does not depend on the id, the reference answer, the spacing of the question or the
-        template. Default ids, the detection of duplicates and of overlap between splits, and the
-        data fingerprint of a resume all use it.
+        It does not depend on the spacing of the question or on the template. It depends on the id
+        and the reference answer only if `row_hash` covers the whole row. Default ids, the detection
+        of duplicates and of overlap between splits, and the data fingerprint of a resume all use
+        it.
         """
         return row_key(self.question, self.row_hash, self.media_hash)
 

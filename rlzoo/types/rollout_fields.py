@@ -82,8 +82,9 @@ class RolloutFields:
     replayed: Annotated[bool, PerStep()] = False
     lag: Annotated[int, PerStep()] = 0  # optimizer steps between generation and training
     # N x [L] token ages: how many optimizer steps before `policy_version` each token was sampled.
-    # This field is set only if tokens can be stale: with `max_staleness`, partial rollouts,
-    # experience replay, or older pilots (responses that estimated a prompt's difficulty).
+    # This field is set if tokens can be stale: with `max_staleness`, partial rollouts, experience
+    # replay, or older pilots (responses that estimated a prompt's difficulty). A response that the
+    # algorithm supplies with log-probs counts as stale too.
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
     # True if all earlier rollout steps were empty, with no responses to train on.
     follows_empty_steps: Annotated[bool, PerStep()] = False
@@ -91,8 +92,8 @@ class RolloutFields:
     answers: Annotated[
         Sequence[str | None], ObjectPerResponse(str, key="answer", column="answer_read")
     ] = ()
-    # N x [L] True on tokens that the policy generated. False on tool replies, the chat template
-    # around them, and a prefix that the algorithm supplied. None if all tokens were generated.
+    # N x [L] False on tokens that the policy only reads: tool replies, the chat template around
+    # them, and a prefix that the algorithm supplied. None if there are no such tokens.
     generated: Annotated[list[Tensor] | None, PerToken("bool", fill=True, in_batch=False)] = None
     # [N] statistics of each response's tool use, if any.
     episodes: Annotated[

@@ -14,15 +14,17 @@ class ScoreRecord(NamedTuple):
     text: str = ""
     # For a response with tools, the chat messages that follow the prompt.
     messages: list[dict[str, Any]] | None = None
-    # The chat messages in `messages`, rendered as one text.
+    # For a response with tools, the decoded tokens that follow the prompt. None for the episode of
+    # a user's agent program.
     transcript: str | None = None
     # Maps each reward function's column name to its unweighted score. NaN means no score.
     scores: Mapping[str, float] = {}
     # Whether the response is correct, wrong or unverifiable, as a value of
     # `rlzoo.rewards.base.Verdict`.
     verdict: int = 0
-    # The index of the reward function that marked the response as correct or wrong. Only functions
-    # that can judge correctness are counted.
+    # The index of the reward function that marked the response as correct or wrong, among the
+    # functions that can do so. It is infinite if none did, and `BY_AGENT` if the reward comes only
+    # from the user's agent program.
     decider: float = float("inf")
     # False if the reward gives only a score, and does not mark the response as correct or wrong.
     is_judged: bool = True

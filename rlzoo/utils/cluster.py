@@ -22,8 +22,8 @@ STORE_TIMEOUT = 120.0
 TORCHRUN = ("TORCHELASTIC_RUN_ID", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 # The default parent of run directories. It must match `run_dir` in conf/train.yaml.
 OUTPUTS = Path("outputs")
-# The maximum length of a sweep job's folder name, in bytes. File systems allow 255, and loggers
-# append to the name.
+# A sweep job's folder name holds at most this many bytes of its overrides. File systems allow 255,
+# and loggers append to the name.
 MAX_JOB_NAME = 200
 # The names that `run_name` has returned in this process.
 _chosen_names: list[str] = []

@@ -103,7 +103,7 @@ def find_excess(
 
 
 def load_json(text: str, **options: Any) -> Any:
-    """Parses a JSON text from a data row like `json.loads`, within a row's size limits.
+    """Parses a JSON text from a data row like `json.loads`, but limits its nesting.
 
     Raises:
         OverLimit: the value exceeds a limit. This is a ValueError, like the error for invalid JSON.

@@ -98,7 +98,10 @@ def is_unedited(folder: Path, name: str) -> bool:
 
 
 def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
-    """Returns the `names` in `folder` that rlzoo did not write, or that were edited since."""
+    """Returns the `names` in `folder` that rlzoo did not write, or that were edited since.
+
+    An edit is noticed only in a file that was recorded with a content hash.
+    """
     # Look for the files before reading the list of rlzoo's files, because another rank may list and
     # write a new file in between.
     existing = [name for name in names if has_content(folder / name)]

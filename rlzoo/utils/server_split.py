@@ -10,7 +10,8 @@ from rlzoo.utils.targets import Node, ancestors
 # These engine settings apply only to servers that rlzoo starts itself.
 OF_OWN_SERVERS = ("tensor_parallel", "dtype", "options")
 
-# The fraction of GPU memory that a vLLM server uses. The rest is needed to sync the weights.
+# The fraction of GPU memory that a vLLM server uses by default. The rest is needed to sync the
+# weights.
 SERVER_SHARE = 0.92
 
 

@@ -1,6 +1,6 @@
 """Bounded types for settings in signatures, and error messages for values that do not fit.
 
-All validation goes through `convert_value`. Constructors apply it to their arguments
+`convert_value` checks a value against such a type. Constructors apply it to their arguments
 (`rlzoo.utils.introspection.checked`), and `rlzoo.config.schema` applies it to a configuration
 before anything is built.
 """
@@ -145,8 +145,8 @@ def convert_value(annotation: Any, value: object) -> Any:
 def convert_argument(annotation: Any, value: object) -> Any:
     """Works like `convert_value` for values from Python code, such as NumPy numbers or paths.
 
-    Objects are returned unchecked, and the code that uses them must check them. If the argument
-    accepts objects, only numbers are checked.
+    Objects are returned unchecked, unless the argument takes only numbers; the code that uses them
+    must check them. If the argument accepts objects, only numbers are checked.
     """
     if annotation is Any:
         return value
@@ -339,7 +339,10 @@ def describe_bound(item: object) -> str | None:
 
 
 def value_text(value: object) -> str:
-    """Formats a value for a message as YAML would write it, cut to 80 characters."""
+    """Formats a value for a message, cut to 80 characters.
+
+    None and booleans are spelled as in YAML.
+    """
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
     text = repr(value)
