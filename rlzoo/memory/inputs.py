@@ -537,7 +537,7 @@ def decoder_memory(
     device = setting.device if host is None else "cpu"
     size = setting.bytes_per_weight if setting.compute_dtype == "float32" else 2
     weights: float = size * shape.parameters
-    # On a CPU the engine keeps a second, packed copy of the weights; see
+    # On a CPU the engine keeps a second, packed copy of its large linear layers' weights; see
     # rlzoo/engines/transformers/decoding.py.
     packed = weights if device == "cpu" else 0
     shared = 0.0

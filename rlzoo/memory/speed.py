@@ -37,8 +37,8 @@ RESPONSE_LENGTH = 0.5
 # The number of tokens in a block of vLLM's KV cache. A sequence wastes one block on average: half a
 # block after the prompt, and half a block after the response.
 BLOCK_TOKENS = 16
-# vLLM's scheduler is simulated for at most this many responses. For more responses, the time is
-# extrapolated linearly.
+# vLLM's scheduler is simulated for at most this many responses, or four times its largest batch if
+# that is more. For more responses, the time is extrapolated linearly.
 MAX_SCHEDULED = 2048
 # Offloading the trainer counts as a clear gain only if the decoding time saved is at least this
 # many times the transfer time. `MIN_SAVED_SHARE` is a second condition.
@@ -55,8 +55,8 @@ class GenerationWork(NamedTuple):
     prompt: float  # mean tokens of a prompt
     mean: float  # mean tokens of a response
     longest: int  # tokens of the longest response
-    # One rollout step generates at most this many tokens of a response; see `segment_length`. None
-    # means that responses are generated whole.
+    # The estimate assumes that one rollout step generates at most this many tokens of a response;
+    # see `segment_length`. None means that responses are generated whole.
     segment: int | None = None
     group: float = 1  # number of responses that share a prompt in the cache
 
@@ -84,7 +84,7 @@ def with_known_speed(gpu: Gpu) -> Gpu:
 
 
 def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness: int) -> int:
-    """Returns the maximum number of tokens that one rollout step adds to a response.
+    """Returns how many tokens of a response one rollout step has to wait for.
 
     With `max_staleness`, the decoding of a response is spread over all steps during which it runs.
 

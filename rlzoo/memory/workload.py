@@ -26,7 +26,7 @@ class Hardware(NamedTuple):
     num_nodes: int
     precision: str
     sharding: Sharding = "ddp"
-    offload: bool = False  # whether ZeRO keeps weights and optimizer in host memory
+    offload: bool = False  # whether ZeRO keeps its states in host memory
     # Whether a background thread saves checkpoints. The thread reads a copy of the trainer's state,
     # which takes device memory.
     saves_asynchronously: bool = False

@@ -16,8 +16,8 @@ from rlzoo.models.checkpoints import JOIN_SHARDS
 
 # A network file system may take this long to show a new file to all ranks.
 VISIBILITY_SECONDS = 30
-# To compare checkpoints, only this many bytes at the end of a file are hashed. That is enough,
-# because `torch.save` puts the checksums of all tensors there.
+# To compare checkpoints, only this many bytes at the end of a file are hashed. `torch.save` ends a
+# file with the checksums of its tensors.
 TAIL_BYTES = 65_536
 NO_CHECKPOINT = "no checkpoint"
 

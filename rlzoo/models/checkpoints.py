@@ -31,9 +31,9 @@ FORMAT = 2
 # The format version of a checkpoint that leaves out the frozen weights; see
 # `rlzoo.models.lora.frozen_weights`.
 ADAPTER_FORMAT = 3
-# Matches the file names of the checkpoints from which a run can resume.
+# Matches the numbered file names of checkpoints from which a run can resume.
 SAVED = re.compile(r"step_\d{6,}\.ckpt")
-# Matches the file names of the checkpoints that contain only weights.
+# Matches the numbered file names of checkpoints that contain only weights.
 BEST = re.compile(r"weights_\d{6,}\.ckpt")
 UNFINISHED = re.compile(r"((step|weights)_\d{6,}|last|best)\.ckpt\.partial")
 # This key marks a checkpoint that has no optimizer state.

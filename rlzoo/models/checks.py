@@ -227,7 +227,7 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
 
 
 def check_after_placement(policy: PreTrainedModel) -> None:
-    """Runs the log-prob check and the sequence packing setup, if `load_frozen` put them off.
+    """Runs the log-prob check and the sequence packing setup, if `check_when_placed` put them off.
 
     All ranks must call it if ZeRO-3 shards the model.
     """

@@ -70,9 +70,7 @@ def model_defaults(path: str | os.PathLike[str] | None) -> ModelDefaults:
 def declared_defaults(path: str | os.PathLike[str] | None) -> dict[str, Any]:
     """Returns the default settings that a model's config.json declares.
 
-    If it declares none, those of its base model are returned.
-
-    The base model is the one that it was trained from.
+    If it declares none, those of the model that it was trained from are returned.
 
     Raises:
         UserError: config.json declares a key that is not a field of `ModelDefaults`.

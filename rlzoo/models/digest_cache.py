@@ -13,7 +13,7 @@ from huggingface_hub import constants
 
 Digests = dict[str, str]  # maps each tensor's name to its digest
 
-# The resolution of a file system's timestamps. Two writes within one tick leave the same
+# The assumed resolution of a file system's timestamps. Two writes within one tick leave the same
 # timestamps.
 TICK_SECONDS = 0.02
 # The resolution that is assumed for file systems that store whole seconds.

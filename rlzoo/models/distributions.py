@@ -127,9 +127,8 @@ def reduce_distributions(
 ) -> Tensor:
     """Reduces each next-token distribution to a few values, in blocks of positions.
 
-    The result is [M, *shape] float32.
-
-    It has a gradient, and is 0 at positions that are in no block.
+    The result is [M, *shape] float32. It has a gradient, and is 0 at positions that are in no
+    block.
 
     Args:
         hidden: [M, D] last hidden states of the model.

@@ -102,10 +102,7 @@ PLUG_IN_CARDS = r"\b(PCIe|PCIE|NVL)\b"  # These versions have NVLink only with o
 
 
 def find_gpu(name: str, memory: float = 0) -> Gpu:
-    """Looks up a GPU by name and memory size. An unlisted GPU gets no speed figures.
-
-    The list is `GPUS`.
-    """
+    """Looks up a GPU in `GPUS` by name and memory. An unlisted GPU gets no speed figures."""
     gpus = [gpu for gpu in GPUS.values() if re.search(rf"\b{gpu.name}\b", name)]
     if not gpus or re.search(OTHER_VERSIONS, name):
         return Gpu(name, memory)

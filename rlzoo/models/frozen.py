@@ -38,10 +38,8 @@ AVERAGE = "average"
 def within_vocabulary(batch: RolloutBatch, model: PreTrainedModel) -> RolloutBatch:
     """Clamps a batch's token ids to the vocabulary size of `model`.
 
-    `model` is another model of the policy's family.
-
-    That model's padded embedding may be smaller than the policy's. Only ids that the tokenizer
-    lacks are affected, and they become the model's last id.
+    `model` is another model of the policy's family, whose padded embedding may be smaller. Only ids
+    that the tokenizer lacks are affected, and they become the model's last id.
     """
     last = vocabulary_size(model.get_output_embeddings()) - 1
     ids = {name: getattr(batch, name).clamp(max=last) for name in ("input_ids", "response_ids")}

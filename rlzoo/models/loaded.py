@@ -79,7 +79,7 @@ def check_trainable(model: nn.Module) -> None:
 
 
 def check_all_quantized(model: PreTrainedModel) -> None:
-    """Raises a UserError if a quantized model keeps some of its linear layers unquantized.
+    """Raises a UserError if `llm_int8_skip_modules` has left linear layers unquantized.
 
     `load_policy` would quantize those layers too.
     """

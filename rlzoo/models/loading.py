@@ -60,7 +60,7 @@ POSITIONS = (
     "n_ctx",
 )
 # The most tokens, including padding, in one forward pass over prompts, tool outputs or texts to
-# score.
+# score. A longer sequence gets a pass of its own.
 PREFILL_TOKENS = 2**14
 
 

@@ -289,9 +289,9 @@ def packed_attention(
     rows = zip(*(x.split(sizes, dim=2) for x, sizes in parts), strict=True)
     outputs = []
     for q, k, v in rows:
-        # A sequence that reuses another sequence's prompt has fewer queries than keys. If the
-        # sequence is long, its queries are zero-padded to the number of keys, so that sdpa needs no
-        # mask.
+        # A sequence that reuses another sequence's prompt has fewer queries than keys. If it is
+        # long and the prompt is a small part of it, its queries are zero-padded to the number of
+        # keys, so that sdpa needs no mask.
         shared = k.shape[2] - q.shape[2]
         added = shared if q.shape[2] > max(3 * shared, LONG_ROW) else 0
         q = pad(q, (0, 0, added, 0)) if added else q
@@ -316,7 +316,7 @@ def sdpa(module: Any, q: Tensor, k: Tensor, v: Tensor, *args: Any, **kwargs: Any
 def use_flash_attention(model: nn.Module, enabled: bool) -> None:
     """Sets whether `packed_attention` calls `flash_attention` where possible (the default).
 
-    Otherwise it calls sdpa for each row.
+    Otherwise it computes attention one row at a time.
     """
     for module in model.modules():
         vars(module)["uses_flash_attention"] = enabled
@@ -325,7 +325,7 @@ def use_flash_attention(model: nn.Module, enabled: bool) -> None:
 def use_block_attention(model: nn.Module, enabled: bool) -> None:
     """Sets whether `packed_attention` calls `block_attention` in bfloat16.
 
-    By default it calls sdpa for each row instead.
+    This is off by default. It replaces sdpa for the rows that do not use flash attention.
     """
     for module in model.modules():
         vars(module)["uses_block_attention"] = enabled

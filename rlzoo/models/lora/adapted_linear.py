@@ -19,9 +19,8 @@ from rlzoo.models.vocabulary import product_dtype
 def rounds_once(layer: Any) -> bool:
     """Returns whether a peft layer can add its adapter's output inside the base matrix product.
 
-    `linear_plus` does this, so that the sum is rounded only once.
-
-    A 4-bit layer cannot, because its matrix product accepts no term to add.
+    `linear_plus` does this, so that the sum is rounded only once. A 4-bit layer cannot, because its
+    matrix product accepts no term to add.
     """
     base = layer.base_layer
     is_plain = type(base).forward in (nn.Linear.forward, Conv1D.forward) and not layer.merged

@@ -90,7 +90,8 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     "all-linear" selects every linear layer except the output head. The head never gets an adapter,
     because log-probs and gradient norms read its weight directly. If a model has `Conv1D` layers,
     as GPT-2 does, only those count as linear. None selects peft's default layers for the model's
-    family. A vision tower and the router of a mixture of experts get no adapter.
+    family. The router of a mixture of experts gets no adapter. Neither does the vision tower, if
+    the run has images or `AutoModelForCausalLM` cannot load the model.
 
     Raises:
         UserError: a target matches no layer that can have an adapter.
@@ -547,9 +548,7 @@ def keep_initial_adapters(policy: PreTrainedModel) -> None:
 def add_initial_adapter(layer: Any, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
     """Adds the output of a layer's initial LoRA adapter to the layer's output.
 
-    The computation is the same as for the adapter that is being trained.
-
-    This is a forward hook.
+    This forward hook computes it in the same way as for the adapter that is being trained.
     """
     dtype = layer.lora_A[ADAPTER].weight.dtype
     layer.initial_adapter = tuple(x.to(output.device, dtype) for x in layer.initial_adapter)

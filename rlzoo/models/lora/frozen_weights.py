@@ -93,7 +93,7 @@ def with_frozen_weights(
 ) -> dict[str, Tensor]:
     """Returns a complete state_dict, with the omitted frozen weights filled in.
 
-    The base model is read only for tensors that are not in `loaded`.
+    The base model is read only for tensors that `loaded` lacks or has with other values.
 
     Args:
         loaded: the state_dict of a module that may have the frozen weights already.
