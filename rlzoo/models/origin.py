@@ -23,7 +23,7 @@ class Origin(TypedDict, total=False):
 
     model: str | None  # the directory or hub name that the model was loaded from
     # The contents of the model's files other than weights, by relative path; see `read_files`. Set
-    # only if the model was passed as an object.
+    # only if the policy was given as a model object or a function.
     model_files: dict[str, str] | None
     # The directory or hub name of the tokenizer, if it is not the model's own.
     tokenizer: str | None

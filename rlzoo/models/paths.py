@@ -15,8 +15,8 @@ TINY = Path(__file__).parent / "tiny"  # the policy that comes with rlzoo
 INCLUDED = {"tiny": TINY}
 # The file beside a policy's weights that holds the settings of its training.
 SETTINGS = "rlzoo_config.yaml"
-# A model that is passed as an object gets a temporary folder for its config. The folder's name
-# starts with this prefix.
+# A policy that is given as a model object or a function gets a temporary folder for its config. The
+# folder's name starts with this prefix.
 LOADED_MODEL = "rlzoo-loaded-model-"
 # The keys of config.json that give a model's architecture and size.
 SHAPE = ("model_type", "hidden_size", "num_hidden_layers", "vocab_size")

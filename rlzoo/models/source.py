@@ -226,7 +226,8 @@ class PolicySource:
     def another_model(self) -> PreTrainedModel:
         """Returns one more model, from the user's function or else as a copy of the first.
 
-        The first model is copied if the function may return the same object on every call.
+        The first model is copied if there is no function, if the function returns the same object
+        again, or if a second call could replace the first model's LoRA adapters.
         """
         first = self.initial_model()
         # Do not call the user's model-building function again if the first model has LoRA adapters.

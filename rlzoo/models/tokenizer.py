@@ -112,7 +112,7 @@ def adopt_processor_template(
 
 
 def check_has_tokenizer(directory: Path) -> None:
-    """Raises a UserError if the policy was passed as a model object and has no tokenizer."""
+    """Raises a UserError if a policy given as a model object or function has no tokenizer."""
     if directory.name.startswith(LOADED_MODEL) and not any(directory.glob("tokenizer*")):
         raise UserError(
             "The policy was not loaded from a directory with a tokenizer. Pass one:"

@@ -31,8 +31,8 @@ UNUSED = {"mpt": ("logit_scale",)}
 # The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
 # a GPU busy.
 TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
-# The logits are stored for the backward pass if there are at most this many (1 GiB). Otherwise they
-# are recomputed.
+# The logits may be stored for the backward pass if there are at most this many (1 GiB). If there
+# are more, they are never stored.
 MAX_STORED_LOGITS = 2**28
 # On devices that cannot multiply half-precision matrices with a float32 result, `float32_product`
 # casts the output head's weight to float32. It casts this many rows at a time.

@@ -62,9 +62,10 @@ def write_outcomes(
 def lower_aborted(rollouts: Rollouts) -> None:
     """Gives aborted episodes the lowest reward, and marks them as wrong.
 
-    An episode of an agent or a game is aborted if it crashed or hit a limit. It gets the lowest
-    reward among the rollouts, and at most 0. Otherwise a policy whose rewards are negative would
-    learn to crash its agent, or to be cut off before its moves cost anything.
+    An episode of an agent or a game is aborted if it crashed or hit a limit, unless its environment
+    failed. It gets the lowest reward among the rollouts, and at most 0. Otherwise a policy whose
+    rewards are negative would learn to crash its agent, or to be cut off before its moves cost
+    anything.
     """
     is_scored = rollouts.verdicts != Verdict.UNVERIFIABLE
     aborted = aborted_mask(rollouts) & is_scored

@@ -25,7 +25,8 @@ INPUTS = (
 class RewardBySource(WeightedReward):
     """Scores each response of a data mixture with the reward of its data set (its source).
 
-    The reward of a source sees only the responses of that source.
+    Sources without their own reward share the default reward. Each reward sees only the responses
+    of the sources that use it.
 
     This object has the parts of all these rewards. For example, the part `format` of the source
     `code` is named `code.format`.
@@ -85,19 +86,25 @@ class RewardBySource(WeightedReward):
         return any(reward.measures_progress for reward in self.trained)
 
     def label(self, source: str | None, part: str) -> str:
-        """Prefixes a reward function's name with that of its data set, as in `code.format`."""
+        """Prefixes a reward function's name with that of its data set, as in `code.format`.
+
+        The functions of the default reward (`source=None`) get no prefix.
+        """
         key = "" if source is None else self.keys[source]
         return ".".join(filter(None, (key, part))) or "default"
 
     def split(self, prompts: Sequence[Prompt]) -> dict[str | None, list[int]]:
-        """Groups prompt indices by data set. The key None means the default reward."""
+        """Groups prompt indices by data set.
+
+        Data sets without their own reward share the key None, which means the default reward.
+        """
         indices: dict[str | None, list[int]] = {}
         for i, prompt in enumerate(prompts):
             indices.setdefault(prompt.source if prompt.source in self.keys else None, []).append(i)
         return indices
 
     def subtables(self, table: ScoreTable) -> dict[str | None, tuple[ScoreTable, list[int]]]:
-        """Splits `table` by data set, and returns each subtable with its row indices."""
+        """Splits `table` as `split` does, and returns each subtable with its row indices."""
         if not table.subtables:
             for source, rows in self.split(table.prompts).items():
                 prompts = [table.prompts[i] for i in rows]
@@ -180,8 +187,8 @@ class RewardBySource(WeightedReward):
     def reason_to_stop(self, rollouts: Rollouts) -> str | None:
         """Checks each data set's reward for a reason to stop the run, and returns the first.
 
-        Each source is checked separately, so that a small one cannot fail unnoticed among the
-        others.
+        Each reward is checked separately, so that the reward of a small source cannot fail
+        unnoticed among the others.
         """
         prompts = [rollouts.prompts[group] for group in rollouts.group_ids.tolist()]
         for source, rows in self.split(prompts).items():

@@ -130,8 +130,8 @@ class Part:
         limits_itself = self.declaration.limits_itself
         if limits_itself and self.reward is self.function:
             return call()
-        # A reward function that enforces its own time limit may use `signal.alarm`. So run it
-        # through `in_background`, whose threads emulate that signal.
+        # A configured function (a `functools.partial`) that enforces its own time limit may use
+        # `signal.alarm`. So run it through `in_background`, whose threads emulate that signal.
         if limits_itself:
             return in_background(call, "rlzoo-reward-part").result()
         if self.num_timeouts >= MAX_TIMEOUTS:
@@ -206,9 +206,9 @@ class ScoreTable:
         self.truncated = [False] * count
         # The token ids of each response, or an empty tensor if they are unknown.
         self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count
-        # The next three lists are filled only for a policy with tools. `messages` holds each
-        # conversation after the prompt as chat messages, and `transcripts` holds it as text.
-        # `environments` holds each episode's environment object.
+        # The next three lists are filled only for episodes, such as those with tools or an agent.
+        # `messages` holds each conversation after the prompt as chat messages. `transcripts` holds
+        # it as text, except for an agent. `environments` holds each episode's environment object.
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
         self.transcripts: list[str | None] = [None] * count  # all tokens of the episode, decoded
         self.environments: list[Any] = [None] * count
@@ -240,7 +240,8 @@ class ScoreTable:
         self.has_verdicts = True
         self.sources_without_verdicts = set[str | None]()
         # In a data mixture, each data set with its own reward has a separate table. This maps the
-        # data set's name to that table, and to the indices of its responses in the full table.
+        # data set's name to that table, and to the indices of its responses in the full table. The
+        # other data sets share the table under None.
         self.subtables: dict[str | None, tuple[ScoreTable, list[int]]] = {}
 
     @property

@@ -106,7 +106,10 @@ def try_sum(
 
 
 def check_any_answer(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
-    """Raises a UserError if the reward needs reference answers, but no prompt has one."""
+    """Raises a UserError if no prompt has the reference answer that the reward must match.
+
+    This applies only if `leading_number` or `strict_match` decides correctness.
+    """
     part = reward.parts[reward.verdict]
     is_match = part.function in (leading_number, strict_match)
     if is_match and prompts and not any(prompt.answer for prompt in prompts):

@@ -55,7 +55,7 @@ class Calls:
             _checks.reset(token)
 
     def abandon(self) -> None:
-        """Cancels all reward calls that have begun. Does nothing in a background thread.
+        """Cancels this reward's calls that have begun. Does nothing in a background thread.
 
         A background thread is exempt because a reward function may close another reward and then
         use it again.

@@ -79,7 +79,11 @@ class TextForm:
     is_guessed: bool
 
     def call(self, function: Callable[[bool | None], Any]) -> Any:
-        """Calls `function(as_chats)`. Retries with chat messages if it fails for lack of them."""
+        """Calls `function(as_chats)`.
+
+        If `as_chats` is a guess and the function fails for lack of chat messages, it is called
+        again with True.
+        """
         # Read once, because a call in another thread may change the attribute meanwhile.
         is_guessed = self.is_guessed
         try:

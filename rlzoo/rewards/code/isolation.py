@@ -37,7 +37,7 @@ CAPABILITY_VERSION = 0x20080522
 ROOT = "/proc"
 FOLDER = "/sandbox"  # the only folder that programs can write to
 # If root started the run, sandboxed programs get user ids starting at this number. No Linux
-# distribution uses these ids.
+# distribution uses these ids. A container with fewer ids uses others; see `own_uid`.
 FIRST_UID = 0x70000000
 DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 NOBODY = 65534
@@ -176,8 +176,8 @@ def become(uid: int) -> None:
 def mount_files(limits: Limits) -> None:
     """Builds the file system that programs see, and changes the root to it.
 
-    It has only Python, its packages and the system's libraries, all read-only, and one empty
-    writable folder in memory. That folder also serves as /dev/shm.
+    It has only Python, its packages and the system's libraries, all read-only, the `DEVICES`, and
+    one empty writable folder in memory. That folder also serves as /dev/shm.
     """
 
     def mount(source: str, target: str, kind: str | None, flags: int, options: str = "") -> None:

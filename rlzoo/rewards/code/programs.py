@@ -134,7 +134,7 @@ def names_in(code: str) -> set[str]:
 
 
 def called_names(tests: Sequence[Test]) -> set[str]:
-    """Returns the names that the first test expects the program to define.
+    """Returns the names that the first test uses, such as the function that it calls.
 
     Python's builtins and keywords are left out. The set is empty if the test reads what the program
     prints.

@@ -273,7 +273,7 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
 
 
 def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
-    """Raises a NameError if a test called a pre-imported function instead of the program's.
+    """Raises a NameError if a test used a pre-imported function and nothing of the program.
 
     Otherwise every program would pass the task of writing `gcd`, which programs get without an
     import.

@@ -84,7 +84,8 @@ class ScriptPlugin:
         elif report.failed and call.when == "setup" and is_from_pytest(raised.value):
             self.results.problems.append(setup_problem(raised.value))
         elif report.failed or is_skip(raised.value):
-            # Record failures and skips. An expected failure (pytest's xfail) is not recorded.
+            # Record failures and skips. The failure of a test that is marked with pytest's xfail is
+            # not recorded.
             self.results.add_exception(raised.value)
 
 

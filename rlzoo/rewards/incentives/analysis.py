@@ -16,8 +16,8 @@ from rlzoo.rewards.incentives.statistics import Grouping
 LEVEL = 0.05
 # At most this many behaviours are reported for one reward function.
 MAX_BEHAVIOURS = 3
-# A behaviour is reported only if its correlation with a reward function's scores is at least this
-# strong.
+# The search reports a first behaviour for a reward function only if its correlation with the scores
+# is at least this strong.
 MIN_CORRELATION = 0.2
 # After the first behaviour, another is reported only if it explains at least this additional share
 # of the variance in a reward function's scores.

@@ -103,7 +103,7 @@ def copied_percent(text: str, question: str) -> float:
 
 
 def from_pattern(pattern: Pattern, responses: Sequence[Response]) -> Behaviour:
-    """Builds a behaviour from the pattern that a user passes to `rlzoo why`.
+    """Builds a behaviour from a pattern that the user asks about.
 
     Args:
         pattern: a function from a response's text to a number, or a regular expression. A string is

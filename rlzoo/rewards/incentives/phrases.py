@@ -17,8 +17,8 @@ from rlzoo.rewards.incentives.statistics import Grouping
 MAX_WORDS = 4
 # A phrase is tested only if at least this many responses contain it.
 MIN_RESPONSES = 4
-# Each `PhraseTable` returns this many phrases from each end of its ranking by correlation with the
-# scores.
+# A `PhraseTable` ranks its phrases by correlation with the scores, once for whether they occur and
+# once for how often. It returns this many phrases from each end of each ranking.
 NUM_BEST = 6
 # Phrases are counted in blocks of this many responses.
 BLOCK = 64
