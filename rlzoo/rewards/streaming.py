@@ -18,9 +18,9 @@ from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.utils.thread_device import on_same_gpu
 
-# A finished response waits this long so that it can be scored in a batch with others. Batching
-# helps because each reward call has a fixed cost, and the scoring thread takes time from the
-# inference engine. There is no wait once generation is complete.
+# A finished response waits up to this long so that it can be scored in a batch with others.
+# Batching helps because each reward call has a fixed cost, and the scoring thread takes time from
+# the inference engine. There is no wait once generation is complete.
 _GATHER_SECONDS = 0.25
 _REPORT_SECONDS = 0.05  # the interval between updates of the progress bar
 

@@ -98,8 +98,8 @@ class WeightedReward:
                 f" Name one of: {', '.join(self.parts) or 'none'}."
             )
         self.verdict = self.deciding[0]
-        # Whether the user named the reward function that decides correctness. In that case
-        # `verdict` is a string; an automatic choice by `deciding_parts` is a list.
+        # Whether `verdict` is a single name. An automatic choice by `deciding_parts` is always a
+        # list.
         self.is_verdict_named = isinstance(verdict, str)
         self.truncated = truncated
         self.correct_above = correct_above
@@ -107,8 +107,8 @@ class WeightedReward:
         self.on_verifier_trouble = on_verifier_trouble
         self.max_unverifiable = max_unverifiable
         self.streamed, self.deferred, self.grouped = self.split_stages()
-        # The reward functions that decide correctness but return only numeric scores. A threshold
-        # turns their scores into correct or wrong.
+        # The deciding parts that have returned scores without verdicts while `correct_above` is
+        # None. A score of at least 1 then counts as correct.
         self.compared = set[str]()
         # The reward parts whose scores only rank the responses within a group, as detected by
         # `try_reward`.
@@ -261,10 +261,11 @@ class WeightedReward:
     def score_part(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls one reward part on the responses at `indices`, and records any failure.
+        """Calls one reward part on the responses at `indices`, and records its scores.
 
         If a part that scores responses independently fails quickly, it is retried on smaller
-        batches. Then only the responses that cause the failure get no score.
+        batches, so that the other responses still get a score. Failures are recorded in the table,
+        but the error of a part that declares `limits_itself` is raised.
         """
         raise_if_abandoned()
         part = self.parts[name]

@@ -219,7 +219,7 @@ def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
 
 
 def first_checkpoint(settings: Mapping[str, Any]) -> str | None:
-    """Returns the checkpoint of another run from which this run started, or None."""
+    """Returns the checkpoint path from which the run started, as a branch has, or None."""
     path = settings.get("ckpt_path")
     return None if path in ("last", "auto") else path
 

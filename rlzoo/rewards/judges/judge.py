@@ -319,7 +319,7 @@ class Judge:
                 )
 
     def post(self, body: Mapping[str, Any]) -> Reply | None:
-        """Posts a request and returns the reply. Warns and returns None if all retries fail."""
+        """Posts a request and returns the reply. Warns and returns None if it gets no reply."""
         key = os.environ.get(self.api_key_variable)
         headers = {"Authorization": f"Bearer {key}"} if key else {}
         data = {name: value for name, value in body.items() if name not in self.unsupported}

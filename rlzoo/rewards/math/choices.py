@@ -39,8 +39,8 @@ _CLAUSE_END = re.compile(rf"[,;] |\band$|{_CONJUNCTION}|(?={_THEREFORE})", re.I)
 _ADVERBS = r"(?: (?:\w+ly|also|indeed|thus|therefore|then|most|more)){0,2}"
 _BE = r"(?:is|are|was|(?:must|should|would|will|has to|seems to|appears to) be|seems)"
 
-# The following patterns match the text before an option's letter. Their word lists may be
-# incomplete: an unknown wording only means that no option is chosen.
+# The following patterns match the text before an option's letter. If a pattern that supports an
+# option lacks a word, the only effect is that no option is chosen.
 _LINE_START = re.compile(r"(?:\A|\n)[-•#>+ \t]*(?:\d\d?[.)] )?\Z")
 _ANNOUNCES = re.compile(
     rf"(?:(?:^|{_THEREFORE} |\b(?:I|we)\b.{{0,15}})(?:choose|select|pick|(?:go|going) with)"
@@ -111,8 +111,7 @@ class Mention(NamedTuple):
     # Whether the letter is clearly an option, as in "(B)", "option B" and "B. whale". A bare letter
     # may be a variable.
     is_marked: bool
-    # Whether a label such as "B." is followed by text that differs from that option's text in the
-    # question.
+    # Whether a label such as "B." is followed by text that is not known to be that option's text.
     has_other_text: bool
 
     @property
@@ -166,9 +165,10 @@ def discusses_options(line: str, options: Options) -> bool:
 
 
 def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
-    """Returns the option that the text supports most strongly and does not retract.
+    """Returns the option that the text finally chooses and does not retract, or None.
 
-    Among equally strong claims, the last one wins.
+    The last option that is chosen or called correct wins. An option that is only implied does not
+    replace a single option of that kind.
 
     Several options that are only implied, or are called correct one after the other, form one
     answer with several letters.

@@ -123,7 +123,7 @@ def may_have_sections(text: str) -> bool:
 def without_thoughts(text: str) -> str:
     """Returns the text after the last thinking block, without wrapper tags such as <response>.
 
-    The result is "" if the thinking never ends.
+    Thinking that never ends is removed too, so the result may be "".
     """
     # Undo the double escaping of LaTeX commands.
     if r"\\boxed" in text:

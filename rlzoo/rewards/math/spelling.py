@@ -330,8 +330,8 @@ _EVERYDAY = (
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
 _LOWER_CASE_UNITS = frozenset(map(str.lower, UNITS))
 _METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # matches units such as m^2 and m/s^2
-# These units are recognized even directly after a number, as in 5km. Other units need a space,
-# because 2nm and 3mg may be products of variables.
+# These units are recognized even directly after a number, as in 5km. Other units normally need a
+# space, because 2nm and 3mg may be products of variables.
 _ATTACHED = frozenset(
     "km cm mm kg mL ml ft lb lbs hr hrs min sec mph Hz kHz MHz GHz kJ kW MW kN eV kV MB GB".split()
 )

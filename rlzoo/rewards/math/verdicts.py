@@ -100,8 +100,8 @@ def verdict(
         question: see `rlzoo.rewards.math.grade`.
 
     Returns:
-        UNVERIFIABLE only if nothing can be compared with the reference answer, and `text` does not
-        repeat it word for word.
+        The verdict. It is UNVERIFIABLE only if the reference answer cannot be parsed or understood;
+        see `correctness`.
     """
     result = _equality(reference_answer, text, tolerance, question)
     is_copy = result is Verdict.RIGHT and copies_question(question, reference_answer, text)

@@ -231,7 +231,7 @@ class MathReward(VerifierPool):
     def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
         """Returns the prompts whose reference answer cannot be parsed.
 
-        Only a response with exactly the same text can match such an answer.
+        Such an answer can be matched only as text.
         """
         prompts = [prompt for prompt in prompts if prompt.grader is None]
         self.verify([p.answer for p in prompts], [NO_ANSWER] * len(prompts))
