@@ -16,8 +16,8 @@ from rlzoo.utils.rng import derive_seed
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
 # Responses to the same prompt are bundled into one microbatch, to share the prompt's computation.
-# With several ranks, a bundle holds at most 1/32 of a rank's tokens in an update, so that the ranks
-# can still be balanced.
+# With several ranks, a bundle grows to at most 1/32 of a rank's tokens in an update, so that the
+# ranks can still be balanced.
 PARTS_OF_RANK = 32
 # The default number of tokens per microbatch. rlzoo may choose another number after it has
 # estimated the run's memory use.
@@ -103,7 +103,10 @@ def join_prompts(
     tokens: Mapping[Entry, int],
     limit: int,
 ) -> list[list[Entry]]:
-    """Bundles the rollouts of the same prompt into lists of at most `limit` tokens."""
+    """Bundles the rollouts of the same prompt into lists of at most `limit` tokens.
+
+    A single rollout or pair that exceeds the limit gets a list of its own.
+    """
     joined: list[list[Entry]] = []
     # For each prompt, its latest bundle of rollouts and the number of tokens in that bundle.
     last: dict[int, tuple[list[Entry], int]] = {}
@@ -185,9 +188,6 @@ def pack(
 
 def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
     """Splits items into as few microbatches as possible, with nearly equal token counts.
-
-    Each part (microbatch) holds at most `budget` tokens, or as many as the largest item if that is
-    more.
 
     A microbatch holds at most `budget` tokens, or as many as the largest item if that is more.
 
@@ -361,7 +361,8 @@ def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
 def trained_lengths(rollouts: Rollouts) -> tuple[Tensor, Tensor]:
     """Returns two tensors: the training sequences' lengths and the responses' lengths.
 
-    A response's length counts only generated tokens.
+    Both cover only the rollouts that need a forward pass. A response's length counts only generated
+    tokens.
     """
     indices = rollouts.forward_indices
     lengths = [length for i in indices for length in rollouts.sequence_lengths(i)]

@@ -230,7 +230,7 @@ class UpdateWatch:
 
         Args:
             norms: the norm of each parameter group's averaged gradient, before clipping.
-            divisor: sum of the update's weights.
+            divisor: the denominator of the update's loss; 0 if the update trains on no token.
 
         Raises:
             UserError: more than `max_skipped` gradients in a row were not finite.
@@ -325,8 +325,8 @@ def clip_limit(value: float | None, algorithm: object = None) -> float:
 def skip_reason(grad_norm: float, divisor: float) -> str | None:
     """Returns why an update must be skipped: "empty", "non_finite", or None.
 
-    An update is empty if all advantages are 0, as in groups whose rewards are all equal. Adam's
-    momentum and weight decay would still change the weights.
+    An update is empty if its gradient or its divisor is 0, as when the rewards within every group
+    are equal. Adam's momentum and weight decay would still change the weights.
     """
     if divisor == 0 or grad_norm == 0:
         return "empty"

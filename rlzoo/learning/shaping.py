@@ -12,7 +12,8 @@ from rlzoo.types import Rollouts
 def plus_minus_one(rollouts: Rollouts, right_reward: float = 1.0) -> Tensor:
     """Turns 0/1 rewards into -1/1, by subtracting `right_reward` for each wrong response.
 
-    Other parts of the reward are unchanged, and so is the 0 of an unverifiable response.
+    The result has shape [N]. Other parts of the reward are unchanged, and so is the 0 of an
+    unverifiable response.
 
     Args:
         right_reward: reward for a correct answer, without the other parts.

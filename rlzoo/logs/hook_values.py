@@ -1,7 +1,7 @@
 """Puts values that are logged from Lightning's hooks into the right row of metrics.
 
 There is one row per rollout step. Lightning would send such a value to the loggers again after
-every later update of the epoch, and only after the step's row has been written. So Lightning only
+every later update of the epoch, even after the step's row has been written. So Lightning only
 validates and stores these values, and rlzoo's loop logs them.
 """
 

@@ -207,9 +207,8 @@ class Ledger:
     def time_share(self, phase: str) -> float:
         """Returns the fraction of the run's time spent in `phase`.
 
-        `phase` may also be a purpose of generation (a stream), such as "val".
-
-        A stream such as "pilot" includes all of its phases.
+        `phase` may also be a stream (a purpose of generation), such as "pilot". All phases of that
+        stream then count.
         """
         spent = self.spent()
         seconds = sum(s for name, s in spent.items() if phase in (name, name.partition("/")[2]))

@@ -18,8 +18,9 @@ MAX_STEPS = 10**12
 class Limits:
     """The limits that end a run. They are checked before each rollout step; None means no limit."""
 
-    # Counts training responses, including those that are filtered out, and pilot responses, which a
-    # sampler generates to estimate a prompt's difficulty.
+    # Counts training responses, including those that are filtered out and those that
+    # `extend_rollouts` generates. Pilot responses, which a sampler generates to estimate a prompt's
+    # difficulty, count too.
     max_responses: AtLeast1 | None = None
     # Counts the generated tokens of the responses that `max_responses` counts.
     max_tokens: AtLeast1 | None = None

@@ -55,9 +55,9 @@ def tensorboard_layout() -> dict[str, dict[str, list[object]]]:
 def filled_panels(runs: Sequence[Metrics]) -> list[Panel]:
     """Returns the charts that have data, with column patterns expanded to column names.
 
-    The reward chart is left out if the reward equals the accuracy. So is a chart whose values are
-    all equal, such as the budgets of `sampler=uniform`. Each column that the user has logged gets
-    its own chart.
+    The reward chart is left out if the reward equals the accuracy. Other charts, except the
+    accuracy, are left out if their values never vary, such as the budgets of `sampler=uniform`.
+    Each column that the user has logged gets its own chart.
 
     Args:
         runs: the columns of each run.

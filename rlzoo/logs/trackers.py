@@ -145,7 +145,8 @@ class Tracker(RunLogger):
     def log_metrics(self, metrics: dict[str, Any], step: int | None = None) -> None:
         """Sends a row's finite values, unless that step was already sent before a resume.
 
-        The extra validation after a resume is always sent, although it has the checkpoint's step.
+        A row that marks a restart of the validation scores is sent anyway, although it has the
+        checkpoint's step. It holds the extra validation after a resume.
         """
         run = self.experiment
         step = step or 0

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
 
 
 class EngineControl:
-    """Keeps the inference engine's weights current, and offloads the trainer to make GPU room.
+    """Sends the policy's weights to the inference engine whenever its copy is stale.
+
+    If the GPU is full during the sync, it can retry with the trainer offloaded.
 
     Attributes:
         is_synced: whether the engine has the policy's current weights.

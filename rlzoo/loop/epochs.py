@@ -82,10 +82,9 @@ def restore_epochs(
 def correct_progress(trainer: Trainer) -> None:
     """Stops Lightning from treating a resume between epochs as a mid-epoch resume.
 
-    Lightning may mistake such a resume for one in the middle of an epoch.
-
-    Otherwise later checkpoints would have wrong progress counters, and a resume from them would
-    accumulate the microbatches of two updates.
+    Lightning may mistake such a resume for one in the middle of an epoch. Later checkpoints would
+    then have wrong progress counters, and a resume from them would accumulate the microbatches of
+    two updates.
     """
     loop = trainer.fit_loop
     # `vars` avoids a type error: Lightning's declared type for this tracker lacks `processed`.

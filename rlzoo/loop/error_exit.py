@@ -157,7 +157,7 @@ class ErrorExit:
 
         The module's docstring gives the conditions.
 
-        Raises Preempted if the run has received a signal.
+        Raises Preempted if the run has received a signal and all ranks can exit as preempted.
         """
         with warn_on_error("Saving the run"):
             try:
@@ -173,9 +173,8 @@ class ErrorExit:
     def finish_trained_step(self, trainer: Trainer, error: BaseException) -> None:
         """Finishes a rollout step for saving, if an error came right after its last update.
 
-        The step can then be saved.
-
-        This happens when another callback's `on_train_batch_end` fails before the loop's hook runs.
+        This is needed when another callback's `on_train_batch_end` fails before the loop's hook
+        runs.
         """
         phase = self.loop.training_phase
         if not phase.is_open or self.loop.checkpoint is None or not isinstance(error, Exception):

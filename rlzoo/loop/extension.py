@@ -65,8 +65,8 @@ def extend(
     rollouts.added_mask = rollouts.is_added
     complete_attached(rollouts)
     assert rollouts.serial_numbers is not None, "see check_result"
-    # For each response that the hook returned, its index among all responses that the hook
-    # received.
+    # The index of each returned response in `history`, which lists the step's own responses and
+    # then those that the hook added.
     positions = rollouts.serial_numbers % SERIALS_PER_STEP
     compared = (positions, rollouts.group_ids, sorted(rollouts.attached))
     require_same_call(f"returns {len(rollouts)} responses from {hook}", compared)
@@ -81,7 +81,7 @@ def extend(
 
 @contextmanager
 def seeded_random(seed: int) -> Iterator[None]:
-    """Seeds the global random generators within a block, identically on all ranks.
+    """Seeds Python's, NumPy's and torch's CPU generators in a block, equally on all ranks.
 
     The seed is the same after a resume.
     """
@@ -120,13 +120,8 @@ def check_result(returned: object, rollout_step: int, hook: str) -> None:
 def complete_attached(rollouts: Rollouts) -> None:
     """Converts extra scores, which `extend_rollouts` has attached, into float32 tensors.
 
-    A score has one value per response or one per token.
-
-    A score has one value per response or one per token.
-
-    The shapes are [N] and N x [L].
-
-    Responses that lack a score get 0.
+    A score has one value per response, [N], or one per token, N x [L]. Responses that lack a score
+    get 0.
     """
     for name in sorted(rollouts.attached):
         rollouts.scores[name] = completed_values(name, rollouts.scores[name], rollouts.sizes)
@@ -159,7 +154,8 @@ def score_joined_groups(
     Rewards that the hook assigned itself are kept.
 
     Args:
-        positions: [N] the index of each response among all responses that the hook received.
+        positions: [N] the index of each response among the step's own responses and those that the
+            hook added.
         first_rewards: [N] the rewards before the hook ran. Comparing with them reveals assignments
             that bypass torch, such as those through NumPy.
     """
@@ -174,7 +170,7 @@ def added_metrics(calls: Sequence[Rollouts]) -> dict[str, float]:
     """Returns metrics of the responses that the hook `extend_rollouts` added.
 
     `added/...` covers those that the policy generated, and `given/...` those that the hook
-    supplied.
+    supplied. Responses that the hook did not return count too.
     """
     metrics: dict[str, float] = {}
     for stream, is_given in (("added", False), ("given", True)):

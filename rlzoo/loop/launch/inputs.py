@@ -90,7 +90,7 @@ def check_files(cfg: DictConfig, data: DictConfig) -> None:
         for split in ("train", "val"):
             _, reader = source.open_split(split if source.is_separate(split) else "train")
             # Load the rows now to check them. Supervised data is skipped, since `SFTDataModule`
-            # checks it by other rules. Data with an image column is skipped too, since the model
-            # decides whether that column is used.
+            # checks it by other rules. Data with an unused column of images is skipped too, since
+            # the model decides whether that column is used.
             if not supervised and not reader.layout.unused_images:
                 source.load(split)
