@@ -219,7 +219,7 @@ def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
 
 
 def first_checkpoint(settings: Mapping[str, Any]) -> str | None:
-    """Returns the checkpoint path from which the run started, as a branch has, or None."""
+    """Returns the checkpoint from which the run started, if `ckpt_path` is a path."""
     path = settings.get("ckpt_path")
     return None if path in ("last", "auto") else path
 

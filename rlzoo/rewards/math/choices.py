@@ -167,8 +167,8 @@ def discusses_options(line: str, options: Options) -> bool:
 def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
     """Returns the option that the text finally chooses and does not retract, or None.
 
-    The last option that is chosen or called correct wins. An option that is only implied does not
-    replace a single option of that kind.
+    The last option that is explicitly chosen or called correct wins, even if another option is
+    implied later.
 
     Several options that are only implied, or are called correct one after the other, form one
     answer with several letters.

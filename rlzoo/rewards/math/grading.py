@@ -62,8 +62,8 @@ MAX_CHARS = 20_000
 # Two numbers are unequal if their relative difference exceeds this. math-verify rounds to six
 # decimal places, so without this check 1e-7 would equal 2e-7.
 TOLERANCE = 0.01
-# A reference answer with more words than this is prose. A response can be correct only by repeating
-# it word for word.
+# A reference answer with more words than this is prose, and counts as unusable. A response that
+# repeats it word for word is still correct.
 MAX_WORDS = 6
 EMPTY = "is empty"
 NO_ANSWER = "stands for no answer"
