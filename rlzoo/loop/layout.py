@@ -1,8 +1,8 @@
 """Keeps the automatically chosen memory settings the same on all machines and after a resume.
 
-These settings, such as the microbatch size and tensor parallelism, are the run's layout. `rlzoo
-run` and `rlzoo.train` read the checkpoint before they choose a layout. A plain Trainer reads it
-only after the components are built, so this module changes them before the engine starts.
+Examples are tensor parallelism and the microbatch size. `rlzoo run` and `rlzoo.train` read the
+checkpoint before they choose these settings. A plain Trainer reads it only after the components are
+built, so this module changes them before the engine starts.
 """
 
 from typing import Any
@@ -33,9 +33,9 @@ def describe_layout(inputs: MemoryInputs) -> str:
 
 
 def check_same_layout(forecast: Forecast | None) -> None:
-    """Raises a UserError if the machines chose different memory settings.
+    """Raises a UserError if the machines chose incompatible memory settings.
 
-    All ranks must call it.
+    It compares the settings that `describe_layout` lists. All ranks must call it, and all raise.
     """
     if forecast is None:
         return

@@ -253,8 +253,8 @@ class MemoryGuard:
     def give_up(self, error: BaseException, is_in_update: bool) -> str:
         """Returns the message with which a run ends after running out of memory.
 
-        If a further memory saving is possible, it is written to the run directory for the next
-        start.
+        If a further memory saving is possible and there is a run directory, the saving is written
+        there for the next start.
 
         Args:
             is_in_update: whether the error came from the passes of an update, even if `repeat` did

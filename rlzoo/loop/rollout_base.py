@@ -219,7 +219,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         super().on_fit_start(trainer, pl_module)
 
     def skip_lost_steps(self) -> None:
-        """Skips the data of rollout steps that were prefetched before a resume but not saved."""
+        """Skips the data of steps that began generating earlier but are not in the queue."""
         while self.data.steps_ahead > len(self.run.queue.steps):
             self.data.step_drawn()
 

@@ -1,4 +1,4 @@
-"""Ends a run whose only limit is a number of updates, if all its updates are skipped."""
+"""Ends a run whose only limit is a number of updates, if many steps in a row make no update."""
 
 from lightning import Trainer
 from lightning.pytorch.callbacks import Timer

@@ -16,9 +16,10 @@ def get_callbacks(trainer: Trainer) -> list[Callback]:
 
 
 def publish(trainer: Trainer, row: Mapping[str, float]) -> None:
-    """Copies a row of metrics.csv to the Trainer's callback and progress bar metrics.
+    """Copies a row of metrics.csv to the Trainer's callback metrics.
 
-    All ranks must call it, and all get the values.
+    The progress bar gets the reward, the loss and avg@k. All ranks must call it, and all get the
+    values.
     """
     numbers = {name: float(x) for name, x in row.items() if not isinstance(x, str | None)}
     # Only rank 0 has the row, so all ranks take its values.

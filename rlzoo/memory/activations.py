@@ -153,7 +153,8 @@ def as_llama(layers: Layers) -> Layers:
 def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activations:
     """Measures the activation memory of one pass through the model.
 
-    Sequences are packed if the model family supports packing, and padded otherwise.
+    Sequences are packed if the model family and the setting `model.attention` allow it, and padded
+    otherwise.
     """
     model = build_model(layers, setting)
     targets = [] if setting.adapters is None else target_names(model, layers.lora["target_modules"])
@@ -320,7 +321,10 @@ def run_pass(
     counter: ByteCounter,
     count_layers: Callable[[ByteCounter], AbstractContextManager[None]],
 ) -> int:
-    """Runs a forward and a backward pass, and returns the bytes allocated between the two."""
+    """Runs a pass, and returns the bytes that are still allocated after its forward part.
+
+    With `gradient`, the backward pass follows.
+    """
     batch = collate(
         [BatchRow((i,), torch.zeros(length - 1, dtype=torch.long)) for i in range(ROWS)]
     )

@@ -229,10 +229,11 @@ def tensor_bytes(inputs: MemoryInputs) -> float:
 
 
 def resolve_recompute(inputs: MemoryInputs) -> MemoryInputs:
-    """Turns `gradient_checkpointing=auto` off if the run fits without it.
+    """Turns `gradient_checkpointing=auto` off if the run does not need it.
 
     Checkpointing costs a quarter of an update's time. It stays on if the engine never sleeps,
-    because that engine needs the memory.
+    because that engine needs the memory. With sharding, it also stays on in float32, if too little
+    memory would stay free, or if it is faster.
     """
     setting = inputs.setting
     is_sharded = setting.sharding != "ddp"

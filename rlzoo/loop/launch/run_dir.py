@@ -57,11 +57,11 @@ FOLDERS = ("checkpoints", "rollouts", "validation", "budgets", "policy", "adapte
 RESULTS = ("policy", "adapter", "summary.json")
 LOG = "log.txt"
 TRACKER_FILES = ("wandb.json", "mlflow.json")
-# The user's edits to these files survive a resume. `config.yaml` is not rewritten, and an edited
-# CSV file is renamed before a new one is written.
+# The user's edits to these files survive a resume from a checkpoint. `config.yaml` is not
+# rewritten, and an edited CSV file is renamed before a new one is written.
 KEPT_BY_RESUME = ("config.yaml", "metrics.csv", "ledger.csv", "ranks.csv")
-# These report files never block a resume. If the user has written or edited one, the run warns and
-# does not overwrite it.
+# These report files do not block a resume from a checkpoint. If the user has written or edited one,
+# the run warns and does not overwrite it.
 REPORTS = ("learning.png", "objective.png", "report.html")
 RESUME_FILE = re.compile(r"config\.resume-\d+\.yaml|environment\.resume-\d+\.json")
 # These are the files that a run writes into its folders before its first checkpoint.

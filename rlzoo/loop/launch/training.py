@@ -394,8 +394,8 @@ def build_trainer(
         "logger": loggers,
         "plugins": cluster_plugins(),
         # Each flag must match whether `callbacks` has a callback of that kind. With True and no
-        # callback, Lightning would add a default one. With False and a callback, it would raise an
-        # error.
+        # callback, Lightning would add a default one. With False, it would refuse a checkpoint or
+        # progress bar callback.
         "enable_checkpointing": any(isinstance(x, LightningCheckpoint) for x in callbacks),
         "enable_progress_bar": any(isinstance(x, ProgressBar) for x in callbacks),
         "enable_model_summary": any(isinstance(x, ModelSummary) for x in callbacks),

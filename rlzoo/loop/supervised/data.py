@@ -273,8 +273,8 @@ class SFTDataModule(lightning.LightningDataModule):
     def check_lengths(self, corpus: Sequence[Pair], name: str) -> tuple[Sequence[Pair], set[int]]:
         """Returns the examples within the length limits, and hashes of their tokenized prompts.
 
-        If the corpus is not a list, only a sample is checked, and examples that are too long are
-        dropped later.
+        If the corpus is not a list, only a sample is checked. Its examples that are too long are
+        dropped, or raise an error, when they are used.
 
         Raises:
             UserError: a solution is empty, an example is too long, or none is left.
@@ -627,8 +627,8 @@ def end_tokens(row: BatchRow) -> list[int]:
 def keys_of_corpus(corpus: Sequence[Pair]) -> Array | None:
     """Returns hashes of a corpus's questions, or None if they are not available.
 
-    That is the case for token ids, and for a corpus that is not a list, since making its examples
-    may be slow or random.
+    That is the case for token ids, and for a corpus that is neither a list nor a tuple, since
+    making its examples may be slow or random.
     """
     if not isinstance(corpus, list | tuple) or any(map(has_token_ids, corpus)):
         return None
