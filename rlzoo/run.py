@@ -213,8 +213,8 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
     try:
         train(cfg)
         if is_first() and (SIGINT in received or (sweep and received)):
-            # The signal arrived during the last step, so training has finished. Exit as preempted
-            # anyway, so that no further job or command starts.
+            # The signal arrived during the last step, so training has finished. Exit as after any
+            # other signal, so that no further job or command starts.
             raise Preempted(Signals(min(received)).name)
     except Preempted as signal_:
         if is_first():

@@ -97,7 +97,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     An epoch has `prompts_per_epoch` prompts, not the whole data set. A prompt's budget is its
     number of responses. The budgets of an epoch sum to `prompts_per_epoch * responses_per_prompt`,
     so every epoch has the same number of rollout steps. The order of prompts is seeded. Prompts at
-    the end of the data that do not fill an epoch are left out of that pass.
+    the end of a pass over the data that do not fill an epoch are left out of that pass.
 
     Args:
         data: a file, a name on the Hugging Face hub or of conf/data; a `datasets.Dataset`, a
@@ -415,8 +415,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         limit = self.params.max_response_tokens
         check_prompts(limits, [*train[:NUM_CHECKED], *val])
         longest = max(int(prompts.hashes.max_tokens.max()) for prompts in (train, val))
-        # `longest` is the longest prompt's exact length only if it is at most `max_prompt_tokens`.
-        # Above that limit it is only an upper bound, since some prompts are not tokenized yet.
+        # For prompts that are not tokenized yet, `longest` is only an upper bound. It is used only
+        # if it is at most `max_prompt_tokens`.
         is_exact = longest <= self.max_prompt_tokens
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)

@@ -48,8 +48,8 @@ class RankScores(NamedTuple):
     """The scores that one rank has computed for the N responses of its groups."""
 
     scores: Scores
-    # [N] whether a judge or a reward service gave the response no grade; see
-    # `Rollouts.ungraded_mask`.
+    # [N] whether the response is excluded through no fault of the policy, as after the outage of a
+    # reward service; see `Rollouts.ungraded_mask`.
     ungraded: list[bool]
     # [N] the names of the reward functions that failed on each response.
     failed_parts: list[tuple[str, ...]]

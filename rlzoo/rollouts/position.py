@@ -123,9 +123,7 @@ class BudgetPosition:
 
     @property
     def allocation_index(self) -> int:
-        """Tells which of the sampler's choices of group sizes applies to the upcoming step.
-
-        This is the index of that step's allocation, and the run's first allocation has index 0.
+        """The index of the upcoming step's allocation, counted from 0 at the run's start.
 
         An allocation is the set of response counts that the sampler chooses at one time.
         """

@@ -273,9 +273,9 @@ class RunningCalls:
         return request.max_tokens or self.shared.params.max_response_tokens
 
     def add(self, request: int, index: int, segment: Response) -> None:
-        """Appends the engine's new tokens to a response, and requeues it if it is unfinished.
+        """Appends the engine's new tokens to a response, and delivers it to its client.
 
-        A finished response is delivered to its client.
+        A response that an interruption has left unfinished is queued again instead.
         """
         call = self.running.pop((request, index))
         client = call.client

@@ -108,7 +108,10 @@ class WrittenAnswers:
 
     @cached_property
     def end_token(self) -> int:
-        """The end token that the model's chat template puts after an answer."""
+        """The end token that the model's chat template puts after an answer.
+
+        If the template writes none of the model's end tokens, it is the tokenizer's EOS token.
+        """
         chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": EXAMPLE}]
         following = list[int]()
         # If the template rejects this chat, the tokenizer's EOS token is used.

@@ -26,7 +26,8 @@ PRIOR_PRECISION = 0.5
 NEWTON_STEPS = 20
 # A lower bound on a prompt's reward variance, so that its logarithm is finite.
 MIN_VARIANCE = 1e-9
-# A prompt's predicted reward variance is at least this fraction of the mean over all prompts.
+# A prompt's predicted reward variance is at least this fraction of the mean prediction for the
+# prompts of the same call.
 MIN_SHARE = 0.1
 # Multiples of this number, modulo 1, cover the unit interval evenly. The sampler uses them in place
 # of uniform random numbers.
@@ -186,11 +187,10 @@ class Difficulty:
     def learn_template(self, prompts: Sequence[Prompt]) -> None:
         """Finds the template tokens: the prefix and the suffix that all prompts share.
 
-        These tokens are left out of the features.
+        These tokens are left out of the features, since a long template would hide the differences
+        between questions.
 
-        This is done only once.
-
-        A long template would otherwise hide the differences between questions.
+        They are found once, or once for each data set of a mixture.
         """
         # With a mixture of data sets, all prompts of one call come from the same data set, so the
         # first prompt tells which.

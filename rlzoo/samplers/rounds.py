@@ -62,7 +62,8 @@ class Dynamic(Uniform):
         if oversample:
             self.max_oversampling = max_rounds
             self.baseline = "kept"
-        # The prompts of the last round whose responses were all correct or all wrong.
+        # The prompts of the last round whose groups are not mixed: all responses were correct, or
+        # all wrong. If the reward does not judge correctness, all rewards were equal.
         self._unanimous: set[str] = set()
         # The number of mixed groups (with both correct and wrong responses) that a rollout step
         # needs. It stays 0 until `oversample` makes a step try extra prompts.

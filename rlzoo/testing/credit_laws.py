@@ -74,9 +74,9 @@ def differing_hook(first: Step, second: Step) -> str | None:
 
 
 def results_by_hook(step: Step) -> dict[str, Gradient]:
-    """Collects the result of each hook for every newly generated response.
+    """Collects the selection, shaped reward and advantages of each new response.
 
-    Each hook's results are keyed by (prompt id, index within the group).
+    The results are keyed by the hook's name, and then by (prompt id, index within the group).
     """
     rollouts = step.rollouts
     assert rollouts.selected is not None, "set by training_groups"

@@ -156,7 +156,8 @@ class Push(NamedTuple):
 class ExampleStep(Step):
     """A rollout step whose model outputs are replaced by those of synthetic responses.
 
-    The models take most of the time, so they run only if the class computes scores of its own.
+    The models take most of the time. So they run only if the class computes scores of its own, or
+    reads scores that are not in `MODEL_SCORES`.
     """
 
     def __init__(

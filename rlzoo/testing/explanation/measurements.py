@@ -46,8 +46,8 @@ SEARCH_ROUNDS = 5
 MAX_CLIPS = 3
 SCORES_OF_MODELS = {"reference": ("ref_logprobs",), "teacher": TEACHER_SCORES}
 
-# A row of the table. None stands for a response that does not exist or does not train. The row is
-# empty if a hook raised an error.
+# A row of the table. None stands for a missing value, as for a response that does not exist or does
+# not train. The row is empty if a hook raised an error.
 Values = tuple[float | None, ...]
 Curve = dict[float, float | None]
 FAILED: Values = ()
