@@ -140,8 +140,8 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     callback = unresolved(sampler.get("callback") or {})
     kind = callback.get("_target_", "").rpartition(".")[2]
     if kind not in ("", "Replan", *DEFAULT_PILOTS):
-        # Do not merge if the callback is a user's own class. The validation of the settings reports
-        # that case later.
+        # A user's own callback class cannot be merged into the sampler's settings. The validation
+        # of the settings reports that case later.
         return []
     merged = {name: x for name, x in nodes.items() if name not in ("allocator", "callback")}
     merged |= allocator

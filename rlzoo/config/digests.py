@@ -120,7 +120,10 @@ def names_data_files(key: str, text: str) -> bool:
 
 
 def data_files(folder: Path) -> list[Path]:
-    """Returns the files of all splits in a data folder, or else of all its subsets."""
+    """Returns the files of all splits in a data folder.
+
+    If the splits cannot be found, as in a folder with several subsets, it returns all its files.
+    """
     with suppress(UserError):
         return [file for files in folder_splits(folder, "", None).values() for file in files]
     return [file for file in folder.rglob("[!.]*.*") if file.is_file()]

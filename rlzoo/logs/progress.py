@@ -41,7 +41,8 @@ DURATION = "duration"
 BUDGETS = "budgets"
 LABEL_WIDTH = 12  # the width of the labels in the table at the start of a run
 # The columns of the terminal's table of steps, as title: (source, width, format). The source is a
-# column of metrics.csv or a field of RunProgress. A line fits into 80 characters.
+# column of metrics.csv or a field of RunProgress. A line fits into 80 characters, not counting
+# the columns of individual reward functions.
 TABLE = {
     "step": ("rollout_step", 5, "{:.0f}"),
     "of": ("total_steps", 4, "{:.0f}"),

@@ -181,7 +181,7 @@ class Head(NamedTuple):
             yield columns, self.part(columns)
 
     def output(self, hidden: Tensor) -> Tensor:
-        """Returns the [m, v] output of the linear layer for hidden states in `dtype`."""
+        """Applies the output layer; returns [tokens, vocabulary]. `hidden` has type `dtype`."""
         if not (self.float32_output and self.dtype in HALF):
             return nn.functional.linear(hidden, self.weight, self.bias)
         weight = self.weight.to(self.dtype)

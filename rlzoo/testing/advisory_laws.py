@@ -247,8 +247,8 @@ def check_masked_tokens(probe: Probe) -> None:
         first, second = (advantages_with_reply(step, [x] * REPLY_TOKENS) for x in tokens)
     except Exception as error:  # The class under test may raise any exception.
         if overrides(algo, "add_scores"):
-            # Do not report the error, since the check itself may have caused it. `add_scores` may
-            # have stored values that fit the responses only without the inserted tool reply.
+            # Do not report the error, since this check may have caused it: it inserts a tool reply
+            # into the responses, and `add_scores` may have stored values for the original ones.
             return
         problem = str(error) if isinstance(error, UserError) else describe_error(error)
     else:

@@ -17,10 +17,10 @@ HALF_PRECISION = ("bfloat16", "float16")
 
 
 def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
-    """Returns whether importance weights can correct the loss without an extra forward pass.
+    """Returns whether `tis_cap=auto` may turn on truncated importance sampling for the algorithm.
 
-    They can if the algorithm uses advantages and the trainer's old log-probs, and does not declare
-    that it ignores `tis_cap`.
+    It may if the algorithm uses advantages and the trainer's old log-probs, so that the importance
+    weights cost no extra forward pass, and does not declare that it ignores `tis_cap`.
     """
     needs = declared_needs(type(algo))
     is_ignored = "tis_cap" in needs and needs["tis_cap"] is None

@@ -50,5 +50,6 @@ class Assumptions(NamedTuple):
     read_config: Callable[..., PretrainedConfig]
     data_size: DataSize | None
     gpu: Gpu | None = None  # None for a run on a CPU
-    host_bytes: float = math.inf  # the total RAM of one machine
+    # The RAM of one machine, or the memory limit of its container or job if that is lower.
+    host_bytes: float = math.inf
     has_deepspeed: bool = True

@@ -67,6 +67,9 @@ def measure_data(
 ) -> DataSize:
     """Counts the training prompts that are within the length limit, and measures the longest.
 
+    Validation prompts count for the longest too. If the training data is lazy or has more than
+    `MAX_MEASURED` prompts, all of its prompts are counted and none is measured.
+
     Args:
         with_environment: whether to count the tokens of tool descriptions and observations. This
             builds the environment, and calls its `reset` for each prompt.

@@ -231,7 +231,7 @@ def tempered_scores(hidden: Tensor, head: Head, tokens: Tensor) -> tuple[Tensor,
 
 
 def describe_fit(result: SamplingResult) -> str:
-    """Returns the log line for tokens that have passed the sampling test."""
+    """Returns the log line for the case that the engine's tokens are not rejected as biased."""
     if not math.isfinite(result.deviation):
         return "The sampled tokens cannot be tested: the trainer's log-probs are not finite."
     finding = "deviate within the limit" if result.is_significant else "show no bias"

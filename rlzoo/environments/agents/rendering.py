@@ -59,7 +59,8 @@ class AgentToolFormat(ToolFormat):
 class Chat(NamedTuple):
     """The messages of an agent's request, with their text as the chat template renders it."""
 
-    messages: list[Message]  # the messages as the agent sent them
+    # The agent's chat messages, before instructions are added and tool calls are rewritten.
+    messages: list[Message]
     digests: list[bytes]  # Entry i is a digest of the tools and the first i messages.
     tool_format: ToolFormat | None
     prompt: Prompt  # the episode's prompt, with the request's chat template arguments added

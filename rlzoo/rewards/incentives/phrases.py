@@ -44,7 +44,7 @@ class Counts(NamedTuple):
     """
 
     hashes: Keys  # [K] the hash of each phrase
-    phrases: Indices  # [E] index into hashes
+    phrases: Indices  # [E] each entry's phrase, as an index into `hashes`
     responses: Indices  # [E] index of the response
     counts: NDArray[np.float32]  # [E]
 
