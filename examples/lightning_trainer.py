@@ -13,7 +13,7 @@ from rlzoo import GRPO, GVM, RolloutDataModule
 
 
 def main(max_epochs: int = 4, **sizes: int) -> Trainer:
-    """Trains until the accuracy on held-out questions no longer rises."""
+    """Trains until the held-out accuracy no longer rises, for at most `max_epochs`."""
     best = ModelCheckpoint(monitor="val/avg_at_8", mode="max")
     stop = EarlyStopping(monitor="val/avg_at_8", mode="max", patience=2)
     trainer = Trainer(

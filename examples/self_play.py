@@ -2,9 +2,9 @@
 
     rlzoo run algo=examples.self_play.SelfPlay
 
-A variant must have the same answer as its original question. Writing a variant earns a reward if
-some attempts solve it and some fail. The example runs with the tiny policy, but only a model that
-follows instructions can learn from it.
+Attempts at a variant are graded against the answer of its original question. Writing a variant
+earns a reward if some attempts solve it and some fail. The example runs with the tiny policy, but
+only a model that follows instructions can learn from it.
 """
 
 from rlzoo import GRPO

@@ -21,7 +21,8 @@ class Effect(Declaration, Enum):
 
     # No result depends on the setting.
     NOTHING = "nothing"
-    # The setting changes only how long a run lasts, what it reports or how it uses the machine.
+    # The setting controls how long a run lasts, what it reports or how it uses the machine. A
+    # resume may change it, although some such settings, like `max_staleness`, affect the results.
     EXECUTION = "execution"
     # The setting chooses the prompts or the model weights. A resume compares the prompts or weights
     # themselves.
@@ -35,8 +36,8 @@ class Effect(Declaration, Enum):
     OPTIMIZER = "optimizer"
     # Changing the setting changes training, and makes earlier rewards incomparable with later ones.
     REWARDS = "rewards"
-    # Changing the setting changes training, and makes earlier accuracies and rewards incomparable
-    # with later ones.
+    # Changing the setting makes earlier accuracies and rewards incomparable with later ones. Most
+    # such settings also change training.
     SCORES = "scores"
     # Changing the setting makes it a different run, which cannot resume from this run's
     # checkpoints.

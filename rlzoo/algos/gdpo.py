@@ -63,6 +63,8 @@ class GDPO(GRPO):
 def counted_parts(rollouts: Rollouts, part_weights: Mapping[str, float]) -> dict[str, Tensor]:
     """Returns the unweighted [N] scores of each reward function whose weight is not 0.
 
+    A response on which a function failed gets that function's worst score, and at best 0.
+
     The result is empty if the reward has only one such part.
 
     Other columns of `rollouts.parts` hold values that a part only logs, such as a judge's token

@@ -140,7 +140,8 @@ def scored_solutions(prompts: list[Prompt], generator: ResponseGenerator) -> Rol
     """Scores the written solution of each prompt, and returns the solutions as rollouts.
 
     If the reward rejects a solution whose last line is a boxed answer, that line is rewritten as
-    `#### ANSWER`, the only form that GSM8K's own rewards read.
+    `#### ANSWER`, the only form that GSM8K's own rewards read. A solution that is stored as
+    messages (`Prompt.completion`) is not rewritten.
     """
     texts = [str(prompt.solution) for prompt in prompts]
     solutions = generator.from_responses(prompts, texts)

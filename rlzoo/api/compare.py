@@ -33,7 +33,8 @@ def compare(
         runs: runs, evaluations, folders that contain them, or a study. A dict maps the name of each
             variant to its runs.
         reference: the variant with which the others are compared; default: the first.
-        against: the unit in which cost is measured; default: responses.
+        against: the unit in which cost is measured; default: responses, or updates if no responses
+            were generated.
         final_validations: the final score is the mean of this many last validations; default: 1.
 
     Returns:
@@ -48,12 +49,13 @@ def compare(
           to the reference, the number of `_pairs`, and the p-value without (`_p`) and with Holm's
           correction (`_p_holm`).
         - `against`, the kind of cost, and `cost`, its mean at the last validation.
-        - `target` (the score to reach), `reached` (the runs that reach it), `cost_to_target`,
-          `cost_ratio` (the reference's cost to the target divided by this variant's) and
-          `equal_cost_difference`.
+        - `target` (the reference's final score), `reached` (the number of runs that reach it),
+          `cost_to_target`, `cost_ratio` (the reference's cost to the target divided by this
+          variant's) and `equal_cost_difference`.
         - `first` and `best` validation score, and `final_pass`, the last pass@k.
         - `entropy` and `kl_to_start` of the final policy, in nats per token, on responses to
-          validation prompts that are sampled without tools or an agent.
+          validation prompts that are sampled without tools or an agent. Only `rlzoo study` measures
+          these two.
         - `responses`, `tokens`, `updates` and `seconds`: the mean totals of a run.
     """
     folders = []

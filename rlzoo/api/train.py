@@ -124,8 +124,8 @@ def train(
     Raises:
         UserError: a setting is invalid, or the run cannot continue.
         KeyboardInterrupt: the run was interrupted. It resumes with `run_dir=..., ckpt_path="last"`.
-        SystemExit: the run received SIGTERM. It has saved a checkpoint, and resumes in the same
-            way.
+        SystemExit: the run received SIGTERM, SIGHUP or SLURM's SIGUSR1. It has saved a checkpoint,
+            and resumes in the same way.
     """
     if not _in_use.acquire(blocking=False):
         raise UserError(
@@ -194,7 +194,8 @@ def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> Trained
 def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
     """Builds the `TrainedRun` that `train` returns, and attaches the caller's Python objects.
 
-    These are objects such as tools and rewards, which generation and evaluation use.
+    These are the objects without an import path, such as lambdas, that generation and evaluation
+    may need as tools or rewards.
     """
     run = load(Path(cfg.run_dir) / ("trial" if cfg.trial else ""))
     nodes = [cfg.algo, cfg.get("sampler"), *cfg.callbacks.values()]
@@ -298,7 +299,8 @@ def save_model(
 ) -> Path:
     """Saves a loaded model in `folder`, and returns the model's directory.
 
-    Its tokenizer, its prompt template and the names of its frozen weights are saved too.
+    Its tokenizer is saved too, and its prompt template if known. So are the names of its frozen
+    weights, unless the model is quantized or has adapters.
     """
     from transformers import AutoTokenizer
 

@@ -39,8 +39,8 @@ class TrainedRun:
     def __init__(self, run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> None:
         self.path = Path(run_dir).expanduser()
         self.untrusted = untrusted
-        # The tools and reward functions that the calling script defined. Set only if this object
-        # was returned by `rlzoo.train`.
+        # The caller's tools and reward functions that have no import path, such as lambdas. Set
+        # only if this object was returned by `rlzoo.train`.
         self._local_objects: local.Entries = {}
         if not (self.path / "config.yaml").is_file():
             raise UserError(f"{self.path} is no run directory: it has no config.yaml.")

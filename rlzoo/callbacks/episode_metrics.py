@@ -6,7 +6,7 @@ from rlzoo.types import Rollouts
 
 
 def episode_metrics(rollouts: Rollouts) -> dict[str, float]:
-    """Returns means over the step's episodes, or {} if the run has no tools and no agent."""
+    """Returns means over the step's episodes; {} without tools, environment or agent."""
     episodes = [episode for episode in rollouts.episodes if episode is not None]
     if not episodes:
         return {}

@@ -120,7 +120,8 @@ def unscored_shares(rollouts: Rollouts) -> Metrics:
 def part_means(rollouts: Rollouts) -> Metrics:
     """Returns the unweighted mean of each reward function, if the reward combines several.
 
-    Each mean covers only the responses to which that part applies.
+    Each mean covers only the responses to which that part applies. Further scores that a reward
+    function reports are averaged too, even if it is the only function.
     """
     failed = failed_episodes(rollouts)
     means = {

@@ -68,11 +68,12 @@ class Run:
         offload: moves the trainer off its GPU while the engine is awake (`offload_trainer`).
         row: columns for the current step's row of metrics.csv; a callback may add its own. Training
             metrics, such as `reward` and `loss`, are added after `on_boundary`.
-        last_row: the latest row that was written; only rank 0 has it.
+        last_row: the latest row that was written. In RL, only rank 0 has it.
         progress: the rollout steps done, and estimates of their total and of the time left.
         received_signal: the name of the signal that asked this rank to stop.
         stop_requested: whether a callback has set `trainer.should_stop`.
-        ended_by: the limit that ended the run; None while it continues.
+        ended_by: why the run ended: a limit, the end of the data, or `trainer.should_stop`. It is
+            None while the run continues.
     """
 
     def __init__(
@@ -142,7 +143,7 @@ class Run:
         self.offload.bring_back()
 
     def is_endless(self, max_epochs: int | None) -> bool:
-        """Returns whether the run has no limit that would end it."""
+        """Returns whether neither `limits` nor `max_epochs` would end the run."""
         return max_epochs in (None, -1) and all(x is None for x in vars(self.limits).values())
 
     def check_limits(self, data: DataPosition, trainer_limit: str | None) -> None:
@@ -160,7 +161,10 @@ class Run:
         self.ended_by = results[0][0] or requested
 
     def will_continue(self, updates: int) -> bool:
-        """Deprecated. Returns whether the limits allow another step after `updates` updates."""
+        """Deprecated. Returns whether the limits allow another step after `updates` updates.
+
+        The time limit is ignored.
+        """
         message = "Run.will_continue is deprecated: read run.progress, which knows all limits."
         warnings.warn(message, OldNameWarning, stacklevel=2)
         most = self.limits.max_updates

@@ -75,8 +75,8 @@ def score_probe(algo: PolicyAlgorithm, prompts: Sequence[Prompt]) -> ScoredProbe
 def agrees_roughly(engine: Engine, expected: ScoredProbe, algo: PolicyAlgorithm) -> bool:
     """Returns whether every rank's engine matches the trainer's log-probs on a few prompts.
 
-    The limit is that of each step's regular comparison, which skips tokens sampled by older
-    weights. All ranks must call it.
+    The limit is the one that the regular log-prob comparison applies to a run's first rollout step.
+    That comparison skips tokens sampled by older weights. All ranks must call it.
     """
     from rlzoo.engines.diagnosis.causes import mean_difference
 
@@ -93,7 +93,10 @@ OnDevice = Callable[[], AbstractContextManager[None]]
 
 @checked
 class WeightSync(Callback):
-    """Copies the trainer's weights and their version to the engine, without writing files.
+    """Copies the trainer's weights and their version to the inference engine.
+
+    No checkpoint is written for this, but vLLM servers may get the weights through a temporary file
+    (`engine.transfer=folder`).
 
     Args:
         check: when the engine's weights are compared with the trainer's: "first" (the first two
@@ -141,6 +144,7 @@ class WeightSync(Callback):
 
         Raises:
             RuntimeError: on every rank, if the weights of one engine differ from the trainer's.
+                With `RLZOO_CHECKS=warn`, this is only a warning.
         """
         check = self.check == "always" or (self.check == "first" and self.num_syncs < CHECKED_SYNCS)
         expected = None
@@ -173,8 +177,9 @@ class WeightSync(Callback):
     ) -> str | None:
         """Describes how this rank's engine differs from the trainer, or returns None.
 
-        With sharded weights, all ranks must call it. `on_device` is a context in which the trainer
-        is on its GPU; see `probe_mismatch`.
+        All ranks must call it, since gathering sharded weights and comparing log-probs both involve
+        all ranks. `on_device` is a context in which the trainer is on its GPU; see
+        `probe_mismatch`.
         """
         checksum = engine.checksum()
         if checksum is not None:

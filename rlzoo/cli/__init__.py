@@ -1,4 +1,5 @@
-"""The commands of `rlzoo`, each in a module or folder, and the modes `plan=true` and `trial=true`.
+"""Most commands of `rlzoo`, and the modes `plan=true` and `trial=true`.
 
-Begin with the list of commands in `rlzoo/__main__.py`. `rlzoo/run.py` is the command that trains.
+Each command here is a module or a folder. Begin with the list of commands in `rlzoo/__main__.py`,
+which also names those that are defined elsewhere. `rlzoo/run.py` is the command that trains.
 """

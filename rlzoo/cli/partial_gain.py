@@ -42,7 +42,7 @@ def segment_tokens_of(cfg: DictConfig, sampler: Sampler | None = None) -> int | 
     """Returns the value of `partial_rollout_tokens` that the speedup estimate assumes.
 
     That is the run's setting, or the recommended value if it has none. Returns None if the run
-    cannot use partial rollouts.
+    cannot use partial rollouts, or if it sets `max_staleness` but not `partial_rollout_tokens`.
 
     Args:
         sampler: the run's sampler, if it has already been built.
@@ -99,7 +99,7 @@ def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
 def trial_note(cfg: DictConfig, gain: Gain) -> str | None:
     """Returns the line about partial rollouts that `trial=true` prints.
 
-    Returns None if the run does not use partial rollouts and would gain nothing from them.
+    Returns None if the run does not use partial rollouts and no response was long enough to be cut.
     """
     setting = f"partial_rollout_tokens={gain.segment_tokens}"
     if gain.longest <= gain.segment_tokens:

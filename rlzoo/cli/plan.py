@@ -1,4 +1,4 @@
-"""`plan=true`: estimates the memory, responses and hours of a run without loading anything.
+"""`plan=true`: estimates a run's memory, responses and hours without loading weights.
 
 The length of responses is unknown in advance, so tokens and hours are given for three mean lengths.
 A run that does not fit into memory is still estimated, and the plan names settings that would fit.
@@ -215,7 +215,10 @@ def local_data(cfg: DictConfig) -> DataSize | None:
 
 
 def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
-    """Returns the GPU that `plan=` names, or this machine's GPU; None for a run on a CPU."""
+    """Returns the GPU that `plan=` names, or this machine's GPU; None for a run on a CPU.
+
+    For a GPU run on a machine without a GPU, `plan=true` uses DEFAULT_GPU.
+    """
     if not on_gpu(cfg):
         if cfg.plan is True:
             return None

@@ -1,7 +1,7 @@
 """Runs a training run's start-up checks for `plan=`, without loading the model.
 
-Only checks that need no more than the settings and the model's configuration are run. A plan may be
-for another machine, so no check requires a GPU, vLLM, DeepSpeed or peft.
+Only checks that need no more than the settings, the model's configuration and local data files are
+run. A plan may be for another machine, so no check requires a GPU, vLLM, DeepSpeed or peft.
 """
 
 from collections.abc import Collection, Iterator

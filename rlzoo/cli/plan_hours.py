@@ -88,7 +88,9 @@ class HoursEstimate(NamedTuple):
         of_step = trainer_seconds(forecast, self.gpu, passes)
         seconds = {name: work.steps * value for name, value in of_step.items()}
         # Pilot responses are sampled to estimate a prompt's difficulty. This estimate charges a
-        # forward pass for each, which is an upper bound, since only the correct ones need one.
+        # forward pass for each, although only the correct ones need one, and only if the sampler
+        # uses gradient norms. It leaves out the backward pass that `sampler.norm_of` needs unless
+        # it is "head".
         operations = passes.forward * work.pilots
         seconds["planning"] = passing_seconds(operations, self.gpu, forecast.inputs.setting.ranks)
         return seconds

@@ -33,7 +33,8 @@ class Work(NamedTuple):
     steps: int  # The number of rollout steps.
     updates: int  # An upper bound, since updates without a gradient are skipped.
     responses: int  # The number of responses for training.
-    # How many times the sampler allocates its budget of responses among the prompts.
+    # The number of epochs begun. The estimate assumes that the sampler allocates its budget of
+    # responses among the prompts once per epoch.
     plans: int
     # The number of pilot responses, which are sampled to estimate a prompt's difficulty.
     pilots: int
@@ -42,8 +43,8 @@ class Work(NamedTuple):
     reused: int
     validations: int
     validated: int  # The number of responses in all validations.
-    # The name of the limit that ends the run. If the run has no limit, this is None and the counts
-    # are for one epoch.
+    # The limit that ends the run, as `key=value`. If there is none, this is None and the counts are
+    # for one epoch. `count_work` ignores `limits.max_seconds`; only a trial takes it into account.
     ended_by: str | None
     added: int = 0  # The number of responses that `extend_rollouts` generates.
     # The mean number of newly generated tokens in a response that `extend_rollouts` adds.
@@ -80,7 +81,7 @@ def count_work(
         added: the extra responses that the algorithm's `extend_rollouts` generates.
         context: the model's context length, which also limits the length of validation responses.
         sampler, sampled: see `expected_length`.
-        val_lengths: the lengths of some responses that were sampled with validation's highest
+        val_lengths: the lengths of some responses that represent those of validation at its highest
             length limit. Without them, lengths are assumed to grow in proportion to the limit.
         steps: if given, the work of this many rollout steps is counted, whatever the limits are.
     """
@@ -88,7 +89,8 @@ def count_work(
     last_step, ended_by = length or (costs.steps_per_epoch, None)
     steps = steps or last_step
     plans = math.ceil(steps / costs.steps_per_epoch)
-    # The validation interval is based on `responses_per_step`, even if a sampler generates more.
+    # The validation interval is based on `responses_per_step` and the pilots, even if a sampler
+    # generates more responses in a rollout step.
     per_step = costs._replace(responses=cfg.datamodule.responses_per_step).mean_responses
     times, by_limit = validations(cfg, steps, per_step, num_validated)
     validated = by_limit.total()

@@ -25,7 +25,7 @@ class ServerPlan(NamedTuple):
     shape: Shape
     weights: float
     cache: float
-    fits: bool  # whether the KV cache can hold one response of the maximum length
+    fits: bool  # whether the KV cache can hold the longest prompt and response
     max_num_seqs: int
 
     def generation_seconds(self, work: GenerationWork, gpu: Gpu) -> float:

@@ -123,7 +123,8 @@ def restored_state(sampler: object) -> Iterator[None]:
 def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig:
     """Returns the trial's settings: one rollout step, or several if the steps are short.
 
-    The trial uses the full run's algorithm and sampler, and saves nothing but its responses.
+    The trial uses the full run's algorithm and sampler. It writes its responses, metrics and logs,
+    but no checkpoint or policy.
 
     Args:
         whole: the full run's settings, in which the sizes that depend on model and data are

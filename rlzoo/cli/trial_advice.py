@@ -24,7 +24,7 @@ ENOUGH_ENDED = 0.7
 # `Signal.worth`, is usually the share of prompts that give a learning signal.
 LITTLE = 0.5
 # Another prompt template is advised only if it beats the run's template by this factor, either in
-# learning signal or in shorter responses.
+# learning signal or, on a CPU, in shorter responses.
 CLEARLY = 1.5
 # The short run that is advised on a CPU aims for at most this many responses per rollout step.
 SMALL_STEP = 64
@@ -155,8 +155,8 @@ def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
     if basis is Basis.TEACHER or signal.worth(basis) >= LITTLE / 2:
         return None
     if signal.correct is None and basis is not Basis.CONTRAST:
-        # No advice is needed here: the reward does not grade correctness, and the run itself
-        # already warns that the algorithm lacks its learning signal.
+        # The advice below is about correctness, which this reward does not grade. If the algorithm
+        # needs correct responses, the run itself already warns about that.
         return None
     if signal.correct is None:
         return (

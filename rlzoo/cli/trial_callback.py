@@ -261,7 +261,7 @@ class Trial(Callback):
 def start_reward(generator: RolloutGenerator) -> None:
     """Checks the reward and starts its verifier processes. All ranks must call it.
 
-    A run does this during its first rollout step. A trial does it beforehand, since it may have
+    A run does this when it first grades responses. A trial does it beforehand, since it may have
     only one step, from whose duration it estimates all steps of the run.
     """
     with sharing_errors():

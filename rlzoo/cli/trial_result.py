@@ -27,15 +27,16 @@ class TrialResult:
         step_pilots: the number of pilot responses that one step of the trial generates.
         max_tokens: the length at which the trial truncates all responses; None if it uses the run's
             limits.
-        response_room: the longest response that fits into the model's context, if that is limited.
+        response_room: the tokens that the model's context leaves for a response after a prompt of
+            `max_prompt_tokens`; None if the context is not limited.
         val_lengths: the lengths, in tokens, of some responses that represent those of validation.
         num_validated: the number of questions in the run's validation split.
         episode_seconds: for each step, the time that each episode spent in its tools or its agent.
         gain: the time that partial rollouts would save.
         outlook: the simulated steps from which the effect of `max_staleness` is predicted; None if
-            the run cannot use that setting.
-        incentive_watch: looks for rewards that favour wrong responses. It gets the responses of all
-            steps, which is more than it keeps in a real run.
+            the run cannot use that setting, or if the trial wrote no metrics.csv.
+        incentive_watch: looks for rewards that favour wrong responses. One step may fill its whole
+            window of recent groups, whereas a real run takes only a smaller sample of each step.
     """
 
     algorithm: str = ""

@@ -24,8 +24,9 @@ YOURS = "yours"
 # On a CPU, the trial advises scaling large images down to this number of pixels.
 SMALL_IMAGE = 512 * 512
 SHAPING = "the algorithm's shape_rewards"
-# If rewards and response lengths correlate at least this strongly, the trial reports that the
-# reward mainly teaches response length.
+# If rewards and response lengths correlate at least this strongly, in either direction, the trial
+# reports that the reward mainly teaches response length. It does so only if no group has both
+# correct and wrong responses.
 MIN_LENGTH_CORRELATION = 0.6
 
 
@@ -126,14 +127,17 @@ class Sources(NamedTuple):
 
     # The number of prompts that were trained on, through a nonzero advantage or a teacher's signal.
     trained: int = 0
-    # For each reward function, the number of trained prompts whose responses got different scores
-    # from that function. With an algorithm such as PPO, scores are compared across prompts too.
+    # For each reward function whose weight is not 0, the number of trained prompts whose responses
+    # got different scores from that function. With an algorithm such as PPO, scores are compared
+    # across prompts too. The key `SHAPING` counts the prompts whose rewards differ only through the
+    # algorithm's `shape_rewards`.
     parts: Mapping[str, int] = {}
     # True if responses are graded for correctness and rewards differ within some group, but no
     # group has both correct and wrong responses.
     ignores_correctness: bool = False
     # The mean lengths of the responses with an above-average reward, and of the other responses.
-    # None unless reward and length are strongly correlated.
+    # None unless reward and length are strongly correlated and no group has both correct and wrong
+    # responses.
     lengths: tuple[float, float] | None = None
 
 
@@ -187,7 +191,8 @@ def count_prompts(step: Rollouts, mask: Tensor) -> int:
 def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, float]) -> Sources:
     """Finds the reward functions that give a learning signal in a rollout step.
 
-    These are the functions whose scores differ among the responses that were trained on.
+    These are the functions whose scores differ within the groups that were trained on. With an
+    algorithm such as PPO, scores are compared across groups too.
 
     Args:
         weights: the weight of each part of the reward.

@@ -23,7 +23,7 @@ GENERATED = ("train", "pilot")
 
 
 def sampled_share(trial: TrialResult) -> float:
-    """Returns the ratio of a trial step's generated responses to `responses_per_step`.
+    """Returns the ratio of a trial step's training responses to `responses_per_step`.
 
     It differs from 1 if the sampler replaces prompts or stops early.
     """

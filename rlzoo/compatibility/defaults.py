@@ -7,7 +7,8 @@ from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.compatibility.settings import is_auto, is_gvm
 
 PARSER_VERSION = 3  # the default of data.parser_version
-# For each changed default in `sizes`: its values in older releases, and its current value.
+# For each changed default in the `sizes` of `model=tiny`: its values in older releases, and its
+# current value.
 CHANGED_SIZES = {
     "max_responses": ((9216, 10752), 7168),
     "val_every": ((8,), "auto"),
@@ -34,7 +35,8 @@ BECAME_AUTO = {"tensor_parallel": 1, "n_max": 16}
 # The default learning rate of older releases, with or without LoRA, unless the model declared its
 # own.
 RELEASED_LR = 1e-6
-# The fixed `discount` of the sampler `Auto` before it became a setting.
+# The former `discount` of the sampler `Auto`. It was a fixed value at first, and then the default
+# of the setting.
 RELEASED_DISCOUNT = 0.99
 
 
@@ -171,7 +173,9 @@ def complete_released_sampler(config: dict[str, Any]) -> None:
 
 
 def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, Any]:
-    """Gives a sampler the defaults of older releases, and returns the values that were set.
+    """Makes a sampler act as in older releases, and returns the defaults that it got.
+
+    If the user turned on `reuse`, it becomes "first_step".
 
     Args:
         unset: the arguments of GVM that the user has not given.

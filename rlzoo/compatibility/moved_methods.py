@@ -1,7 +1,8 @@
 """Former members of `PolicyAlgorithm` that have moved to functions or to its helper objects.
 
 Using such a member still works, and warns. Overriding a method from `moved_to` also works, with a
-warning. Overriding a `Moved` member only warns.
+warning. Overriding a `Moved` member only warns, except that the value of a trait such as
+`uses_rewards` is copied into `traits`.
 """
 
 import pkgutil
@@ -31,8 +32,9 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
-    # This method only forwards to the built-in loss, so it declares the same properties. Only a
-    # subclass's override may add terms to the loss.
+    # These flags matter for the methods that compute the loss. This method only forwards to
+    # built-in code, so it declares the same properties as the built-in loss. Only a subclass's
+    # override may add terms to the loss.
     vars(method)["zero_without_advantage"] = True
     vars(method)["token_level"] = True
     return method

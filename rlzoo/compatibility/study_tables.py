@@ -1,6 +1,7 @@
 """Helper functions for the study scripts of old releases. Their results are unchanged.
 
-`cost_ratios` counts a run that misses the target with its whole cost. Use `rlzoo.compare` instead.
+`cost_ratios` counts a run that misses the target with its whole cost, or with the baseline's if
+that is higher. Use `rlzoo.compare` instead.
 """
 
 from collections import defaultdict

@@ -1,8 +1,8 @@
 """Registers a Hydra config node for each algorithm class, with its constructor's defaults.
 
 A file in conf/algo lists its class's import path under `defaults`, and contains only the values
-that differ from the constructor's. conf/algorithms.yaml lists the arguments that a run builds, or
-derives from other settings.
+that differ from the constructor's. A variant such as dapo.yaml lists another file instead.
+conf/algorithms.yaml lists the arguments that a run builds, or derives from other settings.
 """
 
 import re
@@ -76,8 +76,9 @@ def class_node(path: str) -> dict[str, Any]:
 def store_nodes() -> None:
     """Registers every algorithm's node in Hydra's config group `algo`.
 
-    Hydra copies its whole ConfigStore each time it composes a config. To keep the store small, each
-    node includes the shared settings through its defaults list instead of repeating them.
+    Hydra copies its whole ConfigStore each time it composes a config. To keep the store small, a
+    node includes the shared settings through its defaults list instead of repeating them. A class
+    that lacks some of them or has another optimizer, such as `SFT`, gets a complete node.
     """
     shared = {key: x for key, x in class_node(BASE).items() if key not in ("_target_", *CLIPS)}
     store_node(UNCLIPPED, shared, includes=[])

@@ -41,8 +41,8 @@ MISSING = object()
 NUM_NAMED = 8
 # Values in messages are cut to this many characters.
 MAX_CHARS = 80
-# A resume normally refuses a changed setting only if both runs set it explicitly. For these kinds
-# of change, it is enough that one of the two runs did.
+# A resume normally refuses a changed setting only if the settings of both runs state its value (see
+# `Difference.num_stated`). For these kinds of change, it is enough that those of one run do.
 GUARDED = (Effect.OPTIMIZER, Effect.REWARDS, Effect.SCORES)
 
 
@@ -53,8 +53,8 @@ class Difference(NamedTuple):
     old: Any
     new: Any
     effect: Effect
-    # How many of the two compared runs set the value explicitly, instead of using a default. See
-    # `Record.implied`.
+    # How many of the two runs state the value in their settings. A default from conf/ counts as
+    # stated, but an omitted constructor argument or a Python object does not. See `Record.implied`.
     num_stated: int = 2
     is_digest: bool = False
 
@@ -63,8 +63,8 @@ class Difference(NamedTuple):
 
         The answer depends on `caller`, the operation that compares the runs, such as a resume.
 
-        A value that the user did not set explicitly, such as a default or an object's argument, may
-        differ for harmless reasons. So it gives a warning instead of an error.
+        A value that no setting states, such as a constructor's default or an object's argument, may
+        differ for harmless reasons. So it can give a warning instead of an error (see `GUARDED`).
         """
         action = ACTIONS[self.effect][caller]
         min_stated = 2 if caller in RESUMES and self.effect not in GUARDED else 1
@@ -229,8 +229,9 @@ def value_text(value: Any) -> str:
 def digest_differences(old: Record, new: Record) -> Iterator[Difference]:
     """Yields the files and weights whose hashes differ between two runs.
 
-    A file that only one record has counts if both records have other files from its folder. It does
-    not count if a setting names it, because the run itself may write that file.
+    A file that only one record has counts if both records share another file with the same folder
+    and extension. It does not count if a setting names it, because the run itself may write that
+    file.
     """
     common = old.digests.keys() & new.digests.keys()
     named = {str(value) for record in (old, new) for _, value in leaves(record.settings)}

@@ -41,8 +41,9 @@ LOADING = "Pass it with the algorithm's model: GRPO(partial(load_policy, MODEL, 
 RUN = "It is a setting of rlzoo.train and rlzoo run."
 # These groups of `rlzoo run` have no keys until one of their options is chosen.
 RUN_GROUPS = ("eval", "experiment")
-# These `rlzoo run` keys and groups do not belong to the data module. Each maps to advice on where
-# to pass it in a program with its own Trainer.
+# Maps `rlzoo run` keys and groups that the data module rejects to advice on where to pass them in a
+# program with its own Trainer. Sampler settings are rejected only if the data module does not build
+# the sampler.
 OWNERS = {
     "lr": ALGORITHM,
     "critic_lr": "Pass it to the algorithm: PPO(..., critic_lr=...).",
@@ -81,7 +82,10 @@ class Choices(NamedTuple):
     agent: Any = None
 
     def built(self) -> set[str]:
-        """Returns the names of the components that the user passed as ready-made objects."""
+        """Returns the names of the components that the user passed as ready-made objects.
+
+        The sampler is also included if it is None, because none is built from settings then.
+        """
         is_built = {
             "data": is_source(self.data),
             "reward": isinstance(self.reward, WeightedReward),

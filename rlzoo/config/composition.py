@@ -174,7 +174,8 @@ def group_file(group: str, value: str) -> str | None:
 def model_file_for(declared: Mapping[str, object]) -> str:
     """Returns which file of conf/model to use for a model.
 
-    The file is "declared" if the model's config.json has `rlzoo_defaults`, and "hf" otherwise.
+    The file is "declared" if the model, or one that it was trained from, has `rlzoo_defaults` in
+    its config.json. Otherwise, it is "hf".
     """
     return "declared" if declared else "hf"
 
@@ -300,7 +301,7 @@ class UnknownKeys(UserError):
 
     Args:
         messages: the error message for each override.
-        keys: the keys that the configuration has.
+        keys: the keys that the configuration has. It is empty for configs other than `train`.
     """
 
     def __init__(self, messages: Mapping[str, str], keys: Sequence[str]) -> None:

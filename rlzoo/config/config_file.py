@@ -382,7 +382,7 @@ def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
 
 
 def follow_run_dir(node: Any, run_dir: str) -> Any:
-    """Replaces the old run directory with `${run_dir}` in the output paths of a saved config."""
+    """Replaces the old run directory with `${run_dir}` in the settings that `WRITTEN` lists."""
     if isinstance(node, list):
         return [follow_run_dir(item, run_dir) for item in node]
     if not isinstance(node, dict):

@@ -21,8 +21,9 @@ Target = Callable[..., Any]
 
 # These Hydra keys control how the target is called, and are not its arguments.
 HYDRA_OPTIONS = ("_partial_", "_recursive_", "_convert_")
-# These config groups already list all their settings, so they are saved without adding constructor
-# defaults. Their remaining constructor arguments are components, which have their own groups.
+# These config groups are saved without adding constructor defaults. `algo` and `datamodule` already
+# list all their settings, and their other arguments are components, which have their own groups.
+# What `trainer` omits keeps Lightning's default.
 COMPLETE = ("algo", "datamodule", "trainer")
 # The default arguments of these libraries contain no secrets, so they may be recorded.
 LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")
@@ -31,15 +32,16 @@ LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")
 class Describer:
     """Converts settings to plain values that can be saved and compared.
 
-    It also tracks which values are defaults, and which classes and functions they name.
+    It also tracks which values no setting states, and which classes and functions it meets.
 
     A `_target_` may be an import path, a class or a function.
 
     Attributes:
         effects: the effect of changing each setting, as its signature declares it, by dotted key.
-        implied: the keys that the user did not set explicitly: defaults, and objects passed from
-            Python.
-        definitions: the classes and functions that were found, each with its dotted key.
+        implied: the keys whose values no setting states: constructor defaults that a node omits,
+            and objects passed from Python. Defaults from conf/ are not included.
+        definitions: the classes and functions that were given as Python objects and not as import
+            paths, each with its dotted key.
     """
 
     def __init__(self) -> None:

@@ -39,7 +39,9 @@ FOLDER_FILES = (*WEIGHT_FILES, ".json", ".jinja", ".model", ".parquet")
 
 
 def model_digests(path: str, weights: str | None) -> dict[str, Any]:
-    """Returns digests of a model's weights and, if the model is local, of its config.json.
+    """Returns digests of a model's weights and of its config.json.
+
+    The config.json is skipped for a hub name without a revision.
 
     Args:
         path: the model's directory or hub name.

@@ -123,7 +123,9 @@ def equivalents(row: dict[str, Any]) -> str:
 
 
 def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
-    """Returns advice for a TRL setting that was passed to an algorithm, or None if it is unknown.
+    """Returns advice for a TRL setting that was passed to an algorithm.
+
+    Returns None if the setting is unknown, or if no Python argument can be suggested for it.
 
     Args:
         arguments: the names of the arguments that the algorithm accepts.

@@ -199,7 +199,8 @@ def default_sizes(node: DictConfig) -> list[str]:
 def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
     """Resolves `${declared:NAME}` to the default that the model declares for the setting NAME.
 
-    The model is the one at `model.path`.
+    The model is the one at `model.path`. If it declares no value, the default in `ModelDefaults` is
+    used, or `fallback` if that is None.
     """
     value = getattr(model_defaults(model_path(_root_)), name)
     return fallback if value is None else value
@@ -212,7 +213,10 @@ def model_path(cfg: DictConfig) -> str | None:
 
 
 def declared_lr(cfg: DictConfig, declared: Mapping[str, Any]) -> LearningRate | None:
-    """Returns RATE from `lr: ${default_lr:RATE}`, or else the model's default learning rate."""
+    """Returns RATE from `lr: ${default_lr:RATE}`, or else the rate that the model declares.
+
+    Returns None if there is neither.
+    """
     argument = placeholder_arguments(cfg, "default_lr").get("lr", "null")
     return declared.get("lr") if argument == "null" else float(argument)
 

@@ -100,7 +100,10 @@ def is_tool(target: Any) -> bool:
 
 
 def is_environment_class(target: Any) -> bool:
-    """Returns whether a class has Gymnasium's interface, or public methods that are all tools."""
+    """Returns whether a class has Gymnasium's interface, or public methods that are tools.
+
+    In the second case, all public methods except `reset`, `get_reward` and `close` must be tools.
+    """
     if not inspect.isclass(target):
         return False
     methods = dict(inspect.getmembers(target, inspect.isfunction))

@@ -32,13 +32,13 @@ class Record:
         settings: the nested settings, under the same keys as on the command line. Each node lists
             every argument, including defaults.
         effects: the `Effect` value that a signature declares for each setting, by dotted key.
-        implied: the keys that the user did not set explicitly: defaults, and objects passed from
-            Python.
+        implied: the keys whose values the settings do not state: defaults filled in from
+            signatures, and objects passed from Python. Defaults from conf/ count as stated.
         digests: the digests of the model, and those of user modules and files by their paths.
         version: the rlzoo version that wrote the record. It is empty if the record was converted
             from an older format.
-        config: the configuration with which `rlzoo run --config` repeats the run, or None if that
-            command cannot build it.
+        config: the run's configuration, in the form that `rlzoo run --config` takes. It is None for
+            a run in a user's own Trainer, and for studies, evaluations and curations.
     """
 
     settings: dict[str, Any] = field(default_factory=dict)

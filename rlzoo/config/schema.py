@@ -1,8 +1,8 @@
 """Validates every setting against the type of its argument, before anything is built.
 
 Each key in conf/ is an argument of its node's `_target_`, so the annotations of that class serve as
-the schema (see `rlzoo.config.signatures`). The types of the top-level keys of train.yaml and
-evaluate.yaml are listed here.
+the schema (see `rlzoo.config.signatures`). The types of the top-level keys of train.yaml are listed
+here, and those of evaluate.yaml in `rlzoo.cli.evaluate`.
 """
 
 import inspect

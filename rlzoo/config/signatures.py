@@ -33,9 +33,10 @@ def is_known(path: str) -> bool:
 
 
 def is_listed(path: str) -> bool:
-    """Returns whether conf/ describes the class or function at an import path.
+    """Returns whether the target at an import path is treated as described in conf/.
 
-    A class in the rlzoo package that no file of conf/ names is treated like a user's class.
+    Every path in `KNOWN_PACKAGES` counts, with two exceptions: objects registered in
+    `rlzoo.config.local`, and classes in the rlzoo package that no file of conf/ names.
     """
     name = path.rpartition(".")[2]
     is_new_class = path.startswith("rlzoo.") and name[:1].isupper() and name not in listed_classes()

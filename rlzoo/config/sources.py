@@ -55,7 +55,8 @@ Node = dict[str, Any]
 class Inherited(NamedTuple):
     """The settings that the data sets of a mixture inherit from the run."""
 
-    # The run's reward node, or None if the user passed the reward as an object.
+    # The run's reward node, or None if the user passed a `WeightedReward` object to
+    # `RolloutDataModule`.
     reward: Node | None
     # The run's reward settings that differ from their defaults.
     reward_changes: Node

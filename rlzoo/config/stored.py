@@ -1,8 +1,11 @@
 """Restricts which code a saved run's config may import and call (docs/trust.md).
 
-Plain values are never built into objects. A saved import path is imported and called in only three
-cases: it names one of rlzoo's components, it is in one of the user's modules outside the run's
-folder, or it has the interface that its setting requires.
+Plain values are never built into objects. A saved import path is called only if it names one of
+rlzoo's components, is in one of the user's modules outside the run's folder, or has the interface
+that its setting requires.
+
+Checking this imports the module. Modules in the run's folder or in Python's standard library are
+never imported for it.
 """
 
 import argparse
@@ -224,11 +227,14 @@ def is_users_module(name: str) -> bool:
 
 
 def resumed_settings(content: Any, checkpoint: Path) -> dict[str, Any]:
-    """Returns the settings in a checkpoint, which serve as the defaults of a resumed run.
+    """Returns a checkpoint's settings, from which a resume restores automatic values.
+
+    Examples are the sizes that were fitted to the data, and defaults that have changed since the
+    run started.
 
     Nested `_target_` keys are removed, because the command line names the components. Only the
-    groups themselves keep theirs, and so do an optimizer and a schedule that conf/ gave to a run of
-    an earlier version.
+    groups themselves keep theirs, and so do an optimizer and a schedule that match `OPTIMIZATION`,
+    such as those that conf/ gave to a run of an earlier version.
     """
     stored = stored_settings(content, checkpoint)
     settings = {name: plain_arguments(group) for name, group in stored.items()}

@@ -1,8 +1,9 @@
 """Adapts the `algo` and `sampler` settings to a user's subclass that has its own defaults.
 
 Hydra composes each node from that of an ancestor class, so that all inherited keys can be set. A
-user's algorithm class then receives only the values that were set explicitly. For the rest it uses
-its own defaults, as it would when constructed in Python.
+user's algorithm class with its own constructor then receives the values that were set explicitly,
+and those that the run must supply, such as the policy. For the rest it uses its own defaults, as it
+would when constructed in Python.
 """
 
 import inspect

@@ -194,8 +194,8 @@ def json_value(value: Any) -> Any:
 def normalize_number(text: str) -> str:
     """Rewrites a number in plain ASCII decimal notation. Any other text is returned unchanged.
 
-    The verifier would read scientific notation as a product with e. It cannot read full-width
-    digits, a minus sign that is no hyphen, or no-break spaces between thousands.
+    This converts scientific notation, full-width digits, the Unicode minus sign, and no-break
+    spaces between thousands.
     """
     if not text.isascii():
         ascii_text = unicodedata.normalize("NFKC", _SPACED.sub("", text)).replace("\u2212", "-")

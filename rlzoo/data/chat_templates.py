@@ -18,7 +18,8 @@ from rlzoo.errors import UserError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-# The fallback for base models without a chat template: the messages' texts, joined by blank lines.
+# This template joins the messages' texts with blank lines. It is used for base models without a
+# chat template, and with `apply_chat_template=false`.
 PLAIN_TEXT = (
     "{% for message in messages %}{{ message.content }}"
     "{% if message.role == 'assistant' %}{{ eos_token }}{% endif %}"

@@ -57,7 +57,7 @@ class Columns(NamedTuple):
     options: tuple[str, ...] = ()  # the columns with multiple-choice options
     # Whether the question is already a complete prompt, so that no instructions are added to it.
     is_prompt: bool = False
-    # Whether the question is used verbatim, with its white space and without a chat template.
+    # True if no chat template is applied. The question then keeps its surrounding white space.
     is_raw: bool = False
     system: str | None = None  # the column with the system prompt
     tools: str | None = None  # the column with tool schemas

@@ -40,8 +40,8 @@ def derive_prompt(parent: Prompt, name: object, changes: Mapping[str, Any]) -> P
 def with_question(prompt: Prompt, question: str) -> Prompt:
     """Returns a copy of a prompt with a different question.
 
-    In a chat, a question that extends the old one is appended to the last message. Any other
-    question replaces all messages except the system messages.
+    In a chat, if the new question begins with the old one, the added text is appended to the last
+    message. Any other question replaces all messages except the system messages.
     """
     turns = prompt.turns
     if turns is not None and question.startswith(prompt.question):

@@ -130,7 +130,8 @@ def detect_layout(
     Args:
         settings: the configured columns, which refer to the first training file. Where another file
             lacks one of them, that column is detected.
-        is_first: whether this table contains the first training file.
+        is_first: whether this is the first table that the data source opens, which is usually the
+            training data.
         image_folders: the folders against which relative image paths are resolved.
         has_episodes: whether the rows go to an agent or an environment, and so need no question.
 
@@ -321,8 +322,8 @@ def resolve_columns(
     """Returns the configured columns, with each `auto` replaced by a detected column.
 
     Args:
-        rows: the first rows of the table.
-        name: the table's name, for messages.
+        rows: a sample of the table's rows.
+        name: the name of the table or file, for messages.
         file_rows: the rows of a single file, from which the answer format is detected. If it is
             empty, `rows` are used.
 

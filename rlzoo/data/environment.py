@@ -45,7 +45,8 @@ class Environment(Protocol):
     # the environment consists only of tool functions.
     target: Any
     tools: Mapping[str, Any]  # tool name -> tool
-    # The inference engine's limit on prompt plus response tokens in one call. It is set by the run.
+    # The limit on prompt plus response tokens in one request of an agent. It is set by the run.
+    # Environments other than agents ignore it.
     max_context_tokens: int
     # The context limit during validation, which applies if it exceeds `max_context_tokens`.
     val_context_tokens: int

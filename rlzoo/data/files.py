@@ -31,10 +31,9 @@ SAVED = ("state.json", "dataset_dict.json")
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")  # OWNER/NAME
 # Maps rlzoo's split names to the usual names on the hub.
 SPLIT_NAMES = {"train": "train", "val": "validation", "test": "test"}
-# The results of scanning a table's rows are cached on disk if the table has at least this many
-# rows.
+# The result of a scan is cached on disk if the scan covers at least this many rows.
 LARGE = 50_000
-# The in-memory cache of `cached_arrays`, for scans of tables with fewer than LARGE rows.
+# The in-memory cache of `cached_arrays`, for scans of fewer than LARGE rows.
 _arrays: dict[str, dict[str, Array]] = {}
 
 
@@ -278,7 +277,7 @@ def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:
 
 
 def cached_arrays(key: object, size: int, make: Callable[[], dict[str, Array]]) -> dict[str, Array]:
-    """Calls `make` to scan a table, and caches the result. `size` is the table's number of rows.
+    """Calls `make`, which scans `size` rows of a table, and caches the result.
 
     The cache is on disk for at least LARGE rows, and otherwise in memory. It is needed because a
     run reads its data several times: to check it, to choose default sizes, and to train.

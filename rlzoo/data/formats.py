@@ -1,7 +1,7 @@
 """Detects the format of a data file, and reads its rows as Arrow batches.
 
-Each line of a JSON file is stored unparsed, as one string cell. Other JSON readers change values in
-a column of mixed types: pi loses its last digits, and dates become timestamps.
+Each row of a JSON file is stored as JSON text, in one string cell. Other JSON readers change values
+in a column of mixed types: pi loses its last digits, and dates become timestamps.
 """
 
 import csv

@@ -260,7 +260,10 @@ def check_image_columns(table: Table, variants: Sequence[Columns], rows: Sequenc
 
 
 def warn_of_unused_images(layout: Layout, rows: Sequence[Row], table: str) -> None:
-    """Warns of unused columns that hold images, or that have the usual name of an image column."""
+    """Warns of unused columns that hold images, or that have the usual name of an image column.
+
+    The names `file_name` and `file_names` alone cause no warning.
+    """
     named = [name for name in filled_columns(IMAGES[:5], rows) if name in layout.unused]
     if unused := [*dict.fromkeys([*layout.unused_images, *named])]:
         names = dict.fromkeys(

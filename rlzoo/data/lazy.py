@@ -43,7 +43,8 @@ class PromptIndex(NamedTuple):
     # [P] uint64 hashes that identify each prompt's data row (`Prompt.row_key`).
     questions: Array
     answers: Array  # [P] uint64 hashes of reference answers
-    # [P] int64, an upper bound on the token count. Before tokenization it is the length in bytes.
+    # [P] int64, an upper bound on the token count. Before tokenization it is the size of the text
+    # in bytes (`count_bytes`), to which `encode_lazily` adds an estimate of the template's tokens.
     max_tokens: Array
     # [P] uint64 hashes of only the question and its images (`Prompt.text_key`).
     texts: Array
@@ -77,7 +78,10 @@ class SourceIndex(NamedTuple):
 
 @dataclass(eq=False)
 class LazyPrompts(Sequence[Prompt]):
-    """A sequence of P prompts that are built on access, so that they need not all be in memory."""
+    """A sequence of P prompts that may be built on access, to save memory.
+
+    `as_lazy` also uses this class to wrap prompts that are already in memory.
+    """
 
     hashes: PromptIndex  # one entry per prompt
     create: Callable[[Array], Iterable[Prompt]]  # builds the prompts at the given indices
@@ -119,7 +123,10 @@ def as_lazy(prompts: Sequence[Prompt]) -> LazyPrompts:
 
 
 def has_images(prompts: Sequence[Prompt]) -> bool:
-    """Returns whether any prompt has images, without creating lazy prompts."""
+    """Returns whether any prompt has images, without creating lazy prompts.
+
+    For `LazyPrompts`, the answer may be about the whole data file, including its other splits.
+    """
     if isinstance(prompts, LazyPrompts):
         return prompts.has_images
     return any(prompt.images for prompt in prompts)
@@ -159,8 +166,8 @@ def index_prompts(prompts: Sequence[Prompt]) -> PromptIndex:
 def count_bytes(prompt: Prompt) -> int:
     """Returns a prompt's size in bytes, as an upper bound on its number of tokens.
 
-    This includes the system prompt, tool calls, reasoning and tool schemas, and IMAGE_TOKENS for
-    each image.
+    This includes the row's system prompt, tool calls, reasoning and tool schemas, and IMAGE_TOKENS
+    for each image. It does not include the text that the prompt template and the chat template add.
     """
     turns = prompt.turns or ()
     texts = [turn["content"] for turn in turns] if prompt.is_text and turns else [prompt.question]

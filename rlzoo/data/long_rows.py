@@ -1,6 +1,6 @@
 """Handles rows and prompts that are too long, as `datamodule.on_too_long` specifies.
 
-Huge texts are not fully tokenized.
+A huge text is not fully tokenized if its beginning already exceeds the token limit.
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def apply_on_too_long(source: object, on_too_long: str | None) -> None:
 
 
 def row_prefix(source: object, prompt: Prompt | None) -> str:
-    """Returns "FILE, line N: " for a prompt, to start a message; "" if its location is unknown."""
+    """Returns "FILE, line N: " for a prompt, to start a message; "" if it is unknown.
+
+    For files other than JSON, it says "row N".
+    """
     location = source.locate(prompt) if prompt and hasattr(source, "locate") else None
     return f"{location}: " if location else ""
 

@@ -69,7 +69,9 @@ def parse_arguments(message: Message) -> Message:
 def further_keys(message: Message) -> set[str]:
     """Returns a message's non-empty keys other than standard keys such as `role` and `content`.
 
-    These extra keys matter only if the chat template reads them.
+    All keys count except `role`, `content`, LOSS_KEYS, and the LINK_KEYS of a tool result. So
+    `tool_calls` and the reasoning keys count too. These keys matter only if the chat template reads
+    them.
     """
     known = ("role", "content", *LOSS_KEYS, *(LINK_KEYS if message["role"] == "tool" else ()))
     return {key for key, value in message.items() if key not in known and value not in ("", [], {})}
@@ -93,9 +95,10 @@ def without_spaces(text: str) -> str:
 def missing_part(messages: Sequence[Message], text: str, render: Render) -> str | None:
     """Checks that the chat template renders all of a chat; returns what is missing, or None.
 
-    Templates shorten earlier assistant turns on purpose, so only the tool calls of those turns are
-    checked. Tool calls, reasoning and tool results may be escaped or reformatted, so they are
-    checked by rendering markers in their place.
+    Templates shorten earlier assistant turns on purpose, so the text of assistant turns is not
+    checked. Their tool calls are checked, and so is the reasoning of a final assistant turn. Tool
+    calls, reasoning and tool results may be escaped or reformatted, so they are checked by
+    rendering markers in their place.
 
     Args:
         text: the result of `render(messages)`.

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 class Mixture:
     """The prompt source behind `data=mixture`, which combines several data sets.
 
-    Each prompt records the name of its source, and its id begins with that name.
+    Each prompt records the name of its source. Its id begins with that name as `source_key` spells
+    it, so the source `a/b` gives ids such as `a_b/ID`.
 
     Args:
         sources: maps a name to a `Source` whose data is a `PromptSource`. If the `Source` has a
@@ -92,7 +93,7 @@ class Mixture:
     def encode(self, split: str, *arguments: Any) -> LazyPrompts:
         """Tokenizes a split of every data set with `encode_split`, and concatenates the results.
 
-        Only large sources are rendered lazily, on access.
+        Only the training split of a large source is rendered lazily, on access.
         """
         return self.join(self.read_each(split, lambda x: encode_split(x, split, *arguments)))
 

@@ -52,7 +52,8 @@ def read_excess(metadata: Mapping[bytes, bytes] | None) -> Excess | None:
 def batch_excess(batch: pyarrow.RecordBatch) -> Excess | None:
     """Checks an Arrow batch against the size and depth limits; returns an exceeded limit or None.
 
-    The limit may be exceeded by one row, or by the batch as a whole.
+    The limit may be exceeded by one row, or by the batch as a whole. Depth is checked only in JSON
+    texts, not in Arrow's own nested types.
     """
     arrays = [array for column in batch.columns for array in nested_arrays(column)]
     texts = [x.storage for x in arrays if isinstance(x.type, pyarrow.JsonType)]

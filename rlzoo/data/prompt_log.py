@@ -27,7 +27,10 @@ def log_prompts(
     tokenizer: PreTrainedTokenizerBase,
     environment: object = None,
 ) -> None:
-    """Logs the data sets of a mixture, if any, and the first prompt of each data set."""
+    """Logs the data sets of a mixture, if any, and the first prompt of each data set.
+
+    At most MAX_SHOWN prompts are logged, and none if an agent writes the prompts itself.
+    """
     first = {"": 0}
     if isinstance(order, MixedOrder) and order.prompts.sources:
         log.info(describe_sources(order.prompts.sources, order.shares, val_prompts))

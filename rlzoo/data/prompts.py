@@ -51,8 +51,8 @@ class FilePrompts:
             hub. Files have no splits.
         val_split, test_split: the names of the splits to read from `val_path` and `test_path`, or
             else from `path`. If neither a path nor a name is given, the split is held out of the
-            training prompts by a hash of question and seed. If the name equals `split`, both splits
-            have all prompts, which benchmarks need.
+            training prompts by a hash of question and seed. If the name equals `split`, that split
+            has all prompts, including the training prompts, which benchmarks need.
         solution_column: the column with worked solutions. If it is also the answer column, in
             GSM8K's `####` format, the solutions lose their calculator notes (`<<48/2=24>>`) and get
             the answer in a box.
@@ -261,10 +261,13 @@ class FilePrompts:
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
     def find_sources(self, table: Table, is_first: bool) -> SourceIndex | None:
-        """Returns the data set of each valid row of a table; None if there is only one.
+        """Returns the data set of each valid row of a table; None if it mixes no data sets.
+
+        A table with only one data set still gets a result if `weights` is set, or if an earlier
+        table has several.
 
         Args:
-            is_first: whether this is the first table that is read, and so holds the training
+            is_first: whether this is the first table that is read, normally that of the training
                 prompts.
         """
         column = self.source_column

@@ -1,7 +1,7 @@
 """Saves rollout steps as Parquet files, which `replay=` reads back bit for bit.
 
-Each field of `Rollouts` declares its own column. This module adds the columns of the prompts, and
-derived columns for human readers.
+The fields of `Rollouts` declare their own columns, if they have any. This module adds the columns
+of the prompts, and derived columns for human readers.
 """
 
 import hashlib
@@ -60,8 +60,8 @@ REQUIRED = (
 GAP = "logprob_gap"
 # In a run with a teacher, this column holds the teacher's log-prob of each token.
 TEACHER = "teacher_logprobs"
-# In a run with tools, this column marks the tokens that the policy generated; see
-# `Rollouts.generated`.
+# This column marks the tokens that the policy generated, if responses also contain other tokens,
+# such as tool replies; see `Rollouts.generated`.
 GENERATED = "generated"
 # The prefix of the columns that hold extra values from the algorithm's hook `extend_rollouts`.
 ATTACHED = "scores/"
@@ -130,7 +130,8 @@ class RolloutWriter:
 def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
     """Writes rollouts without the images and binary data that are embedded in the data's rows.
 
-    Every response would repeat them. Nothing needs them either, since a replay calls no reward.
+    Every response would repeat them, and a replay does not need them, since it calls no reward. A
+    reward that scores the file again (`rescore=`) sees only their sizes.
     """
     prompts = [replace(prompt, row=without_media(prompt.row)) for prompt in rollouts.prompts]
     write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer)
@@ -354,7 +355,10 @@ def table_rollouts(
 
 
 def read_fields(table: pyarrow.Table) -> dict[str, Any]:
-    """Reads the `Rollouts` fields for which a table has values, keyed by field name."""
+    """Reads the `Rollouts` fields for which a table has values, keyed by field name.
+
+    Fields that are declared `temporary`, such as the advantages, are not read.
+    """
     sizes = [len(token_ids) for token_ids in table["response_ids"]]
     values = {
         name: from_columns(declared, declared.column, table, sizes)
@@ -529,7 +533,7 @@ def replay_changes(before: Sequence[str] | None, now: Sequence[str] | None) -> l
 
     Args:
         before, now: the digests of the files; None if responses are generated and not replayed.
-            Files added at the end do not count as a change.
+            Files added or removed at the end do not count as a change.
     """
     if before is None and now is not None:
         return ["replay= was not set, now it is set"]

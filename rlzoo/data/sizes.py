@@ -23,8 +23,8 @@ class DataSize(NamedTuple):
     prompts: int  # the number of training prompts
     # The number of validation prompts; None if the data is too large to measure.
     validated: int | None = None
-    # The token count of the longest prompt that fits `max_prompt_tokens`; None if the data is too
-    # large to measure.
+    # The token count of the longest prompt that fits `max_prompt_tokens`; None if the prompts were
+    # only counted, as with large data.
     longest: int | None = None
 
 
@@ -44,6 +44,9 @@ def measure_prompts(
     drop_overlap: bool,
 ) -> DataSize:
     """Counts the training prompts within the length limit, and measures the longest prompt.
+
+    If the training data is lazy or has more than `MAX_MEASURED` prompts, all of its prompts are
+    counted and none is measured.
 
     Args:
         drop_overlap: whether to leave out training prompts that are also in validation.
@@ -72,7 +75,7 @@ def measure_prompts(
 
 
 def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
-    """Returns how many rollout steps the sampler chooses prompts for at once.
+    """Returns for how many rollout steps at once a sampler allocates responses to prompts.
 
     None means a whole epoch.
 
@@ -109,7 +112,10 @@ def fit_sizes(
 def fit_lengths(
     sizes: Sizes, automatic: Collection[str], context: int, longest_prompt: int | None
 ) -> Sizes:
-    """Lowers the prompt and response limits so that together they fit the model's context."""
+    """Lowers the prompt and response limits so that together they fit the model's context.
+
+    Only the limits named in `automatic` change.
+    """
     prompt = sizes.max_prompt_tokens
     response = sizes.max_response_tokens
     if longest_prompt is None:

@@ -48,6 +48,8 @@ def column_weights(weights: Any) -> dict[str, float] | None:
 def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex | None:
     """Returns the data set that each row comes from; None if no column names it.
 
+    With `auto`, the result is also None if the column has more than `MAX_SOURCES` distinct values.
+
     Args:
         setting: the value of `data.source_column`.
         is_required: whether it is an error if the table lacks the column that the setting names.

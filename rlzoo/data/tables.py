@@ -238,7 +238,7 @@ def restore_cell(value: Any, type_: pyarrow.DataType, is_sparse: bool) -> Any:
     return NARROW[type_](value) if type_ in NARROW else value
 
 
-# Opening
+# Functions that open data files as a table, and parse their JSON lines
 
 
 def open_table(

@@ -259,7 +259,7 @@ class TargetEncoder:
         ends = [*re.finditer(rf"(\s*)({self.end_pattern})", text.partition(MARKER)[0])]
         return next((end for end in ends[::-1] if text.endswith(last_line, 0, end.start())), None)
 
-    # Tokens
+    # Tokenizing a rendered chat into a training sequence
 
     def leading_row(self, sequence: TrainedText) -> BatchRow | None:
         """Checks whether a huge sequence exceeds a limit, by tokenizing only its beginning.

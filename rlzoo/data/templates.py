@@ -55,7 +55,7 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1, plain_value, unescape
 from rlzoo.utils.warn_once import WarnOnce
 
-# Not imported at run time, since this module needs it only for type annotations.
+# Not imported at run time, so that a process can import prompts without loading transformers.
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
@@ -565,8 +565,8 @@ class PromptTemplate:
         eos = tokenizer.eos_token_id
         limits = limits_of(tokenizer)
         ends = {*generation_eos_ids(limits.path)} if limits.vocabulary else set[int]()
-        # If generation_config.json does not list the tokenizer's EOS token, ignore that file's stop
-        # tokens and use only the EOS token.
+        # If generation_config.json does not list the tokenizer's EOS token, the model's files
+        # contradict each other. This check then accepts only the EOS token.
         if eos not in ends:
             ends = {eos}
         if tokens and ends.isdisjoint(tokens):

@@ -55,9 +55,11 @@ class Request(NamedTuple):
     # Stop strings for this request only. They apply in addition to those of `SamplingParams`.
     stop: StopStrings | None = None
     images: Images | None = None  # the images of the prompt at the start of `token_ids`
-    # An engine that cannot serve all requests at once starts with the lowest `priority` values.
+    # If vLLM cannot serve all requests at once, it starts with the lowest `priority` values.
+    # `engine=transformers` does not read this field.
     priority: int = 0
-    # False for requests of a validation or an evaluation. A user's agent may read this flag.
+    # True for the initial requests of a training step, and False in a validation or an evaluation.
+    # A user's agent may read this flag. Later turns and partial rollouts do not always set it.
     is_training: bool = False
 
 
@@ -67,7 +69,7 @@ class Response(NamedTuple):
     # Whether the token limit or an interruption (see `FollowUps`) cut the response off.
     truncated: bool
     # The number of tokens that were sampled in a near tie, where a rounding error could have
-    # selected another token.
+    # selected another token. vLLM engines always report 0.
     near_ties: int
     # Extra per-token values, each [L], keyed by the name of the `Rollouts` field in which they are
     # stored.
@@ -173,7 +175,8 @@ class FollowUps(Protocol):
         Args:
             wait_for: how long to block. "no" returns at once. "any" waits for at least one request
                 as long as an environment is still replying to a response. "all" waits for all such
-                replies, and returns the requests in an order that does not depend on timing.
+                replies, and returns the requests in an order that does not depend on timing. A
+                source may return earlier while the engine still has responses to generate.
         """
 
 
@@ -292,7 +295,7 @@ class Responses:
 def longest_first(requests: Sequence[Request]) -> list[tuple[int, int]]:
     """Returns (request index, response index) of all responses, longest expected first.
 
-    In this order, no long response is left to be generated alone at the end.
+    This order makes it less likely that a long response is generated alone at the end.
     """
     order = sorted(range(len(requests)), key=lambda i: -requests[i].expected)
     return [(i, k) for i in order for k in range(len(requests[i].seeds))]

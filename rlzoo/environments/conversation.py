@@ -159,7 +159,7 @@ class GameConversation(Conversation):
     error and the turns then run out.
     """
 
-    error: str | None = None  # the first error that the game's `step` has raised
+    error: str | None = None  # the first error that `step` has raised; cleared if the game finishes
 
     def reply(self, response: Response) -> Request | None:
         request = super().reply(response)

@@ -39,7 +39,8 @@ class Episodes:
     # Called for each episode as it ends, in the thread that calls `take`.
     on_response: OnResponse
     stop_strings: Sequence[str] = ()
-    # Called whenever the environment has replied to an answer; see `Environment.begin`.
+    # Called whenever the environment has replied to an answer; see
+    # `rlzoo.data.environment.Environment.begin`.
     notify: Callable[[], None] | None = None
 
     def __post_init__(self) -> None:

@@ -10,7 +10,10 @@ MIN_FAILURES = 10  # Fewer failed episodes than this never stop a run.
 
 
 def check_failures(episodes: Sequence[Episode | None], max_failures: float) -> None:
-    """Raises a UserError if the share of failed episodes exceeds `max_failures`."""
+    """Raises a UserError if the share of failed episodes exceeds `max_failures`.
+
+    At least `MIN_FAILURES` episodes must have failed.
+    """
     failures = [e.failed for e in episodes if e is not None and e.failed is not None]
     if len(failures) >= MIN_FAILURES and len(failures) > max_failures * len(episodes):
         reasons = "; ".join(f"{reason} ({n})" for reason, n in Counter(failures).most_common(3))

@@ -32,8 +32,8 @@ class Instances:
     Such an instance may hold a connection that the pool has no way to close.
 
     A reused instance gets back the numbers, strings and containers that it had when it was new, so
-    that an episode does not depend on earlier ones. A container that all instances share stays the
-    same object.
+    that an episode does not depend on earlier ones. The contents of a container are not restored if
+    all instances share it, or if it has more than `MAX_COPIED` elements.
     """
 
     def __init__(self, target: Callable[[], Any], name: str) -> None:

@@ -89,8 +89,8 @@ def merge_calls(
     """Concatenates the tokens of an episode's policy calls into one response.
 
     Args:
-        prompt_ids: the prompt of the data row. A sequence that begins with this prompt comes first,
-            and without the prompt, like a single-turn response.
+        prompt_ids: the prompt of the data row. A sequence whose first call read exactly this prompt
+            comes first, and without the prompt, like a single-turn response.
     """
     prompt = as_ids(prompt_ids)
     chains = chain_calls(calls)
@@ -131,9 +131,12 @@ class EpisodeRecord:
     calls: list[PolicyCall] = field(default_factory=list)
     # The messages after the prompt, which rewards read. The last one is the final answer.
     messages: list[dict[str, Any]] = field(default_factory=list)
-    instance: Any = None  # the instance of the environment class, which rewards may read
+    # The instance of the environment class, which rewards may read. For a game it is the `Game`
+    # that wraps the instance, and for an agent an `AgentOutcome`.
+    instance: Any = None
     episode: Episode = Episode()
-    truncated: bool = False  # whether datamodule.max_response_tokens ended the episode
+    # Whether datamodule.max_response_tokens, or an agent's context limit, ended the episode.
+    truncated: bool = False
 
     def count(self, **amounts: float) -> None:
         """Adds each amount to the counter of the same name in `episode`."""

@@ -174,7 +174,8 @@ class ToolRunner:
             return None, None
         prompt = copy_prompt(prompt)
         # The data set's columns are passed unchanged, because environment classes written for TRL
-        # parse them. This includes a column named `answer`.
+        # parse them. This includes a column named `answer`. Only `prompt` is replaced, by the
+        # prompt's chat messages.
         row = {"question": prompt.question, "answer": prompt.answer, **prompt.row}
         row["prompt"] = [*(prompt.turns or ({"role": "user", "content": prompt.question},))]
         instance = None

@@ -81,10 +81,10 @@ def stored_values(evaluation: Path, key: str) -> list[Any]:
 
 
 def has_shared_limit(evaluation: Path) -> bool:
-    """Returns whether a stored evaluation used one response length limit for all questions.
+    """Returns whether a stored evaluation ran with the setting `shared_limit`.
 
-    This is the evaluation's setting `shared_limit`. The result is also true for an evaluation from
-    an rlzoo version without that setting.
+    That setting limits all responses of a benchmark to the context that its longest question
+    leaves. The result is also true for an evaluation from an rlzoo version without that setting.
     """
     file = evaluation / "config.yaml"
     return file.exists() and value_at(read_settings(file), "shared_limit") is not False
@@ -110,6 +110,8 @@ def check_rescorable(evaluation: Path) -> None:
 
 def difference_notes(suite: str, evaluations: Sequence[tuple[str, Conditions]]) -> list[str]:
     """Returns a sentence for each setting in which the evaluations of a benchmark differ.
+
+    The model and settings that cannot affect the results are left out.
 
     Args:
         evaluations: for each evaluation, the name of its variant and its conditions.

@@ -123,6 +123,8 @@ def natural_order(text: str) -> list[str | float]:
 def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
     """Returns whether the most frequent answer to each question is correct, [Q] float64.
 
+    If the correct answer ties with n wrong ones, the score is 1 / (n + 1).
+
     Ungraded responses and those without an answer do not vote. All correct answers count as one
     answer. Two wrong answers count as one if they have the same spelling after `normalise`, or if
     the verifier accepts one for the other. The verifier is only called where it can change the

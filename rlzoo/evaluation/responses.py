@@ -252,6 +252,8 @@ def replace_ungraded(
 ) -> None:
     """Regenerates the ungraded responses in a file, with the same seeds.
 
+    If the reward scores a group of responses together, the whole group is regenerated.
+
     All ranks must call this function.
 
     Scoring the stored text again is not enough: an environment's episode is gone, or has failed.

@@ -168,7 +168,8 @@ def check_folder(run_dir: Path) -> None:
 def lasting_warnings(run_dir: Path) -> list[LoggedWarning]:
     """Selects the saved warnings to keep when an evaluation restarts.
 
-    Only warnings about the stored responses are kept.
+    Warnings that were logged after the start-up checks are kept, since they may concern the stored
+    responses.
 
     The others are dropped, since each start repeats its checks and may have different suites.
     """

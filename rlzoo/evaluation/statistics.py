@@ -37,7 +37,7 @@ class Estimate(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """A mean paired difference of scores, in [-1, 1]."""
+    """A mean paired difference of scores or of rewards."""
 
     value: float
     low: float  # `low` and `high` bound the 95% interval.
@@ -162,8 +162,9 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
     than two separate intervals.
 
     Args:
-        first, second: [Q] float64 in [0, 1], scores of the same questions, or of the same seeds, in
-            the same order; Q > 1. NaN marks a missing score, and its pair is left out.
+        first, second: [Q] float64, scores in [0, 1] or rewards of the same questions, or of the
+            same seeds, in the same order; Q > 1. NaN marks a missing score, and its pair is left
+            out.
     """
     differences = without_nans(np.asarray(first, float) - np.asarray(second, float))
     count = len(differences)

@@ -194,8 +194,8 @@ class Suite:
     def group_columns(self, prompts: Sequence[Prompt]) -> tuple[str, ...]:
         """Returns the data set columns by which the results are grouped.
 
-        These are the columns in `by`. Without `by`, a mixture of data sets is grouped by
-        `data_source`.
+        These are the columns in `by`. Without `by`, the column `data_source` is used if it names
+        several sources.
         """
         has_sources = prompts[0].source is not None and SOURCE_COLUMN in prompts[0].row
         return self.by or ((SOURCE_COLUMN,) if has_sources else ())

@@ -117,7 +117,10 @@ def target_name(config: Mapping[str, Any], group: str) -> str:
 
 
 def reward_text(config: Mapping[str, Any]) -> str:
-    """Formats the reward as a weighted sum of its parts, such as `MathReward + 0.5 short`."""
+    """Formats the reward as a weighted sum of its parts, such as `MathReward + 0.5 short`.
+
+    If data sets have their own rewards, the text is just `by source`.
+    """
     if any((value_at(config, "reward_by_source") or {}).values()):
         return "by source"
     parts = value_at(config, "reward.parts") or {"": value_at(config, "reward")}

@@ -66,8 +66,9 @@ class PolicyChange(NamedTuple):
     # The KL that floating-point rounding produces even if the weights do not change.
     rounding: float = 0.0
     is_deterministic: bool = False  # see `is_nearly_deterministic`
-    # In distillation, the KL between policy and teacher before the step. It is infinite unless the
-    # teacher is the policy's only training signal.
+    # In distillation, the KL between policy and teacher before the step. If the loss is itself a
+    # divergence from the teacher, this is its mean over the step's updates instead. It is infinite
+    # unless the teacher is the policy's only training signal.
     teacher_kl: float = math.inf
 
 

@@ -100,7 +100,8 @@ def clipped_surrogate_loss(
     Args:
         logprobs: [B, T] log pi_theta(token), nats; carries gradient.
         old_logprobs: [B, T] log pi_old(token), nats; float32, no gradient.
-        advantages: [B, T] one per token; except in PPO, all tokens of a rollout have the same.
+        advantages: [B, T] one per token. They may differ within a rollout, as in PPO, VinePPO or
+            distillation.
         weights: [B, T] float32; 0 off the response. Contains the aggregation (token mean, sequence
             mean or fixed length, see `microbatching.token_weights`) and the rollout's weight.
         clip_low, clip_high: width of the clip range below and above r = 1; None does not clip.

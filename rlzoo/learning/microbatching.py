@@ -139,7 +139,7 @@ def balance(costs: Sequence[float], parts: int) -> list[list[int]]:
 
 
 class Size(NamedTuple):
-    """The size of a unit that must stay in one microbatch: a single rollout or a pair."""
+    """The size of rollouts that share a microbatch, such as a pair or a prompt's bundle."""
 
     rows: int  # sequences in the forward pass
     longest: int  # tokens in the longest sequence, prompt included

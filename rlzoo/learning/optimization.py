@@ -104,9 +104,10 @@ def build_schedule(factory: Callable[[Optimizer], Any], optimizer: Optimizer) ->
 
 
 def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
-    """Returns the update at which the default SFT schedule, a cosine, reaches its minimum.
+    """Returns the update at which a cosine schedule reaches its minimum learning rate.
 
-    Returns None for any other schedule.
+    Returns None unless `factory` is a `functools.partial` of transformers' `MIN_LR_COSINE` with
+    half a cycle. SFT's default schedule on the command line is one.
 
     transformers lets this cosine rise again. But a run ends only after a whole step, so it may
     exceed `limits.max_updates`, which is the length of the schedule.
@@ -218,7 +219,8 @@ class UpdateWatch:
     # The run stops after more than this many consecutive updates with a non-finite gradient.
     max_skipped: int
     skipped: str | None = None  # why the last update was skipped; None if it was applied
-    # For each applied update, the gradient norm of each parameter group before clipping.
+    # For each update applied since the last row of metrics, the gradient norm of each parameter
+    # group before clipping.
     grad_norms: list[dict[str, float]] = field(default_factory=list)
     # The learning rate of the last applied update. It is reset to None once it has been logged.
     lr: float | None = None

@@ -57,7 +57,7 @@ def scoring_batches(
     """Returns each rank's microbatches for a no-grad pass, of at most `max_tokens` tokens.
 
     Every rank gets at least one, which may be empty. With `may_split`, a larger episode is split
-    into its sequences.
+    into its sequences. A rollout or sequence that is still too long exceeds the limit.
     """
     tokens = map(rollouts.num_tokens, range(len(rollouts)))
     prompts = rollouts.group_ids.tolist()

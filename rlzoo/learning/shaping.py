@@ -55,8 +55,8 @@ def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
 def limited_lengths(rollouts: Rollouts) -> Tensor:
     """Returns each response's number of tokens that count against the length limit, [N] int64.
 
-    The replies of tools count. An episode with several sequences counts its longest one, without
-    the first prompt.
+    The replies of tools count. An episode with several sequences counts its longest one, measured
+    without that sequence's own prompt.
     """
     lengths = [
         max((span.stop - span.start for span in rollouts.spans(i)), default=size)

@@ -15,7 +15,8 @@ class Traits(NamedTuple):
     needs_reference_model: bool = False
     # The teachers, each given as a directory, a hub name, a server address or a function.
     teacher_models: tuple[object, ...] = ()
-    # False if training ignores the values of rewards. It may still use which responses are correct.
+    # False if the advantages do not depend on the values of rewards. Training may still use which
+    # responses are correct, or rank responses by reward, as DPO does.
     uses_rewards: bool = True
     # Whether `compute_advantages` itself subtracts the KL penalty of each token.
     splits_kl: bool = False

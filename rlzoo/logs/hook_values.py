@@ -27,8 +27,8 @@ class HookValues:
     """Holds the latest logged value of each name until it is written to a metrics row.
 
     Args:
-        add_to_epoch: is called with the column name and the value of each number that is logged
-            with `on_epoch`.
+        add_to_epoch: is called with the column name and the value of each number that is to be
+            reduced over the updates of an epoch (`on_epoch`).
 
     Attributes:
         is_after_update: whether the loop's `on_train_batch_end` has begun for the latest update.

@@ -72,8 +72,8 @@ class Ledger:
         Args:
             stream: the purpose of the responses. It is "train", "pilot" or "val"; "ahead" for
                 responses of later rollout steps; "stored" for earlier responses that are trained on
-                again; "added" for responses that `extend_rollouts` generated; or "given" for those
-                that it took from elsewhere.
+                again; "replay" for those that another run recorded; "added" for responses that
+                `extend_rollouts` generated; or "given" for those that it took from elsewhere.
             lengths: the number of generated tokens in each response.
             read: the number of tokens that the policy read from tools or as a prefix, and did not
                 generate.
@@ -240,7 +240,8 @@ class Ledger:
         self._earlier = state["seconds"]
 
 
-# Maps each timed phase to the name of the corresponding phase in the memory estimate.
+# Maps timed phases to the names of the corresponding phases in the memory estimate. No peak memory
+# is recorded for the phases that are missing here.
 FORECAST_PHASES = {
     "training": "training",
     LOGPROB_PHASE: "training",

@@ -172,11 +172,12 @@ class ProgressBars:
 
     On a terminal, each running phase has a bar with its count, rate and time, which disappears when
     the phase ends. A notebook instead has one line above the output, which is updated in place.
-    Elsewhere, only plain lines without control codes are printed. At least once a minute, such a
-    line gives the count of the current phase.
+    Elsewhere, only plain lines without control codes are printed. After a minute without output,
+    such a line gives the count of the current phase.
 
     Args:
-        enabled: False on ranks other than 0, which then print nothing.
+        enabled: False prints nothing, as on ranks other than 0, or if Lightning's own progress bar
+            uses the terminal.
         console: where to print; standard output by default.
     """
 

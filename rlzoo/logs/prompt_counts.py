@@ -46,6 +46,7 @@ class PromptCounts:
     Attributes:
         times: the count of each prompt that has been trained on, by source and hashed prompt id.
         num_responses: the number of responses in the counted steps, whether trained on or not.
+            Responses that `extend_rollouts` added are left out.
         shape: the sizes of the data, with each source's share averaged over all steps. It is None
             before the first step.
         is_complete: False if the run resumed from a checkpoint without counts.

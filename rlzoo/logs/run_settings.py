@@ -1,8 +1,11 @@
 """Reads the settings that a run has stored, as plain data that cannot execute code.
 
-People share run directories, so stored settings are not trusted. Every command reads them through
+People share run directories, so stored settings are not trusted. Commands read them through
 `stored_settings`, which imports nothing that they name. To import and build the objects, use
 `rlzoo.config.stored.StoredRun`.
+
+A file that is passed to `--config` is not read here. It is trusted like the command line, even if
+it is a run's `config.yaml`.
 """
 
 import functools

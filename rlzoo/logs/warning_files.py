@@ -37,7 +37,8 @@ class LoggedWarning(NamedTuple):
         logger: the name of the logger that it was logged with.
         kind: a label from `extra={"kind": ...}` that marks differently worded warnings as the same
             one; empty if there is none.
-        is_of_start: whether it was logged by the start-up checks, before the first response.
+        is_of_start: whether it was logged by the first start-up checks, before `save_warnings` was
+            called.
     """
 
     message: str

@@ -15,7 +15,7 @@ def describe_costs(
     is_extended: bool = False,
     max_epochs: int | None = None,
 ) -> str:
-    """Returns a table of the responses generated per step, per validation and in total.
+    """Returns a table of the responses per step and per validation, and the run's length.
 
     It also has a row for pilots, the responses that estimate each prompt's difficulty.
 

@@ -40,7 +40,10 @@ class EngineControl:
         self.is_synced = False
 
     def start_early(self, trainer: Trainer) -> None:
-        """Starts the engine early if it runs in separate processes. All ranks must call it."""
+        """Starts the engine's processes while the models load, if the engine supports that.
+
+        All ranks must call it.
+        """
         loop = self.loop
         start_early = capabilities(loop.data.engine).start_early
         if start_early is None:

@@ -154,7 +154,10 @@ class MemoryGuard:
         return None
 
     def offloading(self) -> Reductions | None:
-        """Returns the setting that offloads the trainer during a weight sync, or None."""
+        """Returns the setting that offloads the trainer while the engine is awake, or None.
+
+        It is the remedy for a weight sync that runs out of memory.
+        """
         return Reductions(offload_trainer=True) if self.can_offload else None
 
     @property
@@ -188,9 +191,9 @@ class MemoryGuard:
 
     @property
     def engine_rows(self) -> int | None:
-        """How many responses engine=transformers generates at once; None for other engines.
+        """How many responses the engine generates at once; None if it has no `max_rows`.
 
-        That engine lowers the value itself when it runs out of memory.
+        engine=transformers lowers the value itself when it runs out of memory.
         """
         return capabilities(self.run.engine).max_rows if self.run.engine_name else None
 

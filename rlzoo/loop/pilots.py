@@ -60,9 +60,10 @@ def generate_pilots(
 def response_norms(
     run: Run, sampler: Sampler, algo: PolicyAlgorithm, rollouts: Rollouts
 ) -> list[float]:
-    """Returns the mean gradient norm of each prompt's correct responses, [P].
+    """Returns the average gradient norm of each prompt's correct responses, [P].
 
-    This needs as much memory as computing their logits.
+    `sampler.average` chooses the mean or the root mean square. Norms at the output head need as
+    much memory as computing the logits; other norms also need a backward pass.
     """
     indices = (successes(rollouts) & ~rollouts.excluded).nonzero()[:, 0]
     tokens = sum(rollouts.num_tokens(i) for i in indices.tolist())

@@ -35,16 +35,16 @@ from rlzoo.utils.ranks import all_gather, world
 log = logging.getLogger(__name__)
 
 MAX_RESPONSES = 16
-# The number of token positions compared, over all measured responses. Their distributions take 0.3
-# GB with a vocabulary of 152,000.
+# Roughly the most token positions that are compared, over all measured responses. Their
+# distributions take 0.3 GB with a vocabulary of 152,000.
 MAX_POSITIONS = 512
 # Limits the cost of measuring the policy's KL. The measurement should process about 1 token for
 # every 32 prompt and response tokens of the run.
 TOKENS_PER_MEASURED = 32
 # The policy's change is measured at least once in this many rollout steps.
 MAX_INTERVAL = 16
-# With `lr="auto"`, the policy's KL is measured roughly this many times or more while the step count
-# doubles.
+# With `lr="auto"`, the interval between two KL measurements is at most about the step count divided
+# by this number.
 MEASUREMENTS_PER_DOUBLING = 4
 # The output head's weight is converted to float32 in chunks of this many rows.
 HEAD_ROWS = 8192
@@ -88,7 +88,7 @@ def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
 
 
 def trained_entropy(rollouts: Rollouts) -> float:
-    """Estimates the entropy per response: the mean -log p of the responses trained on."""
+    """Estimates the entropy per response: the mean -log p of those with a training pass."""
     trained = rollouts if rollouts.with_stored is None else rollouts.with_stored
     logprobs = trained.engine_logprobs
     if trained.has_unknown_logprobs:
@@ -172,7 +172,7 @@ class ChangeMeter:
     def finish(self) -> dict[str, float]:
         """Measures the KL after the updates, adjusts `lr="auto"`, and returns the metrics.
 
-        There are no metrics if no update was applied.
+        There are no metrics if no update changed the policy, as during PPO's critic warmup.
         """
         self.count_last_update()
         if self.schedule == 0:

@@ -27,7 +27,7 @@ def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> b
     """Returns whether the sampler may give some prompts no response at all.
 
     The attribute `Sampler.chooses_prompts` decides if it is set. Otherwise the answer is inferred
-    from the hooks that the sampler overrides.
+    from `replaces`, `max_oversampling` and the hooks that the sampler overrides.
     """
     if sampler.chooses_prompts is not None:
         return sampler.chooses_prompts

@@ -154,8 +154,9 @@ def fits(guard: MemoryGuard, tokens: int) -> bool:
 def grow_while_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
     """Returns the largest of the ascending `sizes` that fits when the model is sharded.
 
-    Sharded ranks cannot recover from running out of memory within a pass. So they try a size only
-    if its peak memory, extrapolated from the smaller sizes, fits.
+    Sharded ranks cannot recover from running out of memory within a pass. So they try a larger size
+    only if its peak memory, extrapolated from the smaller sizes, fits. The smallest size is always
+    tried, and an out-of-memory error is re-raised.
     """
     small = max(SHORTEST, sizes[0] // 2)
     tokens = small

@@ -71,7 +71,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
     # A snapshot from which a failed step is undone. It is kept from the start of a step until its
     # first update.
     step_start: StepStart | None = None
-    # Generates the responses that the hook `extend_rollouts` asks for; None without that hook.
+    # Generates the responses that the hook `extend_rollouts` asks for. It is None without that
+    # hook, and with `replay=`.
     response_generator: ResponseGenerator | None = None
     # Detects subprocesses that a signal has killed. It exists only while the run handles signals.
     child_watch: ChildWatch | None = None

@@ -14,9 +14,10 @@ from rlzoo.rollouts.queue import AHEAD
 
 
 class StepStart:
-    """A copy of all state that a step changes before its first update.
+    """A copy of the data and generation state from before a rollout step.
 
-    That covers setting budgets, generating pilots, and generating the step's responses.
+    It covers what is changed by setting budgets, generating pilots, and generating the step's
+    responses. The algorithm's own state is not copied.
 
     Attributes:
         data_state: the data module's state, with its position and sampler. After an error it is

@@ -244,7 +244,7 @@ def check_callbacks(trainer: Trainer) -> None:
 
 
 def check_monitors(trainer: Trainer) -> None:
-    """Raises a UserError if a callback's monitored metric is missing from the first validation.
+    """Raises a UserError if a monitored `val/` metric is not in the first validation.
 
     Lightning would notice that only after an epoch.
     """

@@ -51,7 +51,10 @@ class TrainingPhase:
     def run_passes(
         self, closure: Callable[[], Any], memory: MemoryGuard, repack: Callable[[bool], None]
     ) -> Any:
-        """Runs an update's forward and backward passes, and retries them if memory runs out.
+        """Runs an update's forward and backward passes.
+
+        On a single device, passes that run out of GPU memory are retried with settings that need
+        less.
 
         Args:
             closure: Lightning's closure, which runs the passes.

@@ -161,7 +161,7 @@ def kept_by_sampler(batch: Rollouts, own: Rollouts | None, sampler: Sampler) -> 
 
 @honors_override("begin_step")
 def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
-    """Prepares the algorithm for a rollout step, before anything is computed from responses."""
+    """Prepares the algorithm for a rollout step, before responses are selected."""
     algo.logprob_passes.begin_step(rollouts)
     if (rate := algo.traits.average_rate) is not None:
         # The first call uses a rate of 1, which copies the policy into its moving average. Both
@@ -176,7 +176,7 @@ def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]
     """Returns groups of response indices to train on. Each group stays within one update.
 
     Sets `rollouts.selected`. With `rejected=zero`, responses that are not selected stay in the
-    result, and later get an advantage of 0.
+    result, and later get an advantage of 0. Those that the sampler excludes are still left out.
     """
     if algo.smallest_group > 1 and (warning := single_warning(rollouts, type(algo).__name__)):
         algo.warn_once(warning, kind="single responses")

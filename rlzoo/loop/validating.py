@@ -98,7 +98,8 @@ def validate_policy(loop: RolloutLoopBase, suites: Collection[str] = ()) -> dict
     """Validates on the named benchmarks (default: all), and returns the metrics.
 
     Callbacks such as Lightning's WeightAveraging may swap the weights for a validation. So the
-    engine's weights are marked as stale both before and after it.
+    engine's weights are marked as stale both before and after it, unless the policy is still
+    untrained.
     """
     loop.engine_control.forget_sync()
     loop.sync_weights()

@@ -180,7 +180,7 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
         return measure()
 
 
-# The model
+# Building the model that is measured, without values
 
 
 def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
@@ -281,7 +281,7 @@ def device_kernels(setting: Setting) -> AbstractContextManager[None]:
     return as_on_gpu(setting.compute_dtype)
 
 
-# The pass
+# Running the pass, and counting its bytes
 
 
 def measure_rows(

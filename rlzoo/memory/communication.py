@@ -62,7 +62,8 @@ def trainer_traffic(shape: Shape, setting: Setting) -> Traffic:
     """Returns the bytes that a strategy exchanges for one model (arXiv:1910.02054 section 7).
 
     DeepSpeed's stage 2 all-reduces gradients (`use_multi_rank_bucket_allreduce`), whereas the paper
-    scatters them. DDP and FSDP sum gradients in the dtype in which they store the weights.
+    scatters them. DDP and FSDP are assumed to sum gradients in the dtype in which they store the
+    weights.
     """
     trained = shape.parameters if setting.adapters is None else setting.adapters
     weights = setting.linear_bytes * shape.parameters

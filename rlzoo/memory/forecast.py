@@ -42,9 +42,11 @@ ENOUGH_TOKENS = 8_192
 # stays free. The margin is needed because sharded ranks cannot retry a pass that has run out of
 # memory.
 FREE_SHARE = 0.2
-# The tokens of an automatic microbatch are a multiple of this number.
+# The token limit of an automatic microbatch is a multiple of this number, unless it is raised to
+# hold the longest sequence.
 TOKENS_STEP = 1_024
-# The most responses that engine=transformers decodes at once. More are not faster.
+# The most responses that engine=transformers decodes at once with `max_rows=auto`. More are not
+# faster.
 MAX_ROWS = 1_024
 # Items of the memory estimate that are smaller than this many bytes are not printed.
 MIN_PART = 5e7
@@ -114,8 +116,8 @@ def largest_microbatch(inputs: MemoryInputs, tokens: int) -> int:
 def forecast_memory(inputs: MemoryInputs) -> Forecast:
     """Estimates a run's memory, and decides `offload_trainer=auto`.
 
-    The trainer is offloaded if the run fits only that way, or if vLLM's larger cache saves clearly
-    more time than moving the trainer costs.
+    The trainer is offloaded if the run fits only that way. It is also offloaded if vLLM's larger
+    cache saves clearly more time than moving the trainer costs, and the host has memory to spare.
     """
     if inputs.offload_trainer is not None or not inputs.can_offload:
         return forecast_phases(inputs, offloads=inputs.offload_trainer is True)
@@ -168,7 +170,7 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     train = formulas.training(shape, setting, inputs.activations, largest)
     rest = formulas.idle_bytes(shape, setting)
     # A weight sync needs room for the largest parameter, which is gathered to be sent to the
-    # engine.
+    # engine. With vLLM it needs two copies of one layer instead, if those are larger.
     parameter = max(4.0 * shape.largest, engine.converted)
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
@@ -231,9 +233,9 @@ def tensor_bytes(inputs: MemoryInputs) -> float:
 def resolve_recompute(inputs: MemoryInputs) -> MemoryInputs:
     """Turns `gradient_checkpointing=auto` off if the run does not need it.
 
-    Checkpointing costs a quarter of an update's time. It stays on if the engine never sleeps,
-    because that engine needs the memory. With sharding, it also stays on in float32, if too little
-    memory would stay free, or if it is faster.
+    Checkpointing costs a quarter of an update's time, or a third with LoRA. It stays on if the
+    engine never sleeps, because that engine needs the memory. With sharding, it also stays on in
+    float32, if too little memory would stay free, or if it is faster.
     """
     setting = inputs.setting
     is_sharded = setting.sharding != "ddp"
@@ -280,7 +282,8 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
 def fitting_tokens(inputs: MemoryInputs) -> int:
     """Returns the size, in tokens, of the largest microbatch that fits into memory.
 
-    The result is never less than one sequence, even if that does not fit.
+    Sizes above `MAX_TOKENS`, or `WIDE_CPU_TOKENS` for a wide model on a CPU, are not tried. The
+    result is never less than one sequence, even if that does not fit.
     """
     # Sizes are tried from the largest down. Memory does not always grow with the size, because
     # logits are stored only up to a limit.
@@ -299,7 +302,11 @@ def replace_auto(cfg: Node, values: Mapping[str, Any]) -> None:
 
 
 def device_bytes(hardware: Hardware) -> float:
-    """Returns the bytes of a rank's device: a GPU, or an equal share of the machine's memory."""
+    """Returns the bytes of a rank's device.
+
+    That is the memory of the smallest GPU in use. On a CPU it is an equal share of the machine's
+    memory, or of the cgroup's limit if that is lower.
+    """
     devices = hardware.devices
     if hardware.on_gpu:
         gpus = range(min(devices, torch.cuda.device_count()))
@@ -317,7 +324,11 @@ class DoesNotFit(UserError):
 
 
 def check_memory(forecast: Forecast) -> None:
-    """Raises a DoesNotFit if a run needs more memory than there is."""
+    """Raises a DoesNotFit if a run needs more memory than there is.
+
+    A CPU run may need up to `SWAP` times the memory. Nothing is refused if the optimizer is
+    unknown, or if the model's own layers could not be measured.
+    """
     inputs = forecast.inputs
     if inputs.is_estimate or not inputs.activations.is_measured:
         return
@@ -363,7 +374,10 @@ def format_parts(sizes: Mapping[str, float]) -> str:
 
 
 def offload_note(forecast: Forecast) -> str:
-    """Returns a log note on how much memory is offloaded, and how much time that saves, if any."""
+    """Returns a log note on how much of the trainer's memory is offloaded.
+
+    If the trainer is offloaded to save time, the note also gives the estimated times.
+    """
     note = (
         f"While the engine generates, {gb(forecast.offloaded)} GB of the trainer move from each GPU"
         " to host memory (offload_trainer)."

@@ -6,8 +6,8 @@ depend on the code of its layers, so `rlzoo.memory.activations` measures them.
 A float32 element has 4 bytes, a bfloat16 element 2. `ComputeDtype` is one of:
 
 - `float32`: `32-true`;
-- `autocast`: `bf16-mixed` under DDP or on one rank. Weights, residual stream and norms are float32,
-  linear layers and attention bfloat16;
+- `autocast`: `bf16-mixed` without DeepSpeed or FSDP. Weights, residual stream and norms are
+  float32, linear layers and attention bfloat16;
 - `half`: `bf16-true`, and `bf16-mixed` under DeepSpeed and FSDP. Everything except sums is
   bfloat16.
 
@@ -27,7 +27,8 @@ from rlzoo.engines.transformers.states import num_layers_without_keys, state_ele
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 
 ComputeDtype = Literal["float32", "autocast", "half"]
-# How the trainer is sharded over the ranks. A run with a single rank counts as "ddp".
+# How the trainer is sharded over the ranks. Any strategy that does not shard, such as a single
+# device, counts as "ddp".
 Sharding = Literal["ddp", "fsdp", "zero1", "zero2", "zero3"]
 PARTS = ("weights", "gradients", "optimizer")
 # The number of elements that DeepSpeed exchanges at once by default.
@@ -111,7 +112,9 @@ class Setting(NamedTuple):
     # The number of LoRA parameters. None means that all weights are trained.
     adapters: int | None = None
     critic: bool = False  # whether PPO trains a critic with its own backbone
-    reference: bool = False  # whether there is a frozen copy of the policy
+    # Whether the algorithm needs a reference model. That is a frozen copy of the policy, except
+    # with LoRA, where it is the policy without adapters.
+    reference: bool = False
     teachers: tuple[Shape, ...] = ()  # other frozen models
     offload: bool = False  # whether ZeRO keeps its states in host memory
     fused: bool = True  # whether the optimizer is fused, and so makes no temporaries

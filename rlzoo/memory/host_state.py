@@ -100,7 +100,8 @@ def holders(
 def gpu_tensors(holders: Iterable[MutableMapping[str, Any]]) -> dict[Tensor, list[Slot]]:
     """Maps each GPU tensor to the dictionary entries of modules and optimizers that hold it.
 
-    Tensor subclasses whose data is in inner tensors, such as quantized ones, are left out.
+    Tensor subclasses whose data is in inner tensors, such as some quantized ones, are left out. The
+    4-bit weights of `model.quantization` are included.
     """
     slots: dict[Tensor, list[Slot]] = {}
     for holder in holders:

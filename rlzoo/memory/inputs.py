@@ -44,11 +44,12 @@ CONTEXT = {"cuda": 4.0e9, "cpu": 0.7e9}
 SLACK = {"cuda": 0.05, "cpu": 0.25}
 # An engine gets at most this share of a GPU's memory.
 MAX_ENGINE_SHARE = 0.9
-# vLLM's default of `max_num_seqs` on a GPU; see rlzoo/engines/vllm/engine.py.
+# rlzoo's default for vLLM's `max_num_seqs` on a GPU; see rlzoo/engines/vllm/engine.py.
 MAX_NUM_SEQS = 512
 # The bytes that vLLM needs besides weights and cache, for a prefill of 16,384 tokens.
 ENGINE_WORK = 3.0e9
-# The KV cache of engine=transformers allocates this many times as many positions as it uses.
+# The KV cache of engine=transformers allocates up to about this many times as many positions as it
+# uses.
 CACHE_OVERHEAD = 1.25
 # Sampling holds this many tiles (blocks of the logit matrix) at once: the logits, the
 # probabilities, and their sums in float64.
@@ -73,7 +74,9 @@ class EngineMemory(NamedTuple):
     """
 
     weights: float = 0  # bytes of the weights on each device
-    work: float = 0  # bytes besides weights and cache
+    # The bytes besides `weights` and the caches counted by `row`. A cache of fixed size
+    # (`kv_cache_gb`) is counted here.
+    work: float = 0
     row: float = 0  # bytes of cache for one response of the maximum length
     key: str = "engine"  # config key of the engine's settings
     parallel: int = 1  # devices per engine
@@ -97,7 +100,7 @@ class EngineMemory(NamedTuple):
 
     @property
     def fixed(self) -> float:
-        """The bytes that the engine needs without its cache."""
+        """The bytes that the engine needs for any number of responses."""
         return self.weights + self.work
 
     @property
@@ -136,7 +139,8 @@ class MemoryInputs(NamedTuple):
     unsplit: int
     tokens: int | None  # tokens per microbatch; None: auto
     engine: EngineMemory
-    # Whether the prompt sampler computes gradient norms.
+    # Whether the estimate includes a pass for gradient norms. It does if the prompt sampler
+    # generates pilot responses, even if that sampler needs no norms.
     has_norms: bool
     is_estimate: bool = False  # whether the optimizer is unknown and counted as AdamW
     # The number of teacher models whose size is unknown. Each is assumed to be as large as the
@@ -144,7 +148,8 @@ class MemoryInputs(NamedTuple):
     unknown_teachers: int = 0
     # The bytes of the classifiers and reward models that share the policy's device.
     reward_model: float = 0
-    # The most tokens that one rank trains on in one optimizer step.
+    # The most tokens that one rank trains on in one optimizer step. Responses that
+    # `extend_rollouts` adds are not counted.
     update_tokens: float = math.inf
     responses: float = math.inf  # responses that a rank generates at once
     # Whether gradient checkpointing is `auto`, and so turned off if microbatches fit without it.
@@ -401,7 +406,10 @@ def optimizer_moments(algo: Trainable) -> int | None:
 def teacher_shapes(
     teachers: Iterable[Any], read_config: Callable[..., PretrainedConfig]
 ) -> list[Shape | None]:
-    """Returns the shapes of the local teachers, with None where a config cannot be read."""
+    """Returns the shapes of the teachers that the run loads into its own memory.
+
+    The shape is None if a teacher is given as a function, or if its config cannot be read.
+    """
     shapes: list[Shape | None] = []
     for teacher in teachers:
         if is_address(teacher):
@@ -455,7 +463,7 @@ def engine_memory(
 ) -> EngineMemory:
     """Estimates an inference engine's memory from its config, `node`.
 
-    A server on other devices counts as 0.
+    An engine other than vLLM or transformers, such as a server on other devices, counts as 0.
 
     Args:
         is_ahead: whether later rollout steps are being generated during updates. An engine in its
@@ -514,7 +522,7 @@ def transformers_memory(
     host = None
     if on_cpu and setting.device == "cuda":
         per_rank = machine_bytes() // hardware.devices
-        # Each rank then has two processes: the trainer's and the engine's.
+        # Room is left for two processes per rank, since the engine may run in its own.
         host = (1 - SLACK["cpu"]) * per_rank - 2 * CONTEXT["cpu"]
     engine = decoder_memory(shape, setting, longest, host, has_own_process)
     return engine._replace(rows=None if node["max_rows"] == "auto" else int(node["max_rows"]))

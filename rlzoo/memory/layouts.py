@@ -13,7 +13,8 @@ from rlzoo.memory.inputs import MemoryInputs
 # A GPU layout (strategy and tensor parallelism) counts as tied with the fastest if its rollout step
 # takes at most this many times as long.
 NEARLY_EQUAL = 1.1
-# Tensor parallelism is chosen only if it makes generation at least this many times as fast.
+# If an engine fits on one GPU, tensor parallelism is chosen only if it makes generation at least
+# this many times as fast.
 MIN_GENERATION_GAIN = 1.5
 # The strategies that `auto` may choose, the simplest first.
 SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
@@ -65,7 +66,7 @@ def layout_of(inputs: MemoryInputs) -> Layout:
 
 
 def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
-    """Returns the possible values of `tensor_parallel`.
+    """Returns the values that `tensor_parallel=auto` may choose from.
 
     These are the powers of two that divide a machine's GPUs, the key-value heads and the MLP's
     width.

@@ -77,7 +77,7 @@ class Offload(NoOffload):
     """Moves an algorithm's models and optimizer states between its GPU and host memory.
 
     Args:
-        algo: a `PolicyAlgorithm` with its Trainer, before its models are moved to the GPU.
+        algo: a `PolicyAlgorithm` with its Trainer.
         prefetch: whether the engine generates during training.
 
     Raises:
@@ -109,7 +109,7 @@ class Offload(NoOffload):
     def move_to_host(self) -> None:
         algo = self.algo
         self.state.move_out([algo, *algo.frozen.values()], algo.trainer.optimizers)
-        # Lightning validates inside autocast, which caches its casts of the weights on the GPU.
+        # Frees any weight copies that an enclosing autocast has cached on the GPU.
         torch.clear_autocast_cache()
         # Releases PyTorch's cached memory, because vLLM allocates outside of that cache.
         torch.cuda.empty_cache()
@@ -138,7 +138,7 @@ class Offload(NoOffload):
 
     @contextmanager
     def trainer_on_device(self) -> Iterator[None]:
-        """Interrupts generation so that the trainer can run on the GPU inside the context.
+        """Lets the trainer run on the GPU inside the context, at a time when the engine has it.
 
         The engine sleeps meanwhile. On exit it wakes up and gets its weights again.
         """

@@ -1,7 +1,8 @@
 """The memory-saving settings that a run falls back on if its memory estimate was too optimistic.
 
-The order is: smaller microbatches, then gradient checkpointing, then moving the trainer to host
-memory. A sharded run that began without gradient checkpointing turns it on first.
+If the trainer runs out of memory, the order is: smaller microbatches, then gradient checkpointing.
+A sharded run that began without gradient checkpointing turns it on first. If the engine does not
+fit beside the trainer, the trainer is moved to host memory.
 
 Only settings that are `auto` change. `rlzoo.loop.out_of_memory` applies the reductions.
 """
@@ -72,7 +73,8 @@ class Leeway(NamedTuple):
     # The smallest possible microbatch, in tokens: one sequence, or two if the algorithm trains on
     # pairs.
     min_tokens: int = MIN_TOKENS
-    # The most tokens that one rank trains on in one optimizer step.
+    # The most tokens that one rank trains on in one optimizer step. Responses that
+    # `extend_rollouts` adds are not counted.
     update_tokens: float = math.inf
     # Whether the run uses a user's agent program. Such a program writes its own prompts instead of
     # using the dataset's.

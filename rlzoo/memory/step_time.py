@@ -96,7 +96,8 @@ def trainer_seconds(forecast: Forecast, gpu: Gpu, work: TrainerWork) -> dict[str
 def exchanged_bytes(forecast: Forecast, work: TrainerWork) -> float:
     """Returns the bytes that the ranks exchange in a rollout step.
 
-    Smaller microbatches cost more, since shards are exchanged for each one.
+    The bytes are counted as in `Traffic`. With ZeRO-2, ZeRO-3 and FSDP, smaller microbatches cost
+    more, since shards are exchanged for each one.
     """
     setting = forecast.inputs.setting
     traffic = trainer_traffic(forecast.inputs.shape, setting)

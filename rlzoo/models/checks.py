@@ -223,7 +223,7 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
         yield
 
 
-# Packed rows
+# Turning on sequence packing, and testing that it is safe
 
 
 def check_after_placement(policy: PreTrainedModel) -> None:

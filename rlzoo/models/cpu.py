@@ -130,10 +130,10 @@ def limit_kernel_caches() -> None:
     Both libraries read the limit at their first matrix product. A limit that the user has set is
     kept.
 
-    `rlzoo run` and `rlzoo.train` call this function first. With a user's own Trainer it is called
-    when fitting starts, if `is_wide` holds for the model. That is too late if the process has
-    already multiplied in bfloat16, as it has for a model with bfloat16 weights. The user must then
-    export the two variables.
+    For a run on the CPU, `rlzoo run` and `rlzoo.train` call this function before they build the
+    model. With a user's own Trainer on the CPU it is called when fitting starts, if `is_wide` holds
+    for the model. That is too late if the process has already multiplied in bfloat16, as it has for
+    a model with bfloat16 weights. The user must then export the two variables.
     """
     for name in ("LRU_CACHE_CAPACITY", "ONEDNN_PRIMITIVE_CACHE_CAPACITY"):
         os.environ.setdefault(name, str(MAX_CACHED_KERNELS))

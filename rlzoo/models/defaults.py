@@ -26,8 +26,8 @@ AUTO_LR_BELOW = 1_000_000_000
 class ModelDefaults(NamedTuple):
     """Default values of the settings that depend on the model.
 
-    They are the papers' values for models with 1.5B to 7B parameters. conf/model/hf.yaml explains
-    them and names their sources.
+    The learning rates and sizes are the papers' values for models with 1.5B to 7B parameters.
+    conf/model/hf.yaml explains all fields and names the sources.
     """
 
     # This is only a starting point: `default_lr` chooses the learning rate that a run uses.
@@ -52,7 +52,8 @@ def default_lr(
     Args:
         num_parameters: the size of the model without adapters. With None, the result is always a
             number, never "auto".
-        declared: the learning rate that the model's config.json declares, if any.
+        declared: the model's own default rate, if any: from its config.json, or RATE of `lr:
+            ${default_lr:RATE}` in the settings.
     """
     published = LORA_LR if has_lora else FULL_LR
     if num_parameters is None:

@@ -3,8 +3,9 @@
 They are tested on the run's device and in its precision.
 
 A fast path is correct if the scores and gradients of `rlzoo.models.probe` equal those of the plain
-pass. The plain pass uses transformers' layers and attention on one row at a time, and PyTorch's
-softmax. All models and all ranks use the same paths.
+pass, up to rounding. The plain pass uses transformers' layers and attention on one row at a time,
+and PyTorch's softmax. One set of paths is chosen for all models and all ranks, and each model uses
+those that it supports.
 """
 
 import logging
@@ -60,7 +61,8 @@ def choose_fast_paths(
 ) -> list[FastPath]:
     """Turns on the speed optimizations that give correct results, and warns about the others.
 
-    All ranks must call it.
+    A model whose pass fails even without optimizations is left out of the test, with a warning. All
+    ranks must call this function.
 
     Args:
         trained: the module that holds the policy and any other trained network, such as a critic.

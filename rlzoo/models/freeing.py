@@ -6,8 +6,8 @@ from typing import Any
 
 from rlzoo.models.malloc import return_freed_memory
 
-# The algorithm objects that hold large models. Only these are worth a forced garbage collection,
-# which takes tenths of a second.
+# The algorithm objects whose models are on a GPU, or are wide (see `is_wide`). Only these are worth
+# a forced garbage collection, which takes tenths of a second.
 _large_algorithms: weakref.WeakSet[object] = weakref.WeakSet()
 
 

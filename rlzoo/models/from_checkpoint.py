@@ -17,6 +17,9 @@ from rlzoo.models.serialization.loading import libraries_load_safely, torch_load
 def loading_safely(base: type) -> Any:
     """Returns a version of `base.load_from_checkpoint` that uses rlzoo's safe reader.
 
+    If the reader refuses an object in a single-file checkpoint, Lightning's own `torch.load` call
+    is tried, which may have `weights_only=False`.
+
     Lightning passes any argument that is not a path on to `torch.load`. So Lightning gets a
     placeholder instead of the path, and only the `torch.load` call with that placeholder is
     intercepted. Calls of `torch.load` in the constructor and the hooks, which Lightning runs next,

@@ -96,7 +96,8 @@ def advance_average(
 class FrozenModels(dict[str, PreTrainedModel]):
     """Models that are not trained, by name, such as the reference or a teacher.
 
-    This is deliberately not a ModuleDict: checkpoints and optimizers must not contain these models.
+    This is deliberately not a ModuleDict: the algorithm's state_dict and its optimizers must not
+    contain these models. A checkpoint holds one only if `move_towards` has changed it.
     """
 
     @cached_property

@@ -116,8 +116,8 @@ def is_partial_of(candidate: Any, function: Any) -> bool:
 def rms_norm(norm: Any, hidden: Tensor) -> Tensor:
     """Computes an RMS norm's `forward`, with a fused kernel if the dtypes allow it.
 
-    In bfloat16 that kernel rounds once, while Llama's code rounds before and after multiplying by
-    the weight.
+    In bfloat16 that kernel is used only on a GPU. It rounds once, while Llama's code rounds before
+    and after multiplying by the weight.
     """
     if not has_norm_kernel(norm, hidden):
         result: Tensor = type(norm).forward(norm, hidden)

@@ -53,7 +53,7 @@ def local_shard(tensor: Tensor) -> Tensor:
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
-# Gathering
+# Functions that gather sharded weights, overwrite them, and run code that needs them
 
 
 def reshard(model: nn.Module) -> None:
@@ -82,7 +82,8 @@ def gather_parameters(
 ) -> Iterator[tuple[str, Tensor]]:
     """Yields each full parameter with its name, one at a time to bound the memory.
 
-    The caller may keep the tensors: no later step overwrites them.
+    The caller may keep the tensors: gathering the next one does not overwrite them. A parameter
+    that is not sharded is yielded itself, without a copy.
     """
     for name, parameter in named_parameters:
         if is_partitioned(parameter):
@@ -229,8 +230,9 @@ def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: An
 
     If FSDP does not shard the module, the function is simply called.
 
-    FSDP gathers a module's parameters only around its forward. rlzoo calls backbone and head
-    separately, never the full policy, so that [tokens, V] logits never exist at once.
+    FSDP gathers a module's parameters only around its forward. To score responses, rlzoo calls
+    backbone and head separately instead of the full policy, so that [tokens, V] logits never exist
+    at once.
     """
     if not isinstance(module, FSDPModule) or vars(module).get("is_in_forward"):
         return function(*arguments)

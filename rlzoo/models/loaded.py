@@ -131,6 +131,7 @@ def disable_module_noise(model: PreTrainedModel) -> None:
     """Disables dropout and other noise in a model that is already built.
 
     `disable_noise` alone is not enough, because the modules have copied the rates from the config.
+    The dropout of LoRA adapters is kept.
     """
     disable_noise(model.config)
     for name, module in model.named_modules():

@@ -59,8 +59,8 @@ POSITIONS = (
     "max_target_positions",
     "n_ctx",
 )
-# The most tokens, including padding, in one forward pass over prompts, tool outputs or texts to
-# score. A longer sequence gets a pass of its own.
+# The most tokens, including padding, in one forward pass of the transformers engine over prompts or
+# tool outputs, or of a reward classifier over texts. A longer sequence gets a pass of its own.
 PREFILL_TOKENS = 2**14
 
 
@@ -72,7 +72,7 @@ class TokenLimits(NamedTuple):
     longest: int | None  # most tokens in a sequence
 
 
-# Files
+# Functions that find a model's files, load its configuration and explain loading errors
 
 
 def model_file(directory: str, name: str) -> Path | None:
@@ -174,7 +174,7 @@ def explain_errors(source: str, load: Callable[[], T]) -> T:
         ) from error
 
 
-# Models
+# Functions that load a model, check its weights, and freeze those that are not trained
 
 
 def load_model(

@@ -1,11 +1,13 @@
 """Computes the log-probs of response tokens, skipping padding and computing logits in blocks.
 
-The full [tokens, V] logits never exist at once: they are computed in tiles, which are small blocks
-of that matrix. All rows of a microbatch are packed into one sequence, with attention only within
-each row, if `rlzoo.models.checks` found that the model family supports it. Rows with the same
-prompt then share its tokens. Other families are padded. An episode of several sequences is cut into
-one row per sequence, and only this module does that. `rlzoo.models.fast_paths` switches off the
-optimizations that give wrong results on a device.
+Logits are computed in tiles, which are small blocks of the [tokens, V] matrix. The tiles are kept
+for the backward pass only if that matrix has at most `MAX_STORED_LOGITS` entries.
+
+All rows of a microbatch are packed into one sequence, with attention only within each row, if
+`rlzoo.models.checks` found that the model family supports it. Rows with the same prompt then share
+its tokens. Other families are padded. An episode of several sequences is cut into one row per
+sequence, and only this module does that. `rlzoo.models.fast_paths` switches off the optimizations
+that give wrong results on a device.
 """
 
 import math

@@ -27,7 +27,8 @@ class Origin(TypedDict, total=False):
     model_files: dict[str, str] | None
     # The directory or hub name of the tokenizer, if it is not the model's own.
     tokenizer: str | None
-    # The contents of the tokenizer's files, by relative path.
+    # The contents of that tokenizer's files, by relative path. Not set for the model's own
+    # tokenizer.
     tokenizer_files: dict[str, str] | None
     template: dict[str, Any] | None  # arguments of the `PromptTemplate`
     end_ids: list[int]  # tokens that ended a response

@@ -54,7 +54,7 @@ def load_policy(
             without padding; or "auto", which is packed if the model family supports it, else sdpa
             or eager.
         gradient_checkpointing: recompute activations in the backward pass; "auto" does so on a GPU
-            if the family supports it.
+            if the family supports it, unless a run's memory estimate shows that it is not needed.
         trust_remote_code: run code that comes with a hub model.
         init_from: an rlzoo checkpoint or another model directory of the same architecture, from
             which only the weights are loaded. Adapters in a checkpoint are merged.

@@ -1,8 +1,9 @@
 """Computes log-probs and gradients on random sequences, to compare two implementations.
 
-Gradients are taken for the input embeddings, to which every layer's backward pass contributes, and
-for the output head. They come from `torch.autograd.grad`, and the head is a detached copy. So no
-parameter gets a `.grad`, and no hook of DDP, ZeRO or FSDP reduces a gradient.
+Gradients are taken for the input embeddings, to which every layer's backward pass contributes, for
+the output head, and for unsharded normalization layers that can be fused. They come from
+`torch.autograd.grad`, and the head is a detached copy. So no parameter gets a `.grad`, and no hook
+of DDP, ZeRO or FSDP reduces a gradient.
 """
 
 import math

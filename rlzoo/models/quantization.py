@@ -60,7 +60,7 @@ def check_not_sharded(quantization: str | None, is_sharded: bool) -> None:
         )
 
 
-# Loading
+# Loading models with 4-bit weights, and converting their state_dicts
 
 
 def quantizing_options(
@@ -181,7 +181,7 @@ def with_quant_states(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return weights
 
 
-# Computing
+# Computing with 4-bit weights, and dequantizing them
 
 
 def quantized_forward(layer: Any, x: Tensor) -> Tensor:

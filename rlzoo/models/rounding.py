@@ -1,4 +1,4 @@
-"""Defines when two results are "equal up to rounding", for all log-prob and gradient checks.
+"""Defines when two passes through a model give results that are "equal up to rounding".
 
 A GPU chooses the order of summation by the shape of a matrix product, so two correct passes differ.
 How much depends on the model, number format, device and strategy, so it is measured. The trusted

@@ -71,7 +71,8 @@ class PolicySource:
 
     Attributes:
         path: the directory or hub name with the model's configuration and tokenizer. For a loaded
-            model it is a temporary directory; for a function it is None until `find_path`.
+            model it is a temporary directory, or the original location if the model has remote
+            code. For a function it is None until `find_path`.
         name: the directory or hub name that the model was loaded from; None if there is none.
         options: the other arguments of `load_policy`, with their defaults; empty without `path`.
     """
@@ -128,7 +129,7 @@ class PolicySource:
     def set_option(self, name: str, value: Any) -> None:
         """Changes an argument of `load_policy` for the models that are built from now on.
 
-        If the policy was not given by name, only `gradient_checkpointing` can change.
+        If the policy was not given by name, only `gradient_checkpointing` and `images` can change.
         """
         self.options[name] = value
         if self.factory is not None and self.loads_by_name:

@@ -177,7 +177,7 @@ def generation_eos_ids(path: str) -> list[int]:
     return explain_errors(f"generation_config.json of model.path={path}", read)
 
 
-# Responses as text
+# Decoding responses into text, and removing special tokens
 
 # Responses are decoded in batches of this size, because their tokens are held as Python objects
 # meanwhile.

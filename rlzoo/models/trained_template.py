@@ -37,7 +37,8 @@ PLAIN = NO_TEXTS | {
 def trained_template(*paths: str | None) -> dict[str, Any] | None:
     """Returns the first saved prompt template that is found in `paths`, or None.
 
-    The result has the keys of `PLAIN`.
+    The result has the keys of `PLAIN`. For a mixture of data sets, it also has their templates
+    under `SOURCES`.
 
     Args:
         paths: model directories, hub names, checkpoints, or the rollouts of a run.

@@ -1,7 +1,7 @@
 """Computes the output head's logits and softmax in tiles, for each model family.
 
-rlzoo calls backbone and head separately, so that the [tokens, V] logits never exist at once. They
-are computed in tiles: blocks of m tokens and v vocabulary entries. Some families transform the
+rlzoo calls backbone and head separately, so that the [tokens, V] logits need not exist at once.
+They are computed in tiles: blocks of m tokens and v vocabulary entries. Some families transform the
 output of the head: Gemma 2 caps it, and Cohere and Granite scale it. Their config.json declares the
 transform, and `rlzoo.models.checks` compares the result with the model's own `forward`.
 """
@@ -246,8 +246,9 @@ class Float32Linear(torch.autograd.Function):
 def float32_product(hidden: Tensor, weight: Tensor) -> Tensor:
     """Computes `hidden @ weight.T` from half-precision inputs, as unrounded float32, [m, v].
 
-    A GPU multiplies in half precision and returns its float32 sums, as vLLM does with `head_dtype`.
-    Other devices cast the factors, which gives the same numbers more slowly.
+    A GPU of compute capability 8.0 or higher multiplies in half precision and returns its float32
+    sums, as vLLM does with `head_dtype`. Other devices cast the factors, which gives the same
+    numbers more slowly.
     """
     if has_out_dtype(hidden):
         return torch.mm(hidden, weight.T, out_dtype=torch.float32)
@@ -283,8 +284,8 @@ def takes_onednn(one: Tensor, other: Tensor) -> bool:
 def add_product(total: Tensor, one: Tensor, other: Tensor) -> None:
     """Adds `one @ other` to `total` in place.
 
-    With half-precision factors, a GPU adds the product unrounded, in float32; a CPU rounds it
-    first.
+    With half-precision factors, a GPU of compute capability 8.0 or higher adds the product
+    unrounded, in float32. Other devices round it first.
     """
     if takes_onednn(one, other):
         total += onednn_linear(one, other.T, None)
@@ -469,7 +470,7 @@ def logit_gradient(
 ) -> Tensor:
     """Returns the loss's [m, v] gradient for the linear layer's output, in `head.dtype`.
 
-    It overwrites the tile.
+    It may overwrite the tile.
 
     With p the softmax, the gradient of log p is 1 - p at the sampled token and -p elsewhere. The
     gradient of the entropy H is -p (log p + H).

@@ -83,8 +83,8 @@ def tensor_digest(tensor: Tensor) -> str:
 def are_same_weights(digests: Digests | list[str], others: Digests | list[str]) -> bool:
     """Returns whether two results of `weight_digests` belong to the same model.
 
-    Tensors of the same name must be equal. Either model may have additional tensors, but no
-    additional adapters. Released versions stored the digests as a list.
+    Tensors of the same name must be equal. One of the two models may have additional tensors, but
+    no additional adapters. Released versions stored the digests as a list.
     """
     if isinstance(digests, list) or isinstance(others, list):
         return is_either_subset(released_digests(digests), released_digests(others))

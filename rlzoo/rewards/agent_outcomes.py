@@ -1,7 +1,8 @@
-"""Records the rewards that agents return for their episodes (docs/agents.md).
+"""Records the rewards that agents give their episodes (docs/agents.md).
 
-An agent is a user's program that calls the policy. The reward that it returns is added to the
-scores of the reward functions, or replaces them.
+An agent is a user's program that calls the policy. A number that it returns replaces the scores of
+the reward functions. It can also reward single calls with `set_reward`. The sum of those rewards is
+added to the scores if the agent returns text, and replaces them if it returns None.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,10 +29,11 @@ class AgentOutcome(NamedTuple):
     """
 
     reward: float
-    # If True, the reward functions also score the agent program's answer. The `reward` that the
-    # program returned is added to their sum.
+    # If True, the reward functions score the agent program's answer. `reward` is then the sum of
+    # the rewards that the program gave to single calls, and is added to their scores.
     scores_text: bool = False
-    # Whether the user's agent program ended without a result; see `Episode.is_aborted`.
+    # Whether an error, a limit or a failed environment left the agent program without a result.
+    # Unlike `Episode.is_aborted`, it is also True for a failed environment.
     is_aborted: bool = False
 
 
@@ -82,7 +84,7 @@ def aborted_mask(rollouts: Rollouts) -> Tensor:
 
 
 def reward_without_agent(rollouts: Rollouts) -> Tensor:
-    """Subtracts the reward returned by the user's agent program from each total reward.
+    """Subtracts the reward given by the user's agent program from each total reward.
 
     The result is [N], with NaN for aborted episodes.
     """
@@ -122,7 +124,9 @@ def comparable_scores(
 def restore_only_column(
     rewards: Tensor, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """Fills in a reward function's missing scores from the total reward; returns all `scores`.
+    """Fills the gaps in the score column that is the whole reward; returns all `scores`.
+
+    That is the column of the only reward function, or else that of the agent.
 
     `WeightedReward.total` omits a column that makes up the whole reward. It decides this separately
     for each rank and each round of generation, so some responses may lack the column.

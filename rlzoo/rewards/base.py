@@ -21,7 +21,8 @@ class Verdict(IntEnum):
 
     WRONG = 0
     RIGHT = 1
-    # The verifier hit a limit, or the reference answer cannot be compared with anything.
+    # The response could not be judged. For example, the verifier hit a limit, the reference answer
+    # cannot be compared with anything, or the reward function or the environment failed.
     UNVERIFIABLE = 2
 
 
@@ -41,7 +42,8 @@ class Scores(NamedTuple):
     # [N] int8 `Verdict` of each response: correct, wrong or unverifiable. If a reward returns None
     # here, `is_correct(rewards)` decides.
     verdicts: Tensor
-    # [N] the answer that was extracted from each response. An empty sequence means None for all.
+    # [N] the answer that was extracted from each response; the code reward puts its test result
+    # here. An empty sequence means None for all.
     answers: Sequence[str | None] = ()
     # Additional named scores, such as those of each reward function. Each is unweighted and [N]
     # float32. NaN means that a score does not apply.

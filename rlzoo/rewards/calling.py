@@ -38,9 +38,11 @@ class Stage(IntEnum):
 
     # Gets a few responses at a time, while others are still being generated.
     STREAMED = 0
-    # Gets all responses of this rank, once the inference engine has finished.
+    # Gets all responses of this rank, once the inference engine has finished. With `max_staleness`,
+    # it gets finished groups while the engine continues.
     DEFERRED = 1
-    # Gets whole groups, after the ranks have exchanged their responses.
+    # Gets whole groups, after the ranks have exchanged their responses. With `max_staleness`, a
+    # rank may score its own groups before the exchange.
     GROUPED = 2
 
 
@@ -210,22 +212,24 @@ class ScoreTable:
         # `messages` holds each conversation after the prompt as chat messages. `transcripts` holds
         # it as text, except for an agent. `environments` holds each episode's environment object.
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
-        self.transcripts: list[str | None] = [None] * count  # all tokens of the episode, decoded
+        self.transcripts: list[str | None] = [None] * count  # the tokens after the prompt, decoded
         self.environments: list[Any] = [None] * count
         # Whether each episode's environment failed. This is known only once whole groups are
         # scored.
         self.failed_episodes = [False] * count
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
         # Records which reward function decided each response's correctness, as an index into
-        # `WeightedReward.deciding`. The value is infinite until a function has decided.
+        # `WeightedReward.deciding`. The value is infinite until a function has decided, and
+        # `BY_AGENT` if the agent's own reward did.
         self.deciders = torch.full((count,), torch.inf, dtype=torch.float32)
         # Marks responses that are excluded from training through no fault of the policy. This
-        # happens if a service had an outage, or if a reward with the attribute `excludes` gave no
-        # score.
+        # happens if a service had an outage, if a reward with the attribute `excludes` gave no
+        # score, or if a failed episode was left out of its group.
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
         # Maps each reward function's name to its scores, [N] float32. NaN means that there is no
-        # score.
+        # score. Further columns hold a function's extra metrics, flags for its failures, and the
+        # agent's reward.
         self.values: dict[str, Tensor] = {}
         # For each reward function, the number of responses on which it failed.
         self.failed: Counter[str] = Counter()
@@ -233,10 +237,11 @@ class ScoreTable:
         self.failed_parts: list[list[str]] = [[] for _ in range(count)]
         # The first error message for each pair of reward function and exception type.
         self.errors: dict[tuple[str, str], str] = {}
-        # The prompt id of each response whose reference answer could not be parsed.
+        # The prompt id of each response whose reference answer could not be parsed, or whose tests
+        # could not be read or run.
         self.unparsed_references: list[str] = []
-        # False if the reward gives only scores, and calls no response correct or wrong; see
-        # `Rollouts.has_verdicts`.
+        # False once any response has got only a score, which calls it neither correct nor wrong;
+        # see `Rollouts.has_verdicts`.
         self.has_verdicts = True
         self.sources_without_verdicts = set[str | None]()
         # In a data mixture, each data set with its own reward has a separate table. This maps the

@@ -28,7 +28,7 @@ from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.types.sources import naming_source
 
-# At most this many reference answers are checked before training.
+# At most this many reference answers are checked for each reward before training.
 MAX_CHECKED = 256
 # Made-up responses for testing rewards that check the response format. They lack the opening
 # `<think>` tag.
@@ -56,8 +56,8 @@ def try_reward(
             may occur in the run.
 
     Raises:
-        UserError: a reward function fails, or the share of reference answers that cannot be parsed
-            exceeds `reward.max_unverifiable`.
+        UserError: a reward function fails on all made-up responses, or too many reference answers
+            cannot be parsed (`reward.max_unverifiable`).
     """
     if isinstance(reward, RewardBySource):
         for source, indices in reward.split(prompts).items():
@@ -166,8 +166,8 @@ def check_parts(
     """Calls the user's reward functions with made-up responses, to find errors early.
 
     A function that scores whole groups gets two groups. Any other gets one response to each of
-    three prompts. Then `try_lazy_policies` tests on these prompts whether responses that do no work
-    count as correct.
+    three prompts. Functions that declare `limits_itself` are skipped. Then `try_lazy_policies`
+    tests on these prompts whether responses that do no work count as correct.
     """
     has_tools = environment is not None
     table = made_up_table(prompts[:3], 1, has_tools)

@@ -67,8 +67,8 @@ class Classifier:
     """
 
     by_response = True
-    # Scoring waits for the end of generation. The model shares the GPU with the inference engine,
-    # and the rounding of its scores depends on how texts are batched.
+    # Scoring waits for the end of generation, except with `max_staleness`. The model shares the GPU
+    # with the inference engine, and the rounding of its scores depends on how texts are batched.
     after_generation = True
     # rlzoo sets no time limit for this reward. Any error in the reward, such as running out of GPU
     # memory, ends the run.

@@ -21,7 +21,8 @@ def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> l
     Args:
         rewards: maps each part's name to its function, class or callable object, or to None if that
             is unknown.
-        named: the parts that a built-in reward in conf/reward names as deciding.
+        named: the parts that were already set to decide in one of the rewards being summed, such as
+            a built-in reward in conf/reward.
     """
     candidates = {name: x for name, x in rewards.items() if gives_verdicts(x) is not False}
     verifiers = [name for name, x in candidates.items() if is_verifier(x)]

@@ -46,11 +46,12 @@ class Declaration:
     is_relative: bool
     # Whether the reward takes `is_training`, and so may score differently in a validation.
     knows_validation: bool
-    # With None, the reward gets messages or text, whichever form the data's prompts have.
+    # Whether a TRL function gets messages (True) or text (False). With None, it gets messages if
+    # the data's prompts have them or the response is an episode, and text otherwise.
     reads_messages: bool | None
     takes_environments: bool
-    # Whether the reward reads an episode's whole conversation or its environment, and not only the
-    # final answer.
+    # Whether the reward gets an episode's whole conversation or its environment, and not only the
+    # final answer. Always True for functions of TRL and verl.
     reads_episodes: bool
     wrong: float
     excludes: bool
@@ -71,8 +72,8 @@ class Declaration:
     def none_is_wrong(self) -> bool:
         """Whether a response counts as wrong when this function returns None for it.
 
-        This applies only if another reward function scores the response. The response is then used
-        for training, as in TRL.
+        This applies only if another reward function scores the response, but none that decides
+        correctness does. The response is then used for training, as in TRL.
         """
         return self.convention == "trl"
 

@@ -115,9 +115,10 @@ def call_trl(
 ) -> Scores:
     """Calls a function of TRL, which returns a number or None for each response.
 
-    The function's keyword arguments are the columns of the data, prompts and completions
-    (`conversations`), trainer_state, log_extra and log_metric. It also gets completion_ids and
-    environments if there are any.
+    The function's keyword arguments are the columns of the data, question, answer, ground_truth,
+    prompts and completions (`conversations`), trainer_state, log_extra and log_metric. It also gets
+    completion_ids and environments if there are any, and image, images and group_ids if it names
+    these parameters.
     """
     logged: dict[str, Tensor] = {}
 
@@ -211,7 +212,12 @@ def reference(prompt: Prompt) -> Any:
 
 
 def ground_truth(prompt: Prompt) -> Any:
-    """Returns verl's `ground_truth` of a prompt unchanged: text, a number, a list or a dict."""
+    """Returns the value that a verl function gets as a prompt's `ground_truth`.
+
+    The data's `reward_model.ground_truth` is passed unchanged: text, a number, a list or a dict.
+    Without it, the result is the column `ground_truth` if that holds a list or a dict, and
+    otherwise the reference answer.
+    """
     column = prompt.row.get("ground_truth")
     default = column if isinstance(column, Mapping | list) else reference(prompt)
     # SkyRL's data uses the name `reward_spec`.

@@ -42,7 +42,7 @@ def by_response(function: F) -> F:
 
 @by_response
 def boxed(prompts: Prompts, texts: Texts, truncated: Truncated) -> list[float]:
-    r"""Gives 1 if a response has a closed `\boxed{...}`, else 0."""
+    r"""Gives 1 if a response has a closed, non-empty `\boxed{...}`, else 0."""
     return [float(bool(closed_boxes(text))) for text in texts]
 
 

@@ -26,7 +26,7 @@ class TrainerState:
     """
 
     global_step: int  # optimizer steps taken by the weights that generated the responses
-    length: RunLength | None = None  # None outside of training
+    length: RunLength | None = None  # None if the reward is called outside a Trainer
 
     is_hyper_param_search = False
     trial_name = None

@@ -54,9 +54,10 @@ class WeightedReward:
     A score of NaN adds nothing to the sum.
 
     A part fails if it raises, exceeds its time limit or returns invalid scores. The affected
-    responses then get the part's worst score (`counted_scores`). After an outage of a network or
-    server, they are unverifiable instead. The first error of each kind is logged, and the run
-    continues until `reason_to_stop` returns a reason.
+    responses then get the part's worst score (`counted_scores`). They are unverifiable instead
+    after an outage of a network or server, or if no part is left to decide their correctness. The
+    first error of each kind is logged, and the run continues until `reason_to_stop` returns a
+    reason. Only the error of a part that declares `limits_itself` is raised.
 
     Args:
         parts: maps each name to a `Part`, or to a configuration node with `_target_`, the target's
@@ -476,7 +477,11 @@ class WeightedReward:
                 announce_guess(part.name, "gives_verdicts", table.has_verdicts)
 
     def warn_of_low_rewards(self, table: ScoreTable) -> None:
-        """Warns if scores vary, but none reaches the threshold for a correct response."""
+        """Warns if scores vary, but none reaches the threshold for a correct response.
+
+        This concerns only deciding parts that declare `gives_verdicts` or seem to compare responses
+        with a data column.
+        """
         for name in sorted(self.compared):
             part = self.parts[name]
             rewards = table.column(name)

@@ -72,7 +72,7 @@ class CallRewards:
         """Closes the cached rewards that the algorithm has replaced in this step.
 
         A reward counts as replaced if the step did not use it, but built a new one of the same
-        class.
+        classes and functions.
 
         A reward that the algorithm still holds in an attribute stays open.
         """

@@ -79,7 +79,8 @@ from rlzoo.utils.values import (
 
 log = logging.getLogger(__name__)
 
-# At most this many training prompts have their reference answers checked with the verifier.
+# At most this many training prompts are passed to `try_reward`, which tests the reward on a smaller
+# sample of them.
 MAX_ANSWERS = 8192
 
 
@@ -96,8 +97,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
     An epoch has `prompts_per_epoch` prompts, not the whole data set. A prompt's budget is its
     number of responses. The budgets of an epoch sum to `prompts_per_epoch * responses_per_prompt`,
-    so every epoch has the same number of rollout steps. The order of prompts is seeded. Prompts at
-    the end of a pass over the data that do not fill an epoch are left out of that pass.
+    so every epoch has the same number of rollout steps. The order of prompts is seeded. Prompts are
+    drawn for as many steps as the sampler plans at once, by default an epoch. If too few remain at
+    the end of a pass over the data, they are left out of that pass.
 
     Args:
         data: a file, a name on the Hugging Face hub or of conf/data; a `datasets.Dataset`, a
@@ -111,7 +113,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             are added up. None is "math", unless the data or the environment has its own reward.
         engine: "auto", "vllm", "transformers", another name of conf/engine, or an `Engine`.
         template: how a question becomes a prompt: a name of conf/data/template, or a dict of its
-            settings, such as `{"system": "Be brief."}`. None uses the data set's template.
+            settings, such as `{"system": "Be brief."}`. None uses the data set's template, which by
+            default follows the one that the policy was trained with, if that is known.
         tools: functions that the policy can call.
         environment: a name of conf/environment, or a class whose public methods are tools or
             that has Gymnasium's `reset` and `step`.
@@ -125,7 +128,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         responses_per_step: the responses of a rollout step, which one version of the policy
             generates. Groups are not split between steps.
         refresh_every: the number of rollout steps after which the sampler sets new budgets; None
-            sets them once per epoch.
+            sets them once per epoch. A sampler with `per_step` sets them in every step regardless.
         max_prompt_tokens: the length limit of a prompt.
         max_response_tokens: the length limit of a response.
         on_too_long: whether a prompt over `max_prompt_tokens` is an "error", or is dropped
@@ -162,11 +165,13 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             `question_column="problem"` or `**{"engine.tensor_parallel": 2}`.
 
     Attributes:
-        rollout_step: the number of rollout steps that the run has sampled so far.
-        budgets: the number of responses for each prompt, by its id; None until the sampler sets
-            them.
+        rollout_step: the number of rollout steps whose training has begun. Steps that are generated
+            ahead do not count.
+        budgets: the number of responses for each prompt that the sampler has currently planned, by
+            its id; None before it sets them, and again once they are used up.
         order: the order of the training prompts, and the run's position in it.
-        resolved: the final settings from which `setup` built the components; None before `setup`.
+        resolved: the final settings from which `setup` built the components; None before `setup`,
+            or if all components were passed as objects.
 
     Raises:
         UserError: a value is invalid, or a setting belongs to the algorithm or the Trainer.
@@ -179,8 +184,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     tokens_per_microbatch = AUTO_TOKENS
     # The estimate of the run's memory use.
     forecast: Forecast | None = None
-    # True if the trainer must move to CPU memory during generation, according to the memory
-    # estimate.
+    # Whether the memory estimate has the trainer move to CPU memory during generation, either to
+    # fit or to be faster.
     needs_offload = False
     has_images = False  # whether any training or validation prompt has images
     source: PromptSource
@@ -353,7 +358,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
         self.prompts_per_allocation = self.responses_per_allocation // responses_per_prompt
 
-    # Setup
+    # Building the components when a Trainer starts
 
     def setup(self, stage: str) -> None:
         """Builds tokenizer, reward and engine for the Trainer's algorithm, and loads the prompts.
@@ -400,7 +405,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             for logger in trainer.loggers:
                 logger.log_hyperparams({"datamodule": dict(self.hparams)})
 
-    # Prompts
+    # Loading and tokenizing the prompts
 
     def load_prompts(self) -> None:
         """Reads and tokenizes the prompts once, and sets the environment's context limit."""
@@ -468,7 +473,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             return self.source.encode(*arguments)
         return encode_split(self.source, *arguments)
 
-    # Validation
+    # Sampling parameters and context length for validation
 
     @property
     def val_params(self) -> SamplingParams:
@@ -506,12 +511,13 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if reserve := capabilities(self.engine).reserve_context:
             reserve(tokens)
 
-    # Rollout steps
+    # Providing the data of rollout steps, and shutting down
 
     def answers_to_check(self) -> list[Prompt]:
-        """Returns the prompts whose reference answers are checked with the verifier.
+        """Returns the prompts on which the reward is tested before its first use.
 
-        Of a large training set, this is a seeded sample.
+        They are the training and validation prompts. Of a large training set, a seeded sample is
+        taken. `try_reward` checks the reference answers of at most 256 of them per data set.
         """
         if len(self.train_prompts) <= MAX_ANSWERS:
             return [*self.train_prompts, *self.val_prompts]
@@ -519,7 +525,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return [*self.train_prompts.create(np.sort(order[:MAX_ANSWERS])), *self.val_prompts]
 
     def group_sizes(self) -> list[int]:
-        """Returns the group sizes that the reward may be called with, the usual one first."""
+        """Returns the group sizes with which the reward is tested, the usual one first."""
         usual = self.responses_per_prompt
         sizes = [usual, self.val_responses if self.val_prompts else usual]
         least, most = self.sampler.bounds(
@@ -559,7 +565,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         with warn_on_error(f"{type(self).__name__}.teardown"):
             self.teardown("fit")
 
-    # Resume
+    # Saving and restoring the state, to resume a run
 
     # Hidden from type checkers, so that editors keep showing Lightning's signature.
     if not TYPE_CHECKING:

@@ -156,7 +156,8 @@ class ResponseGenerator:
             name: distinguishes the prompts that are derived from the same parent.
             changes: new values for `question`, `answer`, `solution`, `turns` (a chat), `row`,
                 `template_arguments` or `token_ids`. The run's template renders a new question. A
-                new answer also replaces the old one in the columns that reward functions read.
+                new answer also replaces the old one in the columns that reward functions read, and
+                removes the parent's `solution`.
         """
         if "token_ids" in changes:
             token_ids = as_token_ids(changes["token_ids"], "token_ids", self._vocabulary)

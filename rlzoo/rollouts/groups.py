@@ -1,4 +1,6 @@
-"""Scores whole groups with the reward functions that compare the responses to one prompt.
+"""Scores whole groups with the reward functions that compare a prompt's responses.
+
+A function that is not known to score each response alone is treated as one of them.
 
 Scoring has three stages:
 
@@ -151,7 +153,7 @@ def score_members(
 
     `members` must consist of whole groups.
     """
-    # This rank has no group, since there are more ranks than groups.
+    # A rank may have no group to score, for example if there are more ranks than groups.
     if not members:
         empty = torch.zeros(0, dtype=torch.float32)
         return RankScores(Scores(empty, empty.char()), [], [], set(), [])

@@ -1,7 +1,8 @@
 """Keeps pilots (responses that estimate a prompt's difficulty), to train on them later.
 
-A sampler generates pilots to estimate each prompt's accuracy before it sets the budgets. They train
-in their prompt's rollout step, and count towards that prompt's budget.
+A sampler generates pilots to estimate each prompt's accuracy before it sets the budgets. If
+`sampler.reuse` allows it, they train in their prompt's rollout step, and count towards that
+prompt's budget.
 
 If the budgets cover several steps, the pilots of all but the first step come from older weights.
 Their tokens are marked as old, as in partial rollouts. So they get importance weights, and are left

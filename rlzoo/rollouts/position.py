@@ -43,7 +43,7 @@ class BudgetPosition:
     # sizes.
     drawn: int = 0
 
-    # Prompts
+    # Choosing the prompts
 
     def allocation_prompts(self) -> list[Prompt]:
         """Returns the prompts whose group sizes the sampler chooses at the same time.
@@ -82,7 +82,7 @@ class BudgetPosition:
         used = {prompt.id for prompt in prompts}
         return self.order.others(used, sources, self.upcoming_step, sampler)
 
-    # Budgets
+    # Setting the number of responses for each prompt
 
     def set_budgets(self, budgets: dict[str, int]) -> None:
         """Checks and stores the number of responses that the sampler assigns to each prompt.
@@ -109,7 +109,7 @@ class BudgetPosition:
         self.next_prompt = 0
         self.drawn = 0
 
-    # Rollout steps
+    # Handing out the prompts of each rollout step
 
     @property
     def epoch(self) -> int:

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# Torch functions that only copy or overwrite elements, without computing new values. Names are
+# Torch functions that copy elements, or write only the elements that they are told to. Names are
 # compared without leading and trailing underscores, so each also covers its in-place form.
 COPYING = frozenset(
     {

@@ -8,8 +8,8 @@
 Workers never communicate between ranks. The main thread shares their finished groups in `exchange`.
 So every rank holds all finished groups, which is what a checkpoint saves.
 
-A step has the same `StepState` on all ranks, and trains only once it is complete. Stopping the run
-returns a running step to WAITING. The step keeps only the groups that were scored before the stop.
+A step has the same `StepState` on all ranks, and trains only once it is complete. Stopping a step's
+workers returns it to WAITING. The step keeps only the groups that were scored before the stop.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -63,8 +63,8 @@ class QueuedStep:
     # The prompt ids of the finished responses whose reference answer could not be parsed.
     unparsed_references: list[str] = field(default_factory=list)
     state: StepState = StepState.WAITING
-    # The name under which the step's responses and tokens are counted: "train" if the step is
-    # generated only when training needs it, and otherwise "ahead".
+    # The name under which the step's responses and tokens are counted. It is "ahead" if the step
+    # starts before training needs it, and always with `max_staleness`. Otherwise it is "train".
     stream: str = AHEAD
     # The (responses, tokens) that have been added to the run's cost counters for this step while it
     # is incomplete.

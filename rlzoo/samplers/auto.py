@@ -26,8 +26,8 @@ PRIOR_PRECISION = 0.5
 NEWTON_STEPS = 20
 # A lower bound on a prompt's reward variance, so that its logarithm is finite.
 MIN_VARIANCE = 1e-9
-# A prompt's predicted reward variance is at least this fraction of the mean prediction for the
-# prompts of the same call.
+# For rewards that do not judge correctness, a prompt's predicted reward variance is at least this
+# fraction of the mean prediction for the prompts of the same call.
 MIN_SHARE = 0.1
 # Multiples of this number, modulo 1, cover the unit interval evenly. The sampler uses them in place
 # of uniform random numbers.

@@ -309,7 +309,7 @@ class GroupUpdates:
         # The factor by which clipping scales each parameter group's gradient in the current update.
         self.scales: dict[str, float] = {}
         # Records the patched methods that DeepSpeed called in this update. The list holds either
-        # "skip", or "step" and then the index of each parameter subgroup that was updated.
+        # "skip", or "step" and then the index of each parameter subgroup, including frozen ones.
         self.calls: list[str | int] = []
         self.around_step: Callable[[], AbstractContextManager[None]] = nullcontext
 

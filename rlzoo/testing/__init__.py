@@ -5,7 +5,8 @@ A law is a property that training relies on, such as "the update does not depend
 `check.py` runs the checks in order. `runs.py` trains the class, `probes.py` repeats one rollout
 step with modified inputs, and the files `*_laws.py`, `devices.py` and `ranks.py` judge the results.
 
-`explain_algorithm`, in `explanation/`, measures how a class's update changes a token's log-prob.
+`explain_algorithm`, in `explanation/`, measures the gradient of a class's loss with respect to a
+token's log-prob.
 """
 
 from rlzoo.testing.check import check_algorithm

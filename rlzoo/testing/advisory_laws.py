@@ -2,7 +2,7 @@
 
 These are the laws `reference`, `temperature` and `masked_tokens`, which only cause warnings.
 
-Each check raises if its law is broken, and simply returns if it cannot decide.
+Each check raises if its law is broken. Nothing is reported if it cannot decide.
 """
 
 from collections.abc import Iterator

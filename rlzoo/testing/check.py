@@ -1,6 +1,7 @@
 """Runs the stages of `check_algorithm`, which tests a user's algorithm on tiny runs.
 
-The stages are a run, repeats of its last step with other inputs, a resume, and two ranks.
+The stages are a run, repeats of its last step with other inputs, runs with other values of the
+arguments that seemed unused, a resume, and two ranks if `strategies` are given.
 """
 
 import re
@@ -101,7 +102,7 @@ def check_algorithm(
 
     Returns:
         The laws that cannot be decided for this class, each with the reason. An `UncheckedWarning`
-        lists them too.
+        lists them too. The four laws that only warn are never among them.
 
     Raises:
         AssertionError: names each broken law, the likely hook and the usual fix.

@@ -36,8 +36,8 @@ TOLERANCE = 1e-3
 # A gradient difference is also ignored if it is below this fraction of the largest per-response
 # gradient norm.
 FLOOR = 2e-6
-# The checks shift log-probs by up to this many nats from the old policy's, so that importance
-# ratios and clipping take effect.
+# `off_policy` shifts log-probs by up to this many nats from the old policy's, so that importance
+# ratios and clipping take effect. Most checks use this shift.
 DRIFT = 0.3
 
 Scores = dict[str, Tensor]

@@ -42,7 +42,10 @@ QUESTIONS = {"data": "arithmetic", "num_train": len(GROUP_SIZES), "num_val": 1, 
 
 
 class UnequalGroups(Sampler):
-    """A sampler with unequal group sizes. A given prompt gets the same size in every step."""
+    """A sampler with unequal group sizes, which it assigns in the order of the prompt ids.
+
+    So a prompt keeps its size if every step has the same prompts, as with the default data.
+    """
 
     def __init__(self, sizes: Sequence[int]) -> None:
         self.sizes = sizes
@@ -53,7 +56,10 @@ class UnequalGroups(Sampler):
 
 
 def arbitrary_reward(completions: list[Any], answer: list[str], **columns: Any) -> list[float]:
-    """Scores responses so that all-correct, all-wrong and mixed groups occur with any policy."""
+    """Gives rewards that make all-correct, all-wrong and mixed groups with any policy.
+
+    The all-correct and all-wrong groups come from the `family` column of the default data.
+    """
     rewards = []
     families = columns.get("family", [None] * len(completions))
     for text, reference, family in zip(map(str, completions), answer, families, strict=True):
@@ -123,7 +129,8 @@ class CheckedLoop(RolloutLoop):
         has_random_steps, has_random_updates: whether the hooks of a rollout step, or those of an
             update, have used a global random generator. Each update gets its own seed.
         set_by_extension: the attributes that the latest `extend_rollouts` has changed.
-        has_advantages: whether any response had an advantage other than 0.
+        has_advantages: whether any response had a mean advantage other than 0. Under a loss without
+            advantages, any response that got a training pass counts.
         checksums: a checksum of all weights after each step.
     """
 

@@ -49,7 +49,10 @@ def copy_attributes(values: dict[str, Any], algo: PolicyAlgorithm) -> dict[str, 
 
 
 def comparable_attributes(algo: PolicyAlgorithm) -> dict[str, object]:
-    """Returns the attributes that differ from the class's defaults, converted by `plain`."""
+    """Returns the attributes that differ from the class's defaults, converted by `plain`.
+
+    Values that `plain` turns into None, such as strings, are not compared.
+    """
     values = {name: plain(value) for name, value in attributes(algo).items()}
     return {name: x for name, x in values.items() if x != plain(getattr(type(algo), name, None))}
 
@@ -61,7 +64,10 @@ def differing_attributes(first: dict[str, Any], second: dict[str, Any]) -> list[
 
 
 def plain(value: Any) -> object:
-    """Converts a value to a form that `==` can compare. Unknown types become None."""
+    """Converts a value to a form that `==` can compare.
+
+    It handles numbers, tensors, arrays and containers. Anything else, even a string, becomes None.
+    """
     if isinstance(value, Tensor):
         return local_shard(value).detach().double().numpy().tobytes()
     if isinstance(value, np.ndarray):

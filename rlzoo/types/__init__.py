@@ -4,7 +4,8 @@ Letters in shapes: P prompts, N rollouts of a rollout step, B rollouts of a micr
 one response, T response tokens (padded), S prompt plus response tokens (padded), V vocabulary.
 
 These modules import torch only within functions: checks of settings and data, and the verifier's
-workers, start without it. Only `discrete` needs it at once, so the others import that one lazily.
+workers, start without it. Only `discrete` and `token_ids` need it at once, so the others do not
+import those two at module level.
 
 Begin with `rollouts.py`, then `batches.py`.
 """

@@ -127,10 +127,13 @@ class RolloutBatch:
     `old_logprobs`, and in `Credit.targets`. Reading any other name raises an error, because a
     default of 0 would pass for a probability of 1.
 
-    A row is a whole episode, even if the episode has several sequences; `read_sequences` finds them
-    for a forward pass. A microbatch without responses has one row of weight 0, so that its loss has
-    a gradient of 0. The class is not a dataclass, since Lightning's precision plugins cast the
-    tensors of a dataclass to half precision.
+    A row is usually a whole episode, even if the episode has several sequences; `read_sequences`
+    finds them for a forward pass. An episode that is too long for one microbatch may be split, with
+    one row for each of its sequences.
+
+    A microbatch without responses has one row of weight 0, so that its loss has a gradient of 0.
+    The class is not a dataclass, since Lightning's precision plugins cast the tensors of a
+    dataclass to half precision.
 
     Raises:
         NoSuchScore: from reading a score that was not computed.
@@ -258,6 +261,9 @@ class EmptyStepBatch(RolloutBatch):
 
     `compute_advantages` has not run, so the names of the targets that the loss reads are unknown.
     All weights are 0 as well.
+
+    `rlzoo.loop.rehearsal` also uses this class for its microbatches of random tokens, whose weights
+    are 1.
     """
 
     def __getattr__(self, name: str) -> Tensor:

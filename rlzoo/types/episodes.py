@@ -21,7 +21,8 @@ class Episode(NamedTuple):
     sequences: int | None = None
     # The exception that aborted the user's agent program or an unfinished game.
     error: str | None = None
-    # The name of the limit setting that stopped the user's agent program or the game.
+    # The limit that stopped the user's agent program or the game: the name of its setting, or
+    # "context" if a request was too long for the context.
     limit: str | None = None
     retries: int = 0  # LLM requests that the agent program's client sent again
     # The number of LLM requests from the user's agent program that got an error response.

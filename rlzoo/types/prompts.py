@@ -156,8 +156,8 @@ class Prompt:
     def row_key(self) -> int:
         """A 64-bit hash that identifies the prompt's row in the data.
 
-        It does not depend on the spacing of the question or on the template. It depends on the id
-        and the reference answer only if `row_hash` covers the whole row. Default ids, the detection
+        It does not depend on the template. It depends on the id, the reference answer and the
+        spacing of the question only if `row_hash` covers the whole row. Default ids, the detection
         of duplicates and of overlap between splits, and the data fingerprint of a resume all use
         it.
         """

@@ -55,10 +55,12 @@ class RolloutFields:
     # [N] whether each response is correct, wrong or unverifiable, as values of
     # rlzoo.rewards.base.Verdict.
     verdicts: Annotated[Tensor, PerResponse("int8", key="verdict", column=None)]
-    # The number of optimizer steps that the policy had taken when it generated these responses.
+    # The number of optimizer steps that the policy had taken when it generated these responses. If
+    # `token_ages` is set, this is the version from which those ages are counted, and tokens may be
+    # older.
     policy_version: Annotated[int, PerStep(key="policy_version", column="policy_version")]
     rollout_step: Annotated[int, PerStep(column="rollout_step")]
-    # Whether truncated responses are excluded (`reward.truncated`)
+    # Whether truncated responses are excluded (`reward.truncated=drop` or `algo.overlong_filter`).
     drop_truncated: Annotated[bool, PerStep()] = False
     # False if the reward gives only a score, and calls no response correct or wrong. Algorithms
     # that need correctness then treat a reward of 1 or more as correct.
@@ -70,7 +72,8 @@ class RolloutFields:
     # have changed the choice.
     num_near_ties: Annotated[int, StepTotal()] = 0
     # For each reward function, the number of responses on which it raised, timed out or returned an
-    # invalid value. These responses get no reward from that function.
+    # invalid value. These responses get that function's worst score, or 0 if that is worse; see
+    # `counted_scores`.
     failed: Annotated[Mapping[str, int], StepTotal()] = field(default_factory=dict)
     # The number of responses whose reference answer cannot be parsed.
     num_unparsed_references: Annotated[int, StepTotal()] = 0
@@ -80,13 +83,15 @@ class RolloutFields:
     rounds: Annotated[int, PerStep()] = 1
     # Whether the responses were read from a file instead of generated.
     replayed: Annotated[bool, PerStep()] = False
-    lag: Annotated[int, PerStep()] = 0  # optimizer steps between generation and training
+    # Optimizer steps between generation and training. It is 0 if `token_ages` counts them instead.
+    lag: Annotated[int, PerStep()] = 0
     # N x [L] token ages: how many optimizer steps before `policy_version` each token was sampled.
     # This field is set if tokens can be stale: with `max_staleness`, partial rollouts, experience
     # replay, or older pilots (responses that estimated a prompt's difficulty). A response that the
     # algorithm supplies with log-probs counts as stale too.
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
-    # True if all earlier rollout steps were empty, with no responses to train on.
+    # True if all earlier rollout steps were empty, with no responses to train on. Only partial
+    # rollouts set it.
     follows_empty_steps: Annotated[bool, PerStep()] = False
     # [N] the answer extracted from each response, if any
     answers: Annotated[
@@ -100,7 +105,7 @@ class RolloutFields:
         Sequence[Episode | None], ObjectPerResponse(Episode, key="episode", column=None)
     ] = ()
     # Maps each reward function's name to its [N] unweighted scores. A score is NaN if the function
-    # does not apply to the response.
+    # does not apply to the response. The dict is empty if the reward has only one score.
     parts: Annotated[
         Mapping[str, Tensor], Named(PerResponse("float32", fill=nan), column="reward")
     ] = field(default_factory=dict)
@@ -155,12 +160,12 @@ class RolloutFields:
     # The data that `rlzoo.loop.replay` needs to repeat this step's training from saved rollouts.
     # Set by `prepare_updates`.
     training_record: Annotated[dict[str, Any] | None, PerStep(temporary=True)] = None
-    # [N] the rewards after the algorithm's `shape_rewards` hook. None if the hook left them
-    # unchanged.
+    # [N] the rewards after the algorithm's `shape_rewards` hook. None if the hook returned the
+    # rewards as they were, unless the algorithm has `extend_rollouts`.
     shaped_rewards: Annotated[Tensor | None, PerResponse("float32", temporary=True)] = None
 
     # This field and the following ones serve the algorithm hook `extend_rollouts`. This mask, [N],
-    # is True on responses that the hook added, and is None if it added none.
+    # is True on responses that the hook added. It is None if the algorithm has no such hook.
     added_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column="added")] = None
     # N x [L] True on tokens that the algorithm supplied through `from_responses`, instead of
     # sampling them.

@@ -149,7 +149,10 @@ class Rollouts(RolloutFields):
 
     @property
     def comparable(self) -> bool:
-        """Whether the responses are on-policy: not read from a file or generated in advance."""
+        """Whether the responses were not read from a file and have a `lag` of 0.
+
+        They are then on-policy, except for tokens that `token_ages` marks as stale.
+        """
         return not self.replayed and self.lag == 0
 
     @property

@@ -35,5 +35,5 @@ class ScoreRecord(NamedTuple):
     has_failed_episode: bool = False
     # The size of the response's group when it was last scored; 0 if it has not been scored yet.
     group_size: int = 0
-    # The reward functions that failed on the response when its group was last scored.
+    # The group-level reward functions that failed on the response when its group was last scored.
     failed_parts: Sequence[str] = ()

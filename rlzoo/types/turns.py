@@ -32,7 +32,8 @@ class Turn(NamedTuple):
     start: int
     stop: int
     context: int | None = None
-    # The reward for this turn alone. The episode's reward includes it.
+    # The reward for this turn alone. The episode's reward includes it, unless the user's agent
+    # program returns a number as the reward, or the episode is aborted.
     reward: float | None = None
     # The environment's state when the turn began.
     state: str | None = None

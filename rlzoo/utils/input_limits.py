@@ -63,7 +63,7 @@ SETTINGS = InputLimits("settings", 32, 20_000, 1_000_000)
 class OverLimit(ValueError):
     """Raised when an input exceeds a limit and cannot be read further.
 
-    The message names the line or row, and the caller adds the file name.
+    A file reader's message names the line or row, and the caller adds the file name.
     """
 
     @classmethod

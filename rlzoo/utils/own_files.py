@@ -1,9 +1,9 @@
 """Ensures that rlzoo removes and overwrites only files that it wrote itself.
 
-Each folder that rlzoo writes to has a record, `.rlzoo-files`, which lists the names that rlzoo has
-written there. A command calls `require_own` before it starts, and writes through `reserve` or
-`own_write`. A name is recorded before its file appears, so a killed command leaves no unrecorded
-file.
+Each output folder, such as a run's, has a record, `.rlzoo-files`, which lists the files and
+subfolders that rlzoo has written there. A command calls `require_own` before it starts, and writes
+through `reserve` or `own_write`. A name is recorded before its file appears, so a killed command
+leaves no unrecorded file.
 
 Files that people may edit, such as settings, tables and reports, are recorded with a digest. Once
 edited, such a file counts as the user's. Folders and growing files are recorded by name only. Names

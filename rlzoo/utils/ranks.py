@@ -85,7 +85,9 @@ def error_for_others(error: BaseException) -> UserError:
 
 @contextmanager
 def sharing_errors() -> Iterator[None]:
-    """Re-raises an error from this block on all ranks, however long the others take to finish it.
+    """Reports an error from this block to all ranks, however long they take to finish it.
+
+    This rank re-raises the error. The others raise it as a UserError in their next `all_gather`.
 
     The block must not communicate, and the next collective after it must be `all_gather`. GPU
     out-of-memory errors are left to `rlzoo.loop.out_of_memory`, which ends all ranks.
@@ -114,7 +116,8 @@ def begin_attendance() -> None:
 def agree_on_error(error: BaseException) -> bool:
     """Makes the other ranks raise this rank's error in their next `all_gather`.
 
-    The error may have been raised anywhere.
+    The error may have been raised anywhere. If the others do not reach an `all_gather` within
+    `PATIENCE_SECONDS`, it is not sent.
 
     Returns:
         Whether all ranks have now called this function, so that they can continue together.
@@ -247,7 +250,10 @@ def exchange_timeout(group: ProcessGroup) -> timedelta:
 
 @dataclass
 class RankStatus:
-    """What this rank is doing. The main thread writes it, the heartbeat thread reads it."""
+    """What this rank is doing, for the heartbeat thread to report.
+
+    The main thread writes it. A thread that generates in the background also records progress.
+    """
 
     # A progress counter, which increases with every phase, exchange and completed piece of work.
     count: int = 0

@@ -25,7 +25,7 @@ class HttpRetry(Retry):
     """Retries a request after a lost connection or a temporary HTTP error, honoring Retry-After.
 
     Pass it to requests' `HTTPAdapter`. An asynchronous client instead sleeps for each of `pauses`
-    itself.
+    itself, and these ignore Retry-After.
     """
 
     @classmethod

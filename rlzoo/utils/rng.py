@@ -2,7 +2,8 @@
 
 The sampling noise of a response depends only on the run's seed, the stream (such as train or val),
 the rollout step, the generation round, the prompt id and the response's index. A run therefore
-generates the same responses on any number of ranks, and after a resume.
+generates the same responses on any number of ranks and after a resume, unless the engine's rounding
+errors change a token.
 """
 
 import hashlib

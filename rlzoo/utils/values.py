@@ -44,7 +44,7 @@ class WrongValueError(ValueError):
     """
 
 
-# The escaped form of `${` in a prompt text. See `rlzoo.config.texts`.
+# The escaped form of `${` in a setting, such as a prompt text. See `rlzoo.config.texts`.
 ESCAPED = "$\N{WORD JOINER}{"
 # Marks a string as the path of a file or folder, in which ~ means the home folder.
 IS_PATH = "path"
@@ -482,7 +482,8 @@ def plain_equivalent(value: Any) -> Any:
 def described(value: Any) -> Any:
     """Converts a value to plain types, with a text such as `<function my_reward>` for each object.
 
-    The rows of a data set count as one object.
+    An array counts as one object. So does a list of more than `MAX_ITEMS` items, such as the rows
+    of a data set, unless all items are numbers.
     """
     if isinstance(value, Mapping):
         return {str(key): described(item) for key, item in value.items()}

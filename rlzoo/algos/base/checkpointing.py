@@ -32,6 +32,8 @@ def read_checkpoint(
 ) -> None:
     """Reads a checkpoint with rlzoo's safe loader in place of `torch.load`.
 
+    Unless `weights_only` is True, a file that this loader refuses still goes to `torch.load`.
+
     Lightning calls this function on all ranks, even if there is no checkpoint.
 
     Args:

@@ -17,7 +17,7 @@ HALF_PRECISION = ("bfloat16", "float16")
 
 
 def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
-    """Returns whether `tis_cap=auto` may turn on truncated importance sampling for the algorithm.
+    """Returns whether `tis_cap=auto` may correct for an engine in half precision.
 
     It may if the algorithm uses advantages and the trainer's old log-probs, so that the importance
     weights cost no extra forward pass, and does not declare that it ignores `tis_cap`.

@@ -14,7 +14,7 @@ from rlzoo.types import Rollouts
 def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
     """Returns the training FLOPs of one rollout step, summed over all ranks.
 
-    Returns None for an unknown model.
+    Returns None for an architecture that `trunk_flops` cannot count, such as a mixture of experts.
     """
     lengths, responses = trained_lengths(rollouts.with_stored or rollouts)
     flops = pass_flops(algo, lengths, responses)

@@ -25,7 +25,7 @@ class HyperparameterRecord:
             `load_from_checkpoint` must not pass them.
         from_settings: names of the arguments that are OmegaConf containers or AttributeDicts, whose
             items the constructor may read as attributes.
-        arrays: the arguments that are NumPy values. Checkpoints store them, but loggers do not.
+        arrays: the arguments that are NumPy arrays. Checkpoints store them, but loggers do not.
     """
 
     def __init__(self, algo: LightningModule, given: dict[str, Any]) -> None:

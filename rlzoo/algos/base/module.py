@@ -203,8 +203,8 @@ class PolicyModule(lightning.LightningModule):
         self.float_buffers: dict[str, Tensor] = {}
         # If set, this function returns a checkpoint's weights, to load once the models are built.
         self.restored_weights: Callable[[], dict[str, Tensor]] | None = None
-        # Whether normalization layers use a fused bfloat16 kernel. A resumed run keeps its
-        # checkpoint's choice, since the fused kernel rounds differently.
+        # Whether normalization layers may use a fused kernel in a bfloat16 run. A resumed run keeps
+        # its checkpoint's choice, since the fused kernel rounds differently.
         self.fuses_bfloat16_norms = True
         # The loss's denominator in the current update (`RolloutBatch.divisor`). It is 0 if the
         # update trains on no token.
@@ -545,5 +545,6 @@ class PolicyModule(lightning.LightningModule):
             super().lr_scheduler_step(scheduler, metric)
 
 
-# Adds the old hook names, for subclasses that were written for earlier versions of rlzoo.
+# `__init_subclass__` maps the hook names of earlier rlzoo versions only in subclasses. This call
+# covers the class itself.
 update_algorithm(PolicyModule)

@@ -24,7 +24,8 @@ from rlzoo.utils.warn_once import WarnOnce
 log = logging.getLogger(__name__)
 
 # The methods that compute the loss. If all of them are marked `zero_without_advantage`, a response
-# with an advantage of 0 has a loss of 0.
+# with an advantage of 0 has a loss of 0, apart from the KL penalty, the entropy bonus and a
+# distillation loss.
 LOSS_METHODS = (
     *("training_step", "total_loss", "policy_loss", "auxiliary_loss"),
     # These two methods are deprecated, but a subclass may still override them.

@@ -180,15 +180,16 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             scheduler: builds the learning-rate schedule from the optimizer; None keeps the rate
                 constant. "auto" is a linear warm-up of 8 updates with the default optimizer, and a
                 constant rate with any other.
-            lr: peak learning rate; "auto" adjusts it by how far updates move the policy. None
-                keeps the rate of a given `optimizer`. Without one, None means "auto" below 1B
-                parameters, and 1e-6 (1e-5 with LoRA) for larger models. A rate that the model
-                declares replaces this default, except with LoRA below 1B.
+            lr: peak learning rate; "auto" adjusts it by how far updates move the policy. None keeps
+                the rate of a given `optimizer`. Without one, None means "auto" below 1B parameters,
+                and 1e-6 (1e-5 with LoRA) for larger models. A rate that the model declares replaces
+                this default, except with LoRA below 1B. The default is always a number if a custom
+                schedule or optimizer hook may need one.
             lora: trains low-rank adapters, such as `{"r": 16}`; its keys are r, alpha, dropout,
                 target_modules and experts. None trains all weights.
             quantization: "nf4" or "fp4" keeps the frozen weights under `lora` in 4 bits (QLoRA).
-            updates: optimizer steps per pass over a rollout step. Each one trains on different
-                prompts.
+            updates: optimizer steps per pass over a rollout step. They divide the responses evenly,
+                and keep those of one prompt together where possible.
             passes: how often the responses of a rollout step are trained on, like PPO's epochs.
             aggregation: how token losses are averaged: token_mean, seq_mean_token_mean,
                 seq_mean_token_sum, or fixed_length (divided by `max_response_tokens`).
@@ -213,7 +214,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
                 of 2. "auto" is 2 if the engine computes in half precision and the loss reads the
                 trainer's old log-probs, or with `pipeline=one_step`; otherwise it is None.
             tis_min: importance weights below this value become 0, if `tis_mode` is one of the
-                masks. IcePop uses 0.5, with a `tis_cap` of 5.
+                masks; geometric_mask compares the geometric mean of a response's weights. IcePop
+                uses 0.5, with a `tis_cap` of 5.
             tis_mode: what happens to importance weights above `tis_cap`: token_truncate lowers a
                 token's weight to the cap, and token_mask sets it to 0. geometric_mask gives 0 to a
                 whole response if the geometric mean of its weights is above the cap.
@@ -338,7 +340,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return overrides(self, "extend_rollouts")
 
     def estimate_added(self) -> AddedResponses | None:
-        """Estimates an upper bound on the responses that `extend_rollouts` adds.
+        """Estimates an upper bound on the responses that `extend_rollouts` generates.
 
         The number is given per original response.
 
@@ -372,7 +374,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         """Returns the [N] rewards that `compute_advantages` gets. Called once per rollout step.
 
         The default applies `reward_scale`, the length penalty (`overlong_buffer`) and the KL
-        penalty (`kl_in="reward"`), if they are set.
+        penalty (`kl_in="reward"`), if they are set. With `traits.splits_kl`, as in PPO, it leaves
+        the KL penalty to `compute_advantages`.
         """
         rewards = rollouts.rewards
         if self.reward_scale == "plus_minus_one":
@@ -395,8 +398,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         Called once per rollout step, with the same input on every rank.
 
         Args:
-            rollouts: all responses, in whole groups. `rewards` is the result of `shape_rewards`,
-                and `selected` marks the responses that `select` has chosen.
+            rollouts: the step's responses, in whole groups, without those that are excluded, as by
+                `overlong_filter`. `rewards` is the result of `shape_rewards`, and `selected` marks
+                the responses that `select` has chosen.
 
         Returns:
             [N] with an advantage for each response, or N tensors [L] with one for each token. To

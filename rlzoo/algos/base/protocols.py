@@ -94,7 +94,7 @@ class Student(Protocol):
 
 
 class TeacherScores(Protocol):
-    """Teacher models whose log-probs add to the advantages.
+    """Teacher models, whose log-probs add to the advantages or enter a distillation loss.
 
     `rlzoo.algos.distillation.teachers.Teachers` implements it.
     """

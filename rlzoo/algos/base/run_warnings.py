@@ -1,4 +1,7 @@
-"""Logs each warning of an algorithm once per run, across all ranks and resumes."""
+"""Logs an algorithm's warnings once per run, across all ranks.
+
+A resumed run does not repeat a warning whose `kind` is a string or was not given.
+"""
 
 from collections.abc import Hashable, Iterable
 

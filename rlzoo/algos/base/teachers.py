@@ -1,4 +1,4 @@
-"""Attaches teacher models, whose log-probs add to the advantages, to an algorithm."""
+"""Attaches teacher models to an algorithm, for its advantages or a distillation loss."""
 
 import pkgutil
 from collections.abc import Callable

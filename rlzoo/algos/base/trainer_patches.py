@@ -1,4 +1,4 @@
-"""All of rlzoo's patches to a Lightning Trainer and its components, each with its reason.
+"""All methods that rlzoo replaces in a Trainer and its parts, each with the reason.
 
 A method is replaced only where Lightning has no hook for the job. It is replaced on the instance,
 never on its class, and the replacement calls Lightning's own method. Replacements are partials of

@@ -104,8 +104,8 @@ class Distillation(PolicyAlgorithm):
     def assign_teachers(self, rollouts: Rollouts) -> Tensor:
         """Returns the index of each response's teacher, [N], or `NO_TEACHER` if it has none.
 
-        The result becomes `batch.teacher_index`. Called once in each rollout step. It also adds the
-        teachers' tokens to the run's cost counters.
+        The result becomes `batch.teacher_index`. Called once in each rollout step, unless
+        `divergence` is "sampled". It also adds the teachers' tokens to the run's cost counters.
         """
         raise NotImplementedError
 

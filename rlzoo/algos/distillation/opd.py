@@ -35,8 +35,8 @@ class OPD(Distillation):
             `teacher_column`. None reads the teacher's log-probs from the rollouts of `replay`.
         teacher_column: the column of the data whose value chooses among several teachers.
         teacher_coef: weight of the divergence from the teacher.
-        updates: optimizer steps per rollout step. The advantages are computed once, for the policy
-            that generated the responses.
+        updates: optimizer steps per pass over a rollout step. The advantages are computed once,
+            before the first update.
 
     `Distillation` explains `divergence`, `top_k` and `top_k_of`.
 
@@ -69,7 +69,8 @@ class OPD(Distillation):
             )
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
-        # `Teachers.add_advantages` adds the teacher's term to these zeros later.
+        # With `divergence="sampled"`, `Teachers.add_advantages` later adds the teacher's term to
+        # these zeros.
         return torch.zeros(len(rollouts))
 
     def assign_teachers(self, rollouts: Rollouts) -> Tensor:

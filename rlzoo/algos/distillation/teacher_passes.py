@@ -124,7 +124,7 @@ def teacher_hidden(
 def rows_of_passes(rows: list[BatchRow], max_tokens: int, padded: bool) -> list[list[int]]:
     """Packs sequences into forward passes, and returns the sequence indices of each pass.
 
-    A pass holds at most `max_tokens` tokens, except that a longer sequence gets a pass for itself.
+    A pass holds at most `max_tokens` tokens, or as many as the longest sequence if that is more.
     """
     sizes = [group_size([len(row.prompt_ids) + len(row.response_ids)]) for row in rows]
     return [indices for indices in pack(sizes, 1, max_tokens, padded)[0] if indices]

@@ -43,8 +43,9 @@ TeacherModels = Teacher | Mapping[str, PathText] | None
 class Teachers:
     """One or several teacher models that score each token of the policy's responses.
 
-    `coef` times (log p_teacher - log p_policy) is added to the advantage of each token. The
-    resulting policy gradient is that of -KL(policy || teacher) at each position (arXiv:2306.13649).
+    `coef` times (log p_teacher - log p_policy) is added to the advantage of each token, unless the
+    loss compares whole distributions. The resulting policy gradient is that of -KL(policy ||
+    teacher) at each position (arXiv:2306.13649).
 
     Args:
         teacher: a model with the policy's vocabulary: a directory, a hub name, a function that
@@ -114,7 +115,7 @@ class Teachers:
         return name
 
     def check(self, data: RolloutDataModule) -> None:
-        """Raises a UserError if a prompt has no teacher.
+        """Raises a UserError if a training prompt has no teacher.
 
         Without any teacher model, every replayed file must contain a teacher's log-probs.
         """
@@ -143,7 +144,10 @@ class Teachers:
         }
 
     def connect(self, tokenizer: PreTrainedTokenizerBase) -> None:
-        """Connects to the servers, and checks that the teachers have the policy's vocabulary."""
+        """Connects to the servers, and checks that the teachers have the policy's vocabulary.
+
+        A teacher that is given as a function is not checked.
+        """
         for name, model in self.models.items():
             if is_address(model):
                 # Imported lazily: the import takes a second.
@@ -158,8 +162,8 @@ class Teachers:
     ) -> None:
         """Computes `teacher_logprobs` for all responses.
 
-        This is skipped if they were recorded, or if the teachers run in each training pass on
-        `groups` instead.
+        Without a teacher model, the recorded log-probs are used instead. Nothing is computed if the
+        teachers run in each training pass on `groups`, or if the loss uses no advantages.
         """
         self.warn_if_endless(rollouts)
         if student.traits.compares_distributions or not student.uses_advantages:
@@ -240,7 +244,7 @@ def check_recorded(rollouts: Rollouts) -> None:
 
 
 def load_teacher(path: str, dtype: torch.dtype, images: bool = False) -> PreTrainedModel:
-    # The config is loaded first so that any error names the setting `algo.teacher`.
+    # The config is loaded first, so that an error in reading it names the setting `algo.teacher`.
     config = load_config(path, key="algo.teacher")
     if images:
         check_takes_images(config, f"algo.teacher={path}")

@@ -67,8 +67,8 @@ def run_stages(
         rows: the rows to curate, with the columns that `Stage` describes.
         stages: the stages by name, in the order in which they run.
         folder: the folder in which each stage's result is saved.
-        records: the current settings of each stage, by name. A saved result that was made with
-            other settings is an error.
+        records: each stage's current settings, with hashes of the code and files that they refer
+            to, by stage name. A saved result that a change to these invalidates is an error.
         reserved: names that a stage may not give to a new column, in addition to the columns of
             `rows`.
 

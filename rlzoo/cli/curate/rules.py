@@ -247,7 +247,7 @@ class PassRate:
         temperature, top_p, max_response_tokens: the sampling settings.
         template: the name of a prompt template in conf/data/template.
         at_least, at_most: a question is kept if its share of correct responses is within these
-            bounds, which are in [0, 1].
+            bounds, which are in [0, 1]. It is also kept if none of its responses could be graded.
         column: the name of the new column, which holds the share of graded responses that are
             correct.
         evaluate: other settings of `rlzoo.cli.evaluate`.

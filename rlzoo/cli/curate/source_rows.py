@@ -63,8 +63,8 @@ class SourceRows:
                 log.warning("Curated rows are graded by their reference answers, not by the task.")
         schemas = [batch.schema for batch in self.batches]
         is_uniform = bool(schemas) and all(schema == schemas[0] for schema in schemas)
-        # If all batches share one Arrow schema, the columns keep their types. Otherwise the types
-        # are inferred from the cells.
+        # If all batches share one Arrow schema, the columns keep their types, unless the batches
+        # hold unparsed lines of JSON. In all other cases the types are inferred from the cells.
         self.is_arrow = is_uniform and JSON not in schemas[0].names
         self.used = set[str]()
         # True if any row has chat messages or multiple-choice options. A text-only `question`
@@ -218,7 +218,7 @@ def plain_cell(cell: Any, keeps_digits: bool) -> Any:
         return {name: plain_cell(value, keeps_digits) for name, value in cell.items()}
     if isinstance(cell, list):
         return [plain_cell(value, keeps_digits) for value in cell]
-    # The JSON reader puts an InvalidRow in place of a key that occurs twice.
+    # The JSON reader gives a key that occurs twice an InvalidRow as its value.
     if isinstance(cell, InvalidRow):
         return None
     value = json_value(cell)
@@ -235,7 +235,10 @@ def plain_cell(cell: Any, keeps_digits: bool) -> Any:
 
 
 def kind_of(cell: Any) -> type:
-    """Returns a cell's Python type, or `object` if the value does not fit that type in Arrow."""
+    """Returns a cell's Python type, or `object` if the cell must be stored as JSON.
+
+    `object` is returned for a text with surrogate characters, and for an integer beyond 2**53.
+    """
     if isinstance(cell, str) and not cell.isascii():
         return object if re.search("[\ud800-\udfff]", cell) else str
     return object if isinstance(cell, int) and abs(cell) > 2**53 else type(cell)

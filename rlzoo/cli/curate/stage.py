@@ -51,8 +51,9 @@ class Stage(Protocol):
 
         Args:
             rows: a data set with the columns `prompt_id`, `question`, `answer` (the reference
-                answer as plain text) and `solution` (text or None), plus the other columns of the
-                source and of earlier stages.
+                answer as plain text) and `solution` (text or None), plus the columns of earlier
+                stages. It has the source's other columns if they hold only short texts, numbers and
+                booleans.
 
         Returns:
             [R] why each row is removed, or None to keep it. The report groups reasons by the text

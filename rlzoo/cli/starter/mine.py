@@ -27,7 +27,8 @@ def short(completions: list[Any], **columns: Any) -> list[float]:
 
     Args:
         completions: the responses as strings, or as lists of messages if the prompts are chats.
-        columns: the columns of the data, such as `answer`, each with one value per response.
+        columns: the columns of the data, such as `answer`, each with one value per response. TRL's
+            other arguments, such as `prompts` and `trainer_state`, also arrive here.
     """
     texts = [x if isinstance(x, str) else x[-1]["content"] for x in completions]
     return [max(0.0, 1 - len(text) / 100) for text in texts]

@@ -172,7 +172,10 @@ def run(
 def run_module(
     job: Job, run_dir: Path, slot: tuple[int, int], prefix: Sequence[str], *arguments: str
 ) -> int:
-    """Runs `python -m ARGUMENTS` on one worker's GPUs, appending output to `RUN_DIR.out`."""
+    """Runs `python -m ARGUMENTS` on a slot's GPUs, appending output to `RUN_DIR.out`.
+
+    With a `prefix` such as `srun`, the choice of GPUs is left to that command.
+    """
     command = [*prefix, sys.executable, "-m", *arguments]
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     if not prefix and torch.cuda.device_count():

@@ -30,7 +30,7 @@ from rlzoo.types import BatchRow, collate
 from rlzoo.utils.rng import response_seed
 from rlzoo.utils.targets import build
 
-# The entropy and KL of the final policy are measured on this many validation prompts.
+# The entropy and KL of the final policy are measured on at most this many validation prompts.
 NUM_PROMPTS = 256
 # The maximum number of tokens in a forward pass, with padding. A longer sequence runs alone.
 MAX_TOKENS = 4096
@@ -62,11 +62,11 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     The result has the final policy's values under `final`, and those of earlier rollout steps under
     `along`.
 
-    The final values are means over the tokens of one response to each of 256 validation prompts.
-    The KL divergence is the mean log-ratio of the sampled tokens (the k1 estimator). The values
-    after an earlier step are estimated from the responses that the policy sampled in the next step,
-    with the mean of -log pi as the entropy. Steps without a rollout file have no values, and a
-    supervised run has no such files at all.
+    The final values are means over the tokens of one response to each of up to 256 validation
+    prompts. The KL divergence is the mean log-ratio of the sampled tokens (the k1 estimator). The
+    values after an earlier step are estimated from the responses that the policy sampled in the
+    next step, with the mean of -log pi as the entropy. Steps without a rollout file have no values,
+    and a supervised run has no such files at all.
     """
     transformers.utils.logging.disable_progress_bar()
     run = StoredRun.of_directory(run_dir)

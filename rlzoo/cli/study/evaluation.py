@@ -28,7 +28,9 @@ REQUEST = "request.txt"
 
 class Evaluation(NamedTuple):
     overrides: tuple[str, ...]  # the arguments for `rlzoo evaluate`
-    files: tuple[str, ...]  # digests of the local question files and of the user's code
+    # The digests of the user's code and of the local files that the evaluation names, such as
+    # questions or a reward model's weights.
+    files: tuple[str, ...]
     # Maps a benchmark's name to the name shown in the results table, if the two differ.
     suites: dict[str, str]
     # Extra overrides that keep the evaluation of new runs comparable with the stored evaluations.

@@ -73,7 +73,7 @@ def compare_with_training_data(
     corrected.
 
     Args:
-        outdated: jobs whose runs were made with other settings or data.
+        outdated: jobs whose runs were made with other settings, data or code.
     """
     old = [x for x in jobs if x not in outdated and lacks_count(runs / x.name, evaluation)]
     jobs = [job for job in jobs if job in old or not has_ended(runs / job.name)]

@@ -62,7 +62,8 @@ def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str
     """Returns a data module's arguments as plain hyperparameters that a checkpoint can store.
 
     Args:
-        others: the arguments that the data module does not store as attributes.
+        others: further arguments, such as the components as the user passed them. They take
+            precedence over attributes of the same name.
     """
     names = attribute_parameters(data, cls).keys() - others.keys()
     arguments = dict(others) | {name: getattr(data, name) for name in sorted(names)}

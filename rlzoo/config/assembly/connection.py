@@ -12,7 +12,8 @@ def connect(algo: Algorithm, data: AssembledData) -> None:
     These are values of the reward, the tokenizer, sampling and memory use.
 
     Raises:
-        UserError: the algorithm's temperature or length limit differs from the data module's.
+        UserError: the algorithm's temperature or length limit differs from the data module's. The
+            length limit is compared only if the algorithm was constructed without a `pad_token_id`.
     """
     reward = data.reward
     sampling = data.params

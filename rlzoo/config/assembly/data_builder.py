@@ -129,7 +129,7 @@ class DataBuilder:
     def use_given_prompts(self, data: DataToBuild) -> None:
         """Stores the user's prompts and tokenizer on the data module.
 
-        Its `setup` then needs no algorithm.
+        Its `setup` can then load the prompts without an algorithm.
         """
         data.source = self.choices.data
         data.tokenizer = self.tokenizer

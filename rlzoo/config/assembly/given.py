@@ -18,7 +18,7 @@ from rlzoo.samplers.base import Sampler
 
 
 class Given(NamedTuple):
-    """The objects that the user's program passed in.
+    """The objects that already exist, such as those that the user's program passed in.
 
     Fields that are None are built from settings.
     """
@@ -42,7 +42,8 @@ SETTINGS_ONLY = Given()
 class Assumptions(NamedTuple):
     """The facts about machine, model and data that are needed to estimate memory use.
 
-    A real run measures them, while `plan=true` works with assumed values.
+    A real run measures them. `plan=` assumes those that it cannot measure here, such as the memory
+    of a GPU that this machine does not have.
     """
 
     device_bytes: float

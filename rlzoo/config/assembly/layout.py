@@ -2,7 +2,8 @@
 
 A layout is a sharding strategy together with the number of GPUs per inference engine. The rules for
 choosing one are in `rlzoo.memory.layouts`. The choice depends only on the settings, the model's
-config and the machine's hardware, so identical machines agree without communicating.
+config, the size of the data, and the machine's hardware and packages. So identical machines agree
+without communicating.
 """
 
 import functools

@@ -63,7 +63,7 @@ def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: boo
 def keep_trainer_defaults(
     cfg: Settings, resumed: Mapping[str, Any], data_state: Mapping[str, Any]
 ) -> None:
-    """Restores an older rlzoo version's defaults when resuming in a user's own Trainer.
+    """Restores older defaults when `rlzoo run` resumes a checkpoint from a user's Trainer.
 
     It is the counterpart of `keep_released_settings`.
 

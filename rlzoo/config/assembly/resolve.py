@@ -1,7 +1,7 @@
 """Resolves the automatic values in a run's settings.
 
-`rlzoo run`, `rlzoo.train`, a Trainer, `plan=true` and `trial=true` all call `resolve`, and nothing
-changes the settings afterwards.
+`rlzoo run`, `rlzoo.train`, a Trainer, `plan=true` and `trial=true` all call `resolve`. The settings
+are read-only afterwards, so code that needs other values, such as a resume, works on a copy.
 """
 
 import copy
@@ -70,10 +70,10 @@ def resolve(
 
     Args:
         cfg: the settings, which must have been validated.
-        resumed: the configuration in the run's checkpoint. Settings that the user has not set keep
-            their values from it.
-        assumptions: the assumed machine and data for `plan=true`. With them, nothing is loaded and
-            no run is rejected.
+        resumed: the configuration in the run's checkpoint. Automatic values, such as sizes and
+            precision, are taken from it instead of being chosen again.
+        assumptions: the assumed machine and data for `plan=true`. With them, no tokenizer or
+            prompts are loaded, and a run that does not fit into memory is not rejected.
         prepare: a function that is called with the settings and the algorithm before the GPU layout
             is chosen.
 

@@ -51,7 +51,8 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
     """Adds the algorithm's arguments to `config` if the `algo` settings do not list them.
 
     Arguments that the constructor does not accept, or passes to its parent itself, go under
-    `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm.
+    `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm. For the built-in
+    algorithms of conf/algo, these arguments are left out.
     """
     arguments = plain_items(algorithm_arguments(algo))
     unlisted = {name: value for name, value in arguments.items() if name not in node}

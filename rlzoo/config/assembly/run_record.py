@@ -31,7 +31,8 @@ from rlzoo.utils.introspection import constructor_arguments
 # These algorithm arguments are not saved unchanged under `algo`. Each is saved in another config
 # group, or in the final form that training uses.
 OF_OTHER_NODES = ("policy", "lora", "quantization", "lr", "optimizer", "scheduler")
-# The settings snapshot stores these data module arguments outside its `datamodule` group.
+# These data module arguments are left out of the snapshot's `datamodule` group, because they
+# correspond to other groups or keys of the settings.
 COMPONENTS = (*Choices._fields, "source", "tokenizer", "model", "trust_remote_code", "prefetch")
 # A resume allows some settings to change, with a warning. This maps the kind of change to the
 # consequence that the warning states.

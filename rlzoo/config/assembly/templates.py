@@ -92,7 +92,7 @@ def choose_data_template(
 def choose_suite_templates(
     suites: Mapping[Any, Any], trained: Template | None, resumed: Mapping[str, Any]
 ) -> None:
-    """Gives the benchmarks of `eval=` the prompt template that is used for training.
+    """Gives the training template to the benchmarks of `eval=` whose template is `auto`.
 
     The suites of a resumed run keep their templates, so that their scores stay comparable.
     """
@@ -132,7 +132,11 @@ def resolve_template(
 
 
 def trains_on_answers(cfg: Settings, data: Settings) -> bool:
-    """Returns whether a training data set has reference answers or solutions."""
+    """Returns whether a training data set has reference answers or solutions.
+
+    Only the first prompts are checked, and chats do not count. For a run on a corpus or on saved
+    rollouts, the result is always True.
+    """
     if cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"):
         return True
     source: PromptSource = build(data)

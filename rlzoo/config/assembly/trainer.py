@@ -87,7 +87,7 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
         # it is reduced to fit a small data set. Otherwise, a resumed run would validate on
         # different prompts.
         "limits": {"max_responses": prompts_per_epoch * arguments["responses_per_prompt"]},
-        # The inference engine writes its log to this directory.
+        # vLLM writes its log to this directory, and a judge caches its replies there.
         "run_dir": trainer.default_root_dir,
         "seed": arguments["seed"],
         "num_threads": None,

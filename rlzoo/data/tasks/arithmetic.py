@@ -207,7 +207,7 @@ FAMILIES: dict[Family, Callable[[random.Random, int], Problem]] = {
 USUAL: tuple[Family, ...] = tuple(name for name in FAMILIES if name != "long_sums")
 
 
-# Prompts
+# Turning generated problems into the prompts of a split
 
 
 def write(lines: list[str], answer: int) -> str:

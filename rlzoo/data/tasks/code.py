@@ -18,7 +18,8 @@ class CodePrompts:
     It has 40 functions for training and 10 for validation. The same 10 are the test split.
 
     Args:
-        template: the prompt template; by default, nothing is added to the question.
+        template: the prompt template; None adds nothing to the question. `data=code` passes one
+            that asks for a code block.
     """
 
     def __init__(self, template: PromptTemplate | None = None) -> None:

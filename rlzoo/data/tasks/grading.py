@@ -106,8 +106,9 @@ class TaskPool(WorkerPool):
 def read_answers(text: str) -> tuple[str, ...]:
     """Extracts the candidate answers from a response.
 
-    They come from its last box, else from its last `<answer>` element, else from a sentence that
-    states the answer.
+    They come from the last box in its last `<answer>` element, or from that element's text if it
+    has no box. Without such an element, they come from the response's last box, else from the
+    answer that it states in words. Thinking blocks are ignored.
     """
     text = without_thoughts(text)
     tag = last_tag(text)
@@ -123,9 +124,10 @@ def read_answers(text: str) -> tuple[str, ...]:
 
 
 def start() -> str | None:
-    """Imports reasoning-gym in a new worker, and returns an error message if that fails.
+    """Imports reasoning-gym, and returns an error message if that fails.
 
-    See `rlzoo.rewards.pool.WorkerPool`.
+    It runs once, in the process from which the workers are forked; see
+    `rlzoo.rewards.pool.WorkerPool`.
     """
     with warnings.catch_warnings():
         # Importing cellpylib, a dependency of reasoning-gym, emits SyntaxWarnings.

@@ -54,7 +54,8 @@ class ReasoningGymPrompts:
             tasks and levels.
         seed: the random seed of the questions; the same seed gives the same prompts on any machine.
         levels: difficulty levels, starting at 0; None uses each task's default settings.
-        template: the prompt template; by default, nothing is added to the question.
+        template: the prompt template; None adds nothing to the question. `data=reasoning_gym`
+            passes one that asks for a boxed answer.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """Support for images in prompts (docs/vision.md).
 
-The core imports these modules through `rlzoo.types.images.vision`, and only for a prompt that has
-images.
+The core imports these modules on demand through `rlzoo.types.images.vision`, so that text-only runs
+never load them.
 
 Begin with `rows.py`.
 """

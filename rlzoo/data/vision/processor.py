@@ -49,9 +49,10 @@ class Processor:
         self.expansion = functools.lru_cache(MAX_SIZES)(self.find_expansion)
 
     def options(self, max_pixels: int | None) -> dict[str, Any]:
-        """Returns the processor arguments that keep images within `max_pixels`.
+        """Returns the arguments that make a tiling processor respect `max_pixels`.
 
-        A processor that cuts an image into tiles would otherwise enlarge it first.
+        A processor that cuts an image into tiles would otherwise enlarge it first. It still
+        produces at least one whole tile. Other processors get no arguments.
         """
         settings = self.wrapped.image_processor
         tile = getattr(settings, "max_image_size", None)

@@ -81,7 +81,8 @@ def take_images(question: Any, images: Any) -> tuple[Any, list[ImageFile]]:
     `question` may also be plain text. The returned files include those of `images`.
 
     Raises:
-        InvalidRow: an image cannot be read, or the number of `<image>` tags does not match.
+        InvalidRow: an image cannot be read, or the chat contains images and the number of its
+            unfilled `<image>` tags differs from the number of `images`.
     """
     columns = Columns(("question",), None, "plain", None, None, image="images")
     row, in_messages = without_images({"question": question, "images": images}, columns)
@@ -184,7 +185,8 @@ def in_order(in_messages: Sequence[Any], listed: Sequence[Any]) -> list[Any]:
         in_messages, listed: see `without_images` and `listed_images`.
 
     Raises:
-        InvalidRow: the number of tags without an image differs from the number of `listed` images.
+        InvalidRow: the messages contain images, and the number of tags without an image differs
+            from the number of `listed` images.
     """
     if not any(in_messages):
         return [*listed]

@@ -115,7 +115,8 @@ class Probe(NamedTuple):
     limit: float
     cause: str  # the likely cause; "" if the mismatch is within the limit on all ranks
     formats: NumberFormats
-    # True if the engine runs in the trainer's process and its log-probs agree with the trainer's.
+    # True if the engine runs in the trainer's process and its log-probs match the trainer's within
+    # `OTHER_KERNELS`. It is False for LoRA with a 16-bit engine, which rounds the merged weights.
     in_process: bool = False
 
 
@@ -128,7 +129,8 @@ def find_cause(
 
     Args:
         mean: the mean log-prob difference of the step, in nats per token.
-        probe: the comparison made at the start of the run; None without `callbacks.logprob_check`.
+        probe: the comparison made at the start of the run; None without `callbacks.logprob_check`,
+            or with `replay=`.
     """
     own_cause = probe.cause if probe is not None and probe.mismatch > probe.limit else ""
     causes: list[str] = [cause for cause in all_gather(own_cause) if cause]

@@ -1,8 +1,11 @@
 """Compares the log-probs of trainer and engine. `causes.py` finds the reason for a difference.
 
 Trainer and engine score the same tokens with the same weights, so their log-probs should differ
-only by rounding. Tokens that were sampled by older weights or by another model are left out. Equal
-log-probs do not prove that the tokens were sampled correctly: `sampling.py` tests that.
+only by rounding. Tokens that were sampled by older weights or by another model are left out. If a
+whole step was generated in advance or replayed, its difference is logged, but the limit is not
+checked.
+
+Equal log-probs do not prove that the tokens were sampled correctly: `sampling.py` tests that.
 """
 
 import math
@@ -45,11 +48,12 @@ class MismatchMonitor:
     # The mean difference in the run's first rollout step, in nats; None until it is measured.
     first: float | None = None
     # The result of comparing engine and trainer at the start of the run. None if
-    # `callbacks.logprob_check` is off.
+    # `callbacks.logprob_check` is off, or with `replay=`.
     probe: Probe | None = None
     # True if generation runs ahead of training (`max_staleness`). Depending on timing, a step may
-    # then have too few on-policy tokens to compare the log-probs of trainer and engine. So
-    # `WeightSync` checks the limit on their difference after each weight sync instead.
+    # then have too few on-policy tokens to compare the log-probs of trainer and engine. So the
+    # limit is not checked in a step that has tokens from older weights. By default, `WeightSync`
+    # checks it after each weight sync instead.
     is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
@@ -85,7 +89,8 @@ class MismatchMonitor:
         `indices` selects the rollouts to compare.
 
         Raises:
-            UserError: the difference exceeds the limit. It is raised on every rank.
+            UserError: the step is on-policy, and the difference exceeds the limit; see `check`. It
+                is raised on every rank.
         """
         assert self.rollouts is not None, "call `begin` first"
         self.has_scores = True
@@ -126,8 +131,9 @@ class MismatchMonitor:
     def is_exact(self, rollouts: Rollouts) -> bool:
         """Returns whether the engine's log-probs can replace the trainer's in this step.
 
-        They can after the run's first rollout step, if engine and trainer compute in float32, run
-        in one process, and agreed in that first step.
+        They can after the run's first rollout step, if engine and trainer run in one process and
+        their mean difference in that first step was at most `SAME`, as is typical in float32. The
+        step's responses must also be on-policy.
         """
         if self.first is None or self.probe is None or rollouts.is_first:
             return False
@@ -139,7 +145,11 @@ class MismatchMonitor:
         return self.first <= SAME and self.probe.in_process and rollouts.comparable
 
     def check(self, module: TrainedModule) -> None:
-        """Raises a UserError if the difference exceeds the limit. All ranks must call it."""
+        """Raises a UserError if the difference exceeds the limit. All ranks must call it.
+
+        With `RLZOO_CHECKS=warn`, a finite difference only gives a warning. With `max_staleness`, a
+        step that has tokens from older weights is not checked.
+        """
         if self.is_asynchronous and self.rollouts is not None and self.rollouts.has_old_tokens:
             return
         if not self.exceeds_limit(self.is_first):
@@ -244,7 +254,7 @@ class MismatchMonitor:
 
     @property
     def is_first(self) -> bool:
-        """Whether this is the run's first rollout step."""
+        """Whether this is the first rollout step that the run trains on."""
         return self.rollouts is None or self.rollouts.is_first
 
     def allowed_mean(self, first: bool) -> float:
@@ -345,7 +355,8 @@ class LogprobCheck(Callback):
     """A callback that checks the engine against the trainer at the beginning of a run.
 
     It compares their log-probs at the start and in the first rollout step, and tests whether that
-    step's tokens were sampled from the policy. It logs a line for each check.
+    step's tokens were sampled from the policy. It logs a line for each of the two checks of that
+    step. The comparison at the start is only stored, in `MismatchMonitor.probe`.
 
     Attributes:
         sample: the responses collected for the sampling test; None if no test is due.

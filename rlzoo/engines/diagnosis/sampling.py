@@ -79,7 +79,7 @@ class TokenSample:
         return self.sampled_tokens >= MAX_SAMPLED_TOKENS or self.pass_tokens >= MAX_PASS_TOKENS
 
     def add(self, responses: Sequence[BatchRow]) -> None:
-        """Adds whole responses of different prompts, until the sample is full.
+        """Adds whole responses in a shuffled order, until the sample is full.
 
         Args:
             responses: all responses that were generated together, in an order that was fixed before

@@ -24,7 +24,7 @@ from rlzoo.utils.server_split import SERVER_SHARE, ServerSplit
 LOCALHOST = "127.0.0.1"
 LOOPBACK = ("localhost", LOCALHOST, "::1")
 # Users cannot set these vLLM options in `engine.options`. The options that `serve_command` sets are
-# reserved too.
+# reserved too, except for `scheduling_policy`.
 RESERVED_OPTIONS = (
     *("dtype", "tensor_parallel_size", "trust_remote_code", "weight_transfer_config"),
     *("api_key", "uds", "config"),

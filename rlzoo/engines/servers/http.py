@@ -40,7 +40,7 @@ POLL_SECONDS = 0.005
 IDLE_POLL_SECONDS = 0.025
 # A request is retried up to this many times on one replica before another replica gets it.
 NUM_RETRIES = 4
-# A server that answers /health but sends no token or result counts as failed after `MAX_TIMEOUTS *
+# A request fails if its server answers /health but sends no token or result for `MAX_TIMEOUTS *
 # Replicas.timeout` seconds.
 MAX_TIMEOUTS = 6
 # The time between two polls of a server that is starting.

@@ -170,7 +170,7 @@ class EngineProcess(TransformersEngine):
 
 
 class SharedTokenBytes:
-    """Avoids sending a tokenizer's token-to-bytes table through the pipe more than once.
+    """Sends a tokenizer's token-to-bytes table with only one follow-up per `generate` call.
 
     The table takes megabytes, so only the first follow-up request with stop strings carries it.
     Each end of the pipe has one instance of this class.

@@ -79,7 +79,8 @@ class PostedResponse:
     def response(self, is_interrupted: bool = False) -> Response:
         """Builds a `Response` from the tokens received so far.
 
-        Raises a RuntimeError if the server has aborted the request.
+        Raises a RuntimeError if the server has aborted the request, unless `is_interrupted` is
+        True.
         """
         stream = self.stream
         assert stream is not None

@@ -414,7 +414,8 @@ class VLLMServerEngine(VLLMBase):
         can hang if another NCCL group is used in between.
 
         Raises:
-            ServerError: no replica accepted the weights.
+            ServerError: no replica accepted the weights, or a replica that started late does not
+                fit this run.
             RuntimeError: the names or shapes do not match the model, or the transfer failed.
         """
         rank, _ = world()
@@ -634,8 +635,9 @@ class VLLMServerEngine(VLLMBase):
         if request.images is not None:
             fields |= vision("engines").server_fields(request)
         elif request.media_hash:
-            # The image hash is added to the prefix cache's key. Otherwise prompts with the same
-            # tokens but different images would share cache entries.
+            # The request has no images to send, but its `media_hash` stands for input that the
+            # tokens do not determine. Without it in the prefix cache's key, all prompts with the
+            # same tokens would share cache entries.
             fields["cache_salt"] = request.media_hash
         return fields
 

@@ -39,7 +39,8 @@ class SyncWorker:
     vllm_config: Any
     rlzoo_version = -1  # the policy version of the weights; -1 before the first load
     rlzoo_weights_id = ""  # the random id of the weight sync that sent the current weights
-    # The size of the largest float32 parameter, in elements and before sharding; -1 until measured.
+    # An upper bound on the number of elements of the largest float32 parameter before sharding; -1
+    # until measured.
     rlzoo_largest_float32 = -1
 
     def rlzoo_load(self, path: str, version: int, weights_id: str = "") -> dict[str, Any]:
@@ -58,7 +59,7 @@ class SyncWorker:
     def rlzoo_identify(self, version: int, weights_id: str) -> dict[str, Any]:
         """Stores the version and id of the loaded weights.
 
-        A trainer uses them to check that the server still has the weights that it sent.
+        A trainer uses the id to check that the server still has the weights that it sent.
         """
         self.rlzoo_version = version
         self.rlzoo_weights_id = weights_id

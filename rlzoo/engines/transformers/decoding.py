@@ -215,7 +215,8 @@ class CachedDecoder:
             ids[row, width - len(prompt) :] = torch.tensor(prompt)
             mask[row, width - len(prompt) :] = True
         mask = mask.to(self.device)  # [R, S]
-        # [R] the number of tokens in each row, which is also the position of its next token.
+        # [R] the number of tokens in each row. It is also the position of the row's next token,
+        # unless images shift that; see `shifts`.
         self.lengths = mask.sum(-1)
         # [R] the column after each row's last token.
         self.ends = torch.full_like(self.lengths, width)
@@ -395,9 +396,10 @@ class RecomputingDecoder(CachedDecoder):
 
 
 def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDecoder]:
-    """Returns the fastest decoder class that gives correct log-probs for this model.
+    """Returns a decoder class that gives correct log-probs, with a cache if possible.
 
-    It also sets the model's attention implementation to suit that decoder.
+    It also sets the model's attention implementation to suit that decoder. `CpuDecoder` is chosen
+    separately; see `takes_cpu_decoder`.
     """
     kind = StateDecoder if has_states(model.config) else CachedDecoder
     original = model.config._attn_implementation

@@ -450,7 +450,7 @@ class TransformersEngine(BaseEngine):
                 self._lower_max_rows(backlog, params)
 
     def _try_to_finish(self, backlog: Backlog, params: SamplingParams) -> bool:
-        """Generates the unfinished responses, and returns False if memory ran out.
+        """Generates the unfinished responses, and returns False if GPU memory ran out.
 
         The error is dropped here, since its traceback would keep the KV cache in memory.
         """
@@ -586,7 +586,8 @@ class PromptCache:
     requests: Sequence[Request]  # all requests of one call of `generate`
     new_decoder: Callable[[], CachedDecoder]  # makes a decoder without rows
     reduction: int = 1  # The token budget of a prefill pass is divided by this factor.
-    # The last prefilled prompt. It is kept only if more responses to it are still in the queue.
+    # The prefilled prompt of the next response in the queue, if other responses to that prompt have
+    # already started.
     last: PrefilledPrompts | None = None
 
     def resume(
@@ -667,7 +668,8 @@ def sample_tokens(
 
     Returns:
         The tokens, [R] int64, their log-probs, [R] float32, and the near ties, [R] bool. A near tie
-        means that the random number is within NEAR_TIE of a step of the CDF.
+        means that the random number is within NEAR_TIE of a step of the CDF. At temperature 0, it
+        means that the two highest log-probs differ by less than NEAR_TIE.
     """
     if params.temperature == 0:
         top = logits.log_softmax(-1).topk(2, dim=-1)

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from transformers.cache_utils import Cache, DynamicLayer
 
-# A cache is allocated with a quarter more columns than it currently needs.
+# A cache is allocated with at least a quarter more columns than it currently needs.
 SPARE_SHARE = 4
 MIN_SPARE_COLUMNS = 32
 

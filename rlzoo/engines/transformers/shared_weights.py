@@ -2,7 +2,7 @@
 
 The engine's model has its own modules, since decoding needs a different attention and none of the
 trainer's hooks. A frozen weight is copied only if the engine needs it in another dtype or on
-another device.
+another device, or to merge an adapter into a weight that is not in 4 bits.
 """
 
 from typing import Any

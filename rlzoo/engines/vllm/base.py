@@ -59,7 +59,7 @@ class VLLMBase(BaseEngine):
     """The base class of both vLLM engines. It holds the description of the model to run.
 
     Args:
-        path: model directory or hub name; only its configuration is read.
+        path: model directory or hub name. No weights are loaded from it.
         pad_token_id: unused. It is accepted because other engines need it.
 
     Attributes:
@@ -207,8 +207,8 @@ def make_response(
         token_ids=torch.tensor(token_ids),
         logprobs=torch.tensor(logprobs, dtype=torch.float32),
         truncated=finish_reason == "length",
-        # A near tie is a sampled token that a tiny numerical error could have changed. Near ties
-        # are counted only in inverse CDF sampling, which vLLM does not use.
+        # A near tie is a sampled token that a tiny numerical error could have changed. Only rlzoo's
+        # own sampler counts them; vLLM does not sample by inverse CDF.
         near_ties=0,
     )
 

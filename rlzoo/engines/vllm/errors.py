@@ -53,8 +53,8 @@ class LoggedErrors(logging.Handler):
     """Collects the errors that vLLM logs instead of raising them, such as a failed import.
 
     Attributes:
-        causes: the last line of each logged error, which names the cause if the message is a stack
-            trace.
+        causes: the last line of each logged exception's message, which names the cause if the
+            message is a stack trace.
     """
 
     def __init__(self) -> None:

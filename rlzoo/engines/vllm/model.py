@@ -146,9 +146,10 @@ def unset_parameters(model: nn.Module) -> list[str]:
 
 
 def abort_reload(model: nn.Module, model_config: Any) -> None:
-    """Undoes a failed reload by giving half-loaded layers their old tensors back.
+    """Cleans up after a failed reload by giving half-loaded layers their old tensors back.
 
     Completing these layers would need memory, and a lack of memory may be the cause of the failure.
+    Layers that were already complete keep their new weights.
     """
     from vllm.model_executor.model_loader.reload.layerwise import (
         finalize_layerwise_reload,

@@ -56,7 +56,10 @@ MAX_DRAFT_TOKENS = 128
 
 
 def check_options(options: Mapping[str, Any], own_options: Collection[str], cuda: bool) -> None:
-    """Raises a UserError for an option that would change what vLLM samples from.
+    """Raises a UserError for an option that could change what vLLM samples from.
+
+    It also refuses the arguments that rlzoo sets, except those in `OVERRIDABLE`, and invalid
+    settings of speculative decoding.
 
     Args:
         own_options: the arguments that rlzoo sets.

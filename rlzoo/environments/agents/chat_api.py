@@ -9,7 +9,7 @@ from pydantic_core import from_json
 
 from rlzoo.data.messages import THOUGHT_KEYS, Message, parse_arguments
 
-# The model name that the endpoint reports. A request may use any name, and always gets the policy.
+# The model name that `/v1/models` lists. A request may use any name, and always gets the policy.
 MODEL = "policy"
 CONTEXT_EXCEEDED = "context_length_exceeded"  # OpenAI's error code for a prompt that is too long
 # Maps OpenAI's role names to those that chat templates use.
@@ -74,7 +74,7 @@ def json_reply(value: Any, status: int = 200) -> HttpReply:
     return HttpReply(status, json.dumps(value).encode())
 
 
-# Requests
+# The following classes and functions parse and validate an agent's requests.
 
 
 class ApiRequest(BaseModel):
@@ -264,7 +264,7 @@ class RewardRequest(ApiRequest):
     state: str | None = None
 
 
-# Replies
+# The following code builds the HTTP replies in OpenAI's format.
 
 
 class Choice(NamedTuple):

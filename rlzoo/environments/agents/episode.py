@@ -31,7 +31,9 @@ class Limits(NamedTuple):
     max_turns: int
     max_tokens: int | None
     seconds: float
-    context_tokens: int = 0  # the maximum length of a prompt and its answer together
+    # The maximum length of a prompt and its answer together. An episode gets more if its dataset
+    # prompt plus the response limit is longer.
+    context_tokens: int = 0
 
 
 class LimitReached(ApiError):
@@ -62,8 +64,8 @@ class Completion:
     # The position of this request among the episode's requests. Concurrent requests have the same
     # position.
     position: int
-    # The messages of this request that the policy has not seen earlier in the conversation. The
-    # list is empty for the episode's first request.
+    # The messages of this request that follow the policy's latest answer in it, or all of them if
+    # it contains no such answer. The list is empty for the episode's first request.
     new_messages: list[dict[str, Any]]
     # One future for each time that the client has sent this request, including retries.
     waiting: list[Future[HttpReply]]
@@ -107,7 +109,10 @@ class Sampling(NamedTuple):
 
 @dataclass(eq=False)
 class AgentEpisode:
-    """Answers the requests of one agent episode. It is used only from the engine's thread."""
+    """Answers the requests of one agent episode.
+
+    Only one thread uses it: the engine's, or with `max_staleness` that of the rollout step.
+    """
 
     record: EpisodeRecord
     # The engine request for the dataset prompt, as it would be sent without an agent.
@@ -154,7 +159,7 @@ class AgentEpisode:
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
         # Restart the agent's timer from the current time, not from the older timestamp `now`. Since
-        # `now`, the agent has only been waiting for the engine's thread.
+        # `now`, the agent has only been waiting for this thread.
         self.running_since = time.monotonic()
 
     def restart(self) -> None:
@@ -168,7 +173,7 @@ class AgentEpisode:
         completions = (each for equal in self.completions.values() for each in equal)
         return sorted(completions, key=lambda completion: (completion.position, completion.id))
 
-    # Requests
+    # The following methods turn the agent's requests into requests for the engine.
 
     def receive(self, received: Received) -> list[Sampling]:
         """Accepts a request of the agent, and returns what the engine must generate for it.
@@ -196,8 +201,8 @@ class AgentEpisode:
             deliver(received.reply, self._set_reward(request))
             return []
         chat = self.renderer.render(request, self.record.prompt)
-        # This hash identifies the request and determines its sampling seed. It leaves out ids that
-        # agent frameworks make up, since those would change the seed.
+        # This hash identifies the request, and `_seed` may derive the sampling seed from it. It
+        # leaves out ids that agent frameworks make up, since those would change the seed.
         key = digest(chat.digests[-1].hex() + request.options_text() + chat.text)
         equal = self.completions.get(key, [])
         retried = [each for each in equal if each.is_abandoned] or equal[-1:] * received.is_retry
@@ -327,7 +332,11 @@ class AgentEpisode:
         return self.num_turns if is_next else None
 
     def _seed(self, completion: Completion, choice: int) -> int:
-        """Returns a seed that depends on a request's content, and not on its timing."""
+        """Returns a seed that depends on a request's content, and not on its timing.
+
+        In an ordinary tool conversation (see `_turn`), the first choice instead gets the seed that
+        `environment=` would use for this turn.
+        """
         if completion.turn is not None and choice == 0:
             return turn_seed(self.seed, completion.turn)
         return derive_seed(completion.id, choice)
@@ -349,7 +358,7 @@ class AgentEpisode:
             call.state = call.state if request.state is None else request.state
         return json_reply({"id": chosen[-1].id})
 
-    # Answers
+    # The following methods record the policy's answers and pass them to the agent.
 
     def answer(self, sampling: Sampling, response: Response) -> PolicyCall:
         """Records a response of the engine, and replies to the agent once all choices are done."""

@@ -80,7 +80,8 @@ class Running:
 class AgentEpisodes:
     """Runs the agent episodes of one `Engine.generate` call.
 
-    This object is passed to `generate` as `follow_ups`.
+    This object is passed to `generate` as `follow_ups`. With `max_staleness`, it holds the episodes
+    of one rollout step instead, whose thread calls `take` and `add`.
 
     Args:
         episodes: the episodes by (request index, response index), in order.
@@ -118,8 +119,8 @@ class AgentEpisodes:
         # The agents' requests that the engine is generating, keyed by their (request index,
         # response index) in the engine.
         self.in_engine: dict[Key, tuple[Running, Sampling]] = {}
-        # The answers that a later request may still continue. Each maps to its (request index,
-        # response index) in the engine.
+        # The answers that no request has continued yet. Each maps to its (request index, response
+        # index) in the engine, so that a later request can reuse the engine's cache.
         self.continuable: dict[PolicyCall, Key] = {}
         self.num_requests = 0
         self.last_event = self.last_check = time.monotonic()
@@ -152,7 +153,7 @@ class AgentEpisodes:
             if isinstance(event.content, Received):
                 deliver(event.content.reply, invalid_key().reply())
 
-    # The engine calls the following methods.
+    # The following methods exchange requests and responses with the engine, and report the results.
 
     @property
     def is_open(self) -> bool:
@@ -167,8 +168,8 @@ class AgentEpisodes:
         """Passes a response to its agent. This is the engine's `on_response` callback."""
         running, sampling = self.in_engine.pop((request, index))
         call = running.episode.answer(sampling, response)
-        # A response that was cut at a stop string cannot be continued from the engine's cache,
-        # which holds tokens beyond that string.
+        # A response that ended at a stop string is not continued from the engine's cache, which may
+        # hold tokens beyond that string.
         if call.response is response:
             self.continuable[call] = (request, index)
         self.last_event = time.monotonic()
@@ -209,7 +210,7 @@ class AgentEpisodes:
             self.runner.note_prompt(requests[0].token_ids)
         return requests
 
-    # Events
+    # The following methods wait for the agents' events and handle them.
 
     def _wait(self, wait_for: Literal["no", "any", "all"]) -> None:
         """Handles the agents' events until the engine should continue generating."""
@@ -335,7 +336,7 @@ class AgentEpisodes:
     def _stop_overdue_at(self, now: float) -> None:
         """Ends the episodes that are over their time limit.
 
-        If one of them blocks the event loop, the loop is replaced.
+        If one of them blocks the event loop, only that episode is ended, and the loop is replaced.
         """
         active = [running for running in self.running.values() if running.ending is None]
         overdue = [
@@ -346,8 +347,9 @@ class AgentEpisodes:
             found = (step.running.get(str(blocking_key)) for step in self.runner.open_episodes)
             blocking = [running for running in found if running and running.ending is None]
             if blocking and blocking[0] not in overdue:
-                # The overdue episodes are not stopped yet, because the event loop is blocked by
-                # another episode that still has time left.
+                # The overdue episodes are not at fault and are not stopped. The event loop is
+                # blocked by another episode, which still has time left or belongs to another
+                # rollout step.
                 return
             overdue = blocking
         for running in overdue:

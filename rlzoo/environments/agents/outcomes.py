@@ -40,7 +40,9 @@ class Ending(NamedTuple):
 
     value: Any = None
     error: BaseException | None = None
-    limit: str | None = None  # the name of the limit's setting, if one was reached
+    # The limit that was reached, if any: the name of its setting, or "context" for the context
+    # length.
+    limit: str | None = None
 
 
 def write_outcome(record: EpisodeRecord, ending: Ending, name: str, refusal: str = "") -> None:

@@ -79,7 +79,7 @@ def write_page(
     folders = expand_folders(folders)
     comparison = None
     if len(folders) > 1:
-        # If no run has finished yet, the report has no comparison.
+        # A study in which no run has finished yet gets no comparison.
         with suppress(NoResults):
             comparison = compare_folders(folders, **choices)
     paths = [folder.path for folder in folders]

@@ -132,8 +132,8 @@ def shares_without(run: Run, name: str, part: str) -> list[float]:
 def cut_off_shares(run: Run) -> list[float]:
     """Returns the fraction of responses whose answer was cut off, for each rollout step.
 
-    Episodes in which an agent ran out of context are subtracted. They count as truncated too,
-    although their answers may be complete.
+    The share of episodes in which an agent reached any limit is subtracted. The reason is that an
+    agent that runs out of context counts as truncated too, although its answers may be complete.
     """
     return shares_without(run, "truncated", "agent/limit_reached")
 

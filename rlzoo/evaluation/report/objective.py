@@ -92,7 +92,7 @@ def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
         at_least: minimum number of groups.
 
     Raises:
-        UserError: the run has fewer than `at_least` groups, or none with advantages.
+        UserError: the run has fewer than `at_least` groups, no advantages or no accuracies.
     """
     groups, outcomes = load_groups(run_dir / "rollouts")
     total = int(groups.num_groups.sum())
@@ -126,7 +126,8 @@ def objective(run_dir: Path, at_least: int = 1) -> PromptWeights:
 def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     """Reads the response groups of all rollout steps, and counts groups with equal statistics.
 
-    The `Groups` include the sampler's pilot responses, and the `Outcome`s do not.
+    `Groups` also counts the sampler's pilot responses. An `Outcome` describes the group as it was
+    trained on, so it has only the pilots that were reused for training.
     """
     steps = [(step, 1, path) for step, path in numbered_files(folder)]
     pilot_files = [(step, 0, path) for step, path in numbered_files(folder, "pilots")]

@@ -75,6 +75,8 @@ def save_figure(figure: Figure, path: Path, dpi: int = 100) -> None:
 def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
     """Plots the metrics of runs in the panels that `rlzoo/logs/metrics.yaml` defines.
 
+    Each metric that the user has logged gets a further panel.
+
     `runs` has a pair (name, metrics) for each run.
 
     With one run, each column gets its own color. With several, each run does.
@@ -118,8 +120,8 @@ def plot_panels(runs: Sequence[tuple[str, Metrics]], cost: str) -> Figure:
 def fix_layout(figure: Figure) -> None:
     """Sets fixed margins and compact tick labels for the figure of a single run.
 
-    Every run plots this figure at its end, and matplotlib's constrained layout would take most of
-    the plotting time.
+    Every run with `report=true` plots this figure at its end, and matplotlib's constrained layout
+    would take most of the plotting time.
     """
     margin = MARGIN_INCHES / figure.get_figheight()
     figure.subplots_adjust(0.07, margin, 0.99, 1 - margin, wspace=0.26, hspace=0.36)

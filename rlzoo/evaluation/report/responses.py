@@ -33,7 +33,8 @@ COLUMNS = (
     *("origin", "lacks_answer"),
 )
 VALIDATED = ("step", "prompt_id", "response", "calls", "reward", "verdict", "group_means", "origin")
-MAX_PREVIEWS = 200  # A report shows the images of at most this many prompts.
+# A report shows the images of at most this many prompts per run.
+MAX_PREVIEWS = 200
 # The prefix of the columns that hold each reward function's scores: `reward/NAME`.
 PART = "reward/"
 ROUNDING = 1e-5  # the tolerance for rounding errors in float32 rewards
@@ -87,7 +88,8 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
         "description": description,
         "prompts": reader.prompts,
         "rows": rows,
-        # These are the responses of the first and the last validation.
+        # The responses saved from the first and the last validation. A run saves one response for
+        # each of its first few validation questions.
         "validated": [{name: row.get(name) for name in VALIDATED} for row in validated],
         "vocabulary": {id_: decode([id_]) for id_ in token_ids} if decode else None,
     }

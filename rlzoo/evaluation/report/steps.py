@@ -67,8 +67,8 @@ def column_values(table: pyarrow.Table, name: str) -> list[Any]:
 def origins(table: pyarrow.Table) -> NDArray[np.str_]:
     """Labels each response by whether and how the algorithm added it to the step, [N].
 
-    An ordinary response is "own". One from `extend_rollouts` is "added" if the policy generated it,
-    and "given" if it contains tokens that the algorithm supplied.
+    An ordinary response is "own". One from `extend_rollouts` is "given" if the algorithm supplied
+    the whole response. It is "added" if the policy generated it, even from a supplied prefix.
     """
     names = np.where(own_mask(table), "own", "added")
     if GIVEN_TOKENS in table.column_names:
@@ -130,9 +130,6 @@ def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.
 
 
 def verifies_all_sources(config: Mapping[str, Any]) -> bool:
-    """Returns whether the math verifier grades the responses of every data source.
-
-    This is true if all sources share one reward, and that reward includes the verifier.
-    """
+    """Returns whether all data sources share one reward that includes the math verifier."""
     targets = (str(config.get(f"{part.key}._target_")) for part in part_settings(config).values())
     return any(x.endswith(VERIFIERS) for x in targets) and not any(map(SOURCE_KEY.match, config))

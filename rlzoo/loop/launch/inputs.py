@@ -30,11 +30,14 @@ TOKENIZER_FILE = r"tok|vocab|tekken|\.(model|spm|py)\b|on the hub"
 
 
 def check_start(cfg: DictConfig) -> None:
-    """Raises a UserError if settings, run directory, model or data cannot be used."""
+    """Raises a UserError if settings, run directory, model or data cannot be used.
+
+    With `plan=true`, and on ranks other than the first, only the settings are checked.
+    """
     check_settings(cfg)
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
-    # Check the epoch size only if the user set all its sizes. Automatic sizes are adapted to the
-    # data later.
+    # Check the epoch size only if all its sizes are fixed. Automatic sizes are adapted to the data
+    # later.
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:
         check_epoch(*sizes)
     if cfg.get("environment") is not None:

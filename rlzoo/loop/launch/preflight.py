@@ -186,7 +186,11 @@ def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None
 
 
 def max_updates(cfg: DictConfig, updates_per_step: int | None) -> int | None:
-    """Returns how many updates the run makes until its first limit, or None without a limit."""
+    """Returns how many updates the run makes until its first limit, or None if unknown.
+
+    `limits.max_seconds` is ignored. For a replay or supervised training, only `limits.max_updates`
+    counts.
+    """
     if cfg.replay is None and not is_supervised(cfg):
         costs, length = expected_length(cfg, cfg.datamodule.max_response_tokens, updates_per_step)
         return length and length[0] * costs.updates

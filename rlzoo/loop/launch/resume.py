@@ -109,8 +109,9 @@ def saved_record(checkpoint: Path, state: dict[str, Any]) -> Record | None:
 def check_changes(cfg: DictConfig, before: Record, now: Record, checkpoint: Path) -> list[str]:
     """Compares the run's settings with a checkpoint's, and returns warnings about changes.
 
-    A checkpoint that a plain Trainer wrote is compared by the rules for a Trainer, since a program
-    may describe the same reward or tools in another way than the command line.
+    With `resume=exact`, a checkpoint that a plain Trainer wrote is compared by the rules for a
+    Trainer, since a program may describe the same reward or tools in another way than the command
+    line.
 
     Args:
         cfg: the settings of the run, with their interpolations unresolved.

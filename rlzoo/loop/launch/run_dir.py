@@ -156,8 +156,8 @@ def check_resumable(run_dir: Path) -> None:
     refuse_evaluation(run_dir)
     names = [*FILES, *FOLDERS, LOG, *TRACKER_FILES]
     if has_checkpoints(run_dir):
-        # This folder is not checked here, since `find_checkpoint` reads the checkpoints to see
-        # whether they belong to this run.
+        # This folder is left to `find_checkpoint`, which reads the checkpoint to resume and refuses
+        # to overwrite another run.
         names.remove("checkpoints")
         names = [name for name in names if name not in (*KEPT_BY_RESUME, *REPORTS)]
     else:

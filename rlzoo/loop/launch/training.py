@@ -129,7 +129,10 @@ def train_checked(
     callbacks: Sequence[Callback] = (),
     prepare: Prepare | None = None,
 ) -> None:
-    """Runs `train` on settings that have passed `check_start`. It may change them in place."""
+    """Does the work of `train` on settings that have passed `check_settings`.
+
+    It may change them in place.
+    """
     refuse_remote_run_dir(cfg.run_dir)
     run_dir = Path(cfg.run_dir)
     check_launcher(cfg.trainer.devices, cfg.trainer.num_nodes, str(run_dir))
@@ -301,7 +304,7 @@ class RunDirectory(Callback):
                 callback.trunk_folder = self.fork.parent
 
     def on_train_start(self, trainer: lightning.Trainer, pl_module: Any) -> None:
-        """Writes the run's description only now, when all startup checks have passed."""
+        """Writes the run's description only now, when its models and data have been set up."""
         # A run without a checkpoint starts from scratch, so the warnings of an earlier attempt are
         # discarded.
         is_resumed = has_checkpoints(self.run_dir)
@@ -417,7 +420,8 @@ def finish(cfg: DictConfig, run: Run, rollout_steps: int, export_error: Exceptio
     """Writes the summary, then raises a UserError if something could not be written.
 
     Args:
-        export_error: why the policy was not written; None if it was.
+        export_error: why the export of the policy failed; None if it succeeded or the run exports
+            nothing.
     """
     run_dir = Path(cfg.run_dir)
     last = run_dir / "checkpoints" / "last.ckpt"

@@ -68,7 +68,8 @@ DIGESTS = {
     "rendered": "tokens of the examples",
     "targets": "tokens of the solutions",
 }
-# The examples of this many updates form a pool that is sorted by length, to save padding.
+# The examples of this many updates form a pool. With `group_by_length`, the pool is sorted by
+# length to save padding.
 POOL = 16
 
 
@@ -98,8 +99,8 @@ class SFTDataModule(lightning.LightningDataModule):
         max_response_tokens: the most tokens of a solution, counted from the first trained token to
             the end token.
         on_too_long: what to do with an example that exceeds a length limit: "error" or "drop".
-        on_overlap: what to do with training prompts that are also in the validation split: "warn",
-            "drop" or "error".
+        on_overlap: what to do with prompts of the train split that are also in the validation
+            split: "warn", "drop" or "error". It does not apply to `corpus` or `rollouts`.
         seed: seeds the order of the examples. None uses `seed_everything`'s seed on rank 0, or else
             0; a resumed run keeps the seed that it began with.
 
@@ -257,7 +258,7 @@ class SFTDataModule(lightning.LightningDataModule):
         return None if self._train_index is None else keys_of_prompts(self._train_index)
 
     def mix_sources(self, val: Sequence[Prompt]) -> None:
-        """Sets up weighted sampling if the corpus has several sources, and logs their shares."""
+        """Logs the shares of the corpus's sources, and applies their weights, if any."""
         if isinstance(self.corpus, WorkedSolutions):
             sources = self.corpus.prompts.sources
         elif self.uses_train_split:
@@ -644,7 +645,7 @@ def sampling_step(corpus: Sequence[Pair]) -> int:
 
 
 def hash_corpus(corpus: Sequence[Pair]) -> dict[str, Any]:
-    """Returns the number of examples, and a digest that depends on their content and order.
+    """Returns the number of examples, and a digest of questions and solutions in order.
 
     If the corpus is not a list, the digest covers only a sample.
     """

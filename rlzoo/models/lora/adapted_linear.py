@@ -17,10 +17,11 @@ from rlzoo.models.vocabulary import product_dtype
 
 
 def rounds_once(layer: Any) -> bool:
-    """Returns whether a peft layer can add its adapter's output inside the base matrix product.
+    """Returns whether a peft layer's adapter is added inside the base matrix product.
 
-    `linear_plus` does this, so that the sum is rounded only once. A 4-bit layer cannot, because its
-    matrix product accepts no term to add.
+    `linear_plus` does this for frozen linear layers that compute in half precision, so that the sum
+    is rounded only once. A 4-bit layer is excluded, because its matrix product accepts no term to
+    add.
     """
     base = layer.base_layer
     is_plain = type(base).forward in (nn.Linear.forward, Conv1D.forward) and not layer.merged
@@ -45,7 +46,10 @@ def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tens
 
 
 def linear_plus(layer: nn.Linear | Conv1D, x: Tensor, change: Tensor) -> Tensor:
-    """Computes `layer(x) + change` in one matrix product, for a layer with a frozen weight."""
+    """Computes `layer(x) + change` in one matrix product, for a layer with a frozen weight.
+
+    The layer's bias is added afterwards.
+    """
 
     # This function runs as the layer's forward pass, because ZeRO-3 gathers weights only during a
     # forward pass.

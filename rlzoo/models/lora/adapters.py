@@ -5,6 +5,8 @@ engines, exports and `init_from` get merged weights, W + alpha / r * B A, under 
 model without adapters. The merged weights are computed one parameter at a time. They are never
 written to the trained model, because subtracting the adapters again would leave rounding errors.
 
+For a 4-bit policy, `engine=transformers` instead shares the frozen weights and copies the adapters.
+
 `rlzoo.models.lora.experts` handles the experts of mixture-of-experts models.
 """
 
@@ -149,7 +151,10 @@ def check_lora(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
 
 
 def check_lora_targets(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
-    """Runs the LoRA settings checks (see `check_lora`) that do not need peft installed."""
+    """Checks LoRA settings like `check_lora`, but not whether peft is installed.
+
+    Only `target_modules=None` needs peft, to look up the default layers.
+    """
     settings = lora_settings(lora)
     target_names(policy, settings["target_modules"])
     if settings.get("experts"):
@@ -158,7 +163,10 @@ def check_lora_targets(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
 
 
 def check_same_lora(lora: object, checkpoint: object, saved: dict[str, Any] | None) -> None:
-    """Raises a UserError if the run's adapters have other shapes than the checkpoint's."""
+    """Raises a UserError if the run's LoRA settings differ from the checkpoint's.
+
+    Only the dropout may differ.
+    """
     settings = None if lora is None else lora_settings(lora)
     keys = ("r", "alpha", "target_modules", "experts")
     current, previous = (x and [*map(x.get, keys)] for x in (settings, saved))
@@ -562,7 +570,10 @@ def add_initial_adapter(layer: Any, inputs: tuple[Tensor, ...], output: Tensor) 
 
 @contextmanager
 def initial_policy(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
-    """Temporarily turns a LoRA policy back into its untrained state, the reference model."""
+    """Temporarily resets a LoRA policy to its initial state, which is the reference model.
+
+    Adapters that were trained before this run still apply, with their initial weights.
+    """
     with adapters_off(policy), ExitStack() as hooks:
         for layer in lora_layers(policy):
             if getattr(layer, "initial_adapter", None) is not None:

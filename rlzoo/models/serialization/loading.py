@@ -101,7 +101,8 @@ def replace_stand_ins(state: Any) -> Any:
 def restore_attribute_access(state: Any) -> Any:
     """Restores attribute access (`mapping.key`) to the dicts of a loaded checkpoint.
 
-    This applies only to the dicts that allowed it when they were saved.
+    This applies to the mappings that were OmegaConf configs or `AttributeDict`s when they were
+    saved, and to all dicts nested in them.
     """
     if type(state) is not dict or ATTRIBUTE_DICTS not in state:
         return state

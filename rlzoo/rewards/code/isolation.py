@@ -70,7 +70,7 @@ def launch(
     """Enters new namespaces, and forks a process in them that calls `serve`.
 
     That process first reports over the connection that it is ready, or sends the error that
-    occurred.
+    occurred. With `isolation="limits"`, no namespaces are created.
 
     Args:
         serve: runs the programs. Its last argument is a descriptor of the process's
@@ -176,8 +176,8 @@ def become(uid: int) -> None:
 def mount_files(limits: Limits) -> None:
     """Builds the file system that programs see, and changes the root to it.
 
-    It has only Python, its packages and the system's libraries, all read-only, the `DEVICES`, and
-    one empty writable folder in memory. That folder also serves as /dev/shm.
+    It has only Python, its packages and the system's programs and libraries, all read-only, the
+    `DEVICES`, and one empty writable folder in memory. That folder also serves as /dev/shm.
     """
 
     def mount(source: str, target: str, kind: str | None, flags: int, options: str = "") -> None:

@@ -136,8 +136,8 @@ def names_in(code: str) -> set[str]:
 def called_names(tests: Sequence[Test]) -> set[str]:
     """Returns the names that the first test uses, such as the function that it calls.
 
-    Python's builtins and keywords are left out. The set is empty if the test reads what the program
-    prints.
+    Only the test's first 200 characters are read. Python's builtins and keywords are left out. The
+    set is empty if the test reads what the program prints.
     """
     start = re.sub(r"'[^']*'", "", (tests[0].call or "")[:200] if tests else "")
     return names_in(start) - {*dir(builtins), *keyword.kwlist, "Solution"}
@@ -246,8 +246,8 @@ def read_code(code: str) -> Iterator[Test]:
 
     Code with other statements is a script, which passes if it raises nothing.
 
-    The expected value of a call stays outside the program's process. Otherwise the program could
-    pass by returning an object that equals everything.
+    For a single `assert call == literal`, the expected value stays outside the program's process.
+    Otherwise the program could pass by returning an object that equals everything.
     """
     module = ast.parse(code)
     if has_only_uncalled_check(module):

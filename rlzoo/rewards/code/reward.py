@@ -87,11 +87,15 @@ class CodeReward:
     seconds_per_program: Annotated[float, Ge(1), Effect.EXECUTION] = 5.0
     # The MiB of memory that each process may allocate beyond its initial size.
     memory_mb: Annotated[int, Ge(16), Effect.NOTHING] = 512
-    # The maximum number of processes and threads of a program.
+    # The maximum number of processes and threads of a program. With `isolation="limits"`, a program
+    # may start none.
     max_processes: AtLeast1 = 16
-    # The KiB that a program may print. This also limits the size of each file that it writes.
+    # The KiB that a program may print. This also limits the size of each file that it writes. A
+    # test raises the limit to four times the size of its expected output, if that is larger.
     output_kb: AtLeast1 = 1024
-    files_mb: AtLeast1 = 16  # MiB that all files of a program may take together
+    # The MiB that all files of a program may take together. It applies only with
+    # `isolation="full"`.
+    files_mb: AtLeast1 = 16
     # How many programs run at the same time. "auto" divides the machine's cores among its training
     # processes; see `workers_for`.
     num_workers: Annotated[AtLeast1 | Literal["auto"], Effect.NOTHING] = "auto"
@@ -240,7 +244,11 @@ class CodeReward:
 
 
 def sandbox_pool(num_workers: int, seconds: float) -> WorkerPool:
-    """Returns a pool of workers that run programs, each for at most `seconds` of CPU time."""
+    """Returns a pool of workers that run programs in the sandbox.
+
+    `seconds` is the CPU time that a program may use in all its tests. It only sets the pool's
+    timeout. The limits of a program come from the `Limits` in its task.
+    """
     return WorkerPool(
         "rlzoo.rewards.code.sandbox",
         num_workers=num_workers,

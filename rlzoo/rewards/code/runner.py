@@ -326,8 +326,8 @@ def canonical(value: object, from_json: bool = False) -> str:
 def prepare() -> None:
     """Sets up the interpreter that programs inherit.
 
-    Common modules need no import, the machine appears to have one CPU, and random numbers are the
-    same in every run.
+    Common modules need no import, and the machine appears to have one CPU. `random` is seeded here,
+    but Python seeds it anew in each forked process, so its numbers differ between runs.
     """
     names: dict[str, Any] = {}
     exec("\n".join(f"from {name} import *" for name in MODULES), names)

@@ -1,7 +1,8 @@
 """Runs programs against their tests, each in `runner.py` (docs/code_rewards.md).
 
 This module is the grader of a `rlzoo.rewards.pool.WorkerPool`. Expected outputs stay in the worker
-process, so that a program cannot read them.
+process, so that a program cannot read them. Only values that are part of a test's code, as in a
+test script, reach the program's process.
 """
 
 import json

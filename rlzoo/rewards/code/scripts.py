@@ -6,7 +6,7 @@ which is optional and slower. Its plugins and conftest.py are not loaded.
 - `async def` tests are awaited with asyncio. Calls of `unittest.main` and `pytest.main` do nothing.
 - Skipped tests and expected failures are left out. The program fails if it raises a skip itself,
   or passes a test that has unittest's `expectedFailure`.
-- A test function that returns False fails, except in an `IsolatedAsyncioTestCase`.
+- A test function that returns False fails, except an async one in an `IsolatedAsyncioTestCase`.
 - A bare comparison at the top level counts as an assertion. If a script has only bare expressions,
   such as `is_even(2)`, each counts as an assertion unless it calls a function named `assert...`.
 - A script cannot test the program if it has a test with `yield`, needs an unknown or async fixture,
@@ -138,7 +138,7 @@ def has_checks(tree: ast.Module) -> bool:
     return any(isinstance(node, ast.Assert | ast.Call | ast.Raise) for node in nodes)
 
 
-# Finding tests
+# The following functions find the tests that a script defines, and prepare them to run.
 
 
 def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
@@ -175,7 +175,10 @@ def nested_classes(owner: type) -> list[type]:
 
 
 def complete_methods(owner: type) -> None:
-    """Wraps each test method of a class with `completed`, in place."""
+    """Wraps the test methods of a class with `completed`, in place.
+
+    The async tests of an `IsolatedAsyncioTestCase` are left unchanged, since unittest awaits them.
+    """
     for name in method_names(owner):
         method = inspect.getattr_static(owner, name)
         if isinstance(method, staticmethod | classmethod):

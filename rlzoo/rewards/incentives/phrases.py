@@ -205,7 +205,7 @@ class Phrases:
     def best(self, scores: Values) -> Iterator[Behaviour]:
         """Yields the phrases most correlated with `scores` [N], which are centred by group.
 
-        Short phrases come first.
+        Phrases of fewer words come first. Single numbers and characters come last.
         """
         for table in self.tables:
             yield from table.best(scores)

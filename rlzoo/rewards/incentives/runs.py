@@ -134,7 +134,7 @@ def why(run: Any, pattern: Pattern | None = None) -> Explanation:
 def read_settings(run_dir: Path) -> dict[str, Any]:
     """Reads a run's settings; returns {} if the run directory has no config.yaml.
 
-    A plain Trainer saves only rollout files, and no config.yaml.
+    A plain Trainer with the callback `RolloutLog` saves rollout files, but no config.yaml.
 
     Raises:
         UserError: the settings file is damaged, or the reward's parts in it are not a mapping with
@@ -244,7 +244,7 @@ def describe_scores(response: Response, part: str) -> str:
         score = response.parts.get(part, np.nan)
         texts.append(f"no {part}" if np.isnan(score) else f"{part} {score:z.3g}")
     texts.append(f"reward {response.reward:z.3g}")
-    # The responses of a preference pair have no advantage.
+    # The advantage is NaN if the loss uses none, as with preference pairs.
     if not np.isnan(response.advantage):
         texts.append(f"advantage {response.advantage:+z.2f}")
     return ", ".join(texts)

@@ -39,8 +39,9 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# A failed request is retried after 0, 2, 4, 8 and 16 seconds, or at the time that the server asks
-# for.
+# After a lost connection or a temporary HTTP error, a request is retried after 0, 2, 4, 8 and 16
+# seconds, or at the time that the server asks for. The run stops if the server asks for a pause of
+# more than two minutes.
 RETRIES = 5
 # These HTTP statuses mean that the server will refuse all requests, not just this one.
 REFUSALS = (401, 402, 403, 404, 405, 407)
@@ -103,7 +104,8 @@ class Judge:
     """Asks a language model to score each response from 0 to 1. A score of 1 counts as correct.
 
     A response gets no score if the judge gives none or does not answer. It is then excluded from
-    training and from all means, even if another reward part decides correctness.
+    training, from the mean reward and from the accuracy, even if another reward part decides
+    correctness.
     """
 
     by_response = True
@@ -119,6 +121,8 @@ class Judge:
     model: Text  # the model's name on that server
     # The judge's prompt, with the placeholders {question}, {response}, {answer} and any {COLUMN}.
     # None uses INSTRUCTIONS. It must ask for a last line `Score: N`, with N from 0 to 1, or `none`.
+    # `RankingJudge` and `RubricJudge` have their own default prompts, and append the request for
+    # the last line themselves.
     instructions: Text | None = None
     options: Mapping[str, Any] | None = None  # further fields of the request's body
     # The environment variable that holds the API key. If it is not set, no key is sent.
@@ -132,7 +136,7 @@ class Judge:
     max_tokens: Annotated[AtLeast1 | None, Effect.NOTHING] = None
     # The maximum number of simultaneous requests from one rank.
     concurrency: Annotated[AtLeast1, Effect.NOTHING] = 32
-    timeout: Annotated[Positive, Effect.NOTHING] = 120.0  # seconds that a request may take
+    timeout: Annotated[Positive, Effect.NOTHING] = 120.0  # seconds to wait in each attempt
 
     def __post_init__(self) -> None:
         self.url = f"{self.address.rstrip('/')}/chat/completions"
@@ -140,8 +144,8 @@ class Judge:
         check_template(self.template, self.required_fields, "instructions")
         self.limits = {"max_requests": self.max_requests, "max_tokens": self.max_tokens}
         self.folder = None if self.cache is None else Path(self.cache)
-        # The requests and tokens that were spent on the replies in the disk cache. The keys are
-        # "max_requests" and "max_tokens".
+        # The requests and tokens that were spent on the replies found in the disk cache when it was
+        # first read. The keys are "max_requests" and "max_tokens".
         self.stored: Counter[str] = Counter()
         # The requests and tokens that this rank has spent on new replies.
         self.used: Counter[str] = Counter()
@@ -408,7 +412,8 @@ def visible_text(response: str) -> str:
 
 def as_scores(rewards: torch.Tensor, tokens: torch.Tensor) -> Scores:
     """Packs a judge's [N] scores and the [N] tokens that they cost into `Scores`."""
-    # The judge gives no correct/wrong labels, so a response counts as correct if its reward is 1.
+    # The judge gives no correct/wrong labels. If it decides correctness, a score of 1 counts as
+    # correct by default. The scores of a `RankingJudge` never mean correct or wrong.
     verdicts: Any = None
     return Scores(rewards, verdicts, parts={"tokens": tokens})
 
@@ -431,7 +436,10 @@ def hash_request(body: Mapping[str, Any]) -> str:
 
 
 def read_score(reply: str) -> float:
-    """Returns the last score in a judge's reply, from 0 to 1.
+    """Returns the overall score in a judge's reply, from 0 to 1.
+
+    Of several scores, the last one counts. A score that is only mentioned, as in "a correct
+    response would score 1", does not replace an earlier `Score: N`.
 
     The result is NaN if there is no score after the judge's thinking, or if its scale is unclear.
     """

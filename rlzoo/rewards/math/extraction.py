@@ -3,7 +3,8 @@ r"""Finds the final answer in a response.
 Only the text after the model's thinking counts, and within it only the last `<answer>` element. The
 answer is the last `\boxed{...}`, or several boxes that belong together, unless the last line states
 another answer. Without a box, it is the text after the last "the answer is", "answer:" or `####`,
-or a JSON field "answer". Failing that, it is the last line, or the last number or formula in it.
+or a JSON field "answer". Failing that, it is the last line, or the last number or formula near the
+end of the response.
 
 If the prompt ends with the opening tag of the thinking, this module does not see that tag. Thinking
 that is cut off is then read as ordinary text (see `reward.truncated`).
@@ -28,8 +29,8 @@ from rlzoo.rewards.math.languages import (
 )
 from rlzoo.rewards.math.spelling import changes_number, unwrap_text
 
-# For a response without \boxed, at most this many characters are read. They come from the answer
-# that the response states, or else from the end of the response.
+# An answer without \boxed is read from at most this many characters: those after a phrase such as
+# "the answer is", or else those at the end of the response.
 MAX_CHARS = 2000
 
 # The tags with which models mark their thinking. The sources are their chat templates, and the
@@ -159,7 +160,7 @@ def last_tag(text: str) -> str | None:
     return (closed or tags)[-1][1] if tags else None
 
 
-# Answers in boxes
+# Reading the answers that a response puts in boxes
 
 _BOX_TOKENS = re.compile(
     r"\\(?:boxed|fbox|framebox)(?:\s*(?P<brace>\{)|\s*(?P<bare>-?\d+(?:[.,/]\d+)*)"
@@ -510,7 +511,8 @@ class Statement(NamedTuple):
     """An answer that a response states without a box."""
 
     phrase: str  # the answer as stated, such as "January 5" or "x^2+1"
-    # The number or formula in the phrase, if the phrase also has other words.
+    # The number or formula in the phrase, if the phrase also has other words. If the phrase is only
+    # the response's last line, the number or formula may come from an earlier line.
     expression: str | None
 
 

@@ -275,7 +275,7 @@ def _repeats_answer(
     )
 
 
-# Extracting the answers
+# Extracting the final answers from the reference text and the response
 
 
 # Cached, because the responses of a group share their reference answer.
@@ -721,7 +721,10 @@ def _without_modulus(wanted: str, answer: str) -> tuple[str, str]:
 
 
 def _without_label(wanted: str, answer: str) -> tuple[str, str]:
-    """Removes an option's label, as in "(B) 12", if only one of the two answers has one."""
+    """Removes an option's label, as in "(B) 12", if only one of the two answers has one.
+
+    If the other answer is only a letter, the label stays, so that the letters can be compared.
+    """
     labels = _LABEL.match(wanted), _LABEL.match(answer)
     if labels[0] and not labels[1]:
         return labels[0][1] if _LETTER.fullmatch(answer) else wanted[labels[0].end() :], answer

@@ -260,7 +260,10 @@ def in_english(text: str) -> str:
 
 
 def with_spaces(text: str) -> str:
-    """Converts punctuation to English, and adds spaces between words and numbers."""
+    """Converts punctuation to English, and puts spaces around text in `UNSPACED` scripts.
+
+    This separates a number from a word in Chinese or Thai, for example. `5km` stays unchanged.
+    """
     if text.isascii():
         return text
     text = re.sub(r"(?<=\d)，(?=\d{3}(?!\d))", ",", text)

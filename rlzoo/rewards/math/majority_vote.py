@@ -45,7 +45,7 @@ class MajorityVote(MathReward):
 
     In training, a response counts as correct if it agrees with the majority. Reference answers are
     used only for the logged column `reference`. A validation grades by reference answers, as
-    `MathReward` does.
+    `MathReward` does, and uses the vote only for prompts that have none.
 
     Args:
         verifier: the arguments of `MathReward`.
@@ -63,7 +63,10 @@ class MajorityVote(MathReward):
         on_progress: Callable[[int], None] | None = None,
         is_training: bool = True,
     ) -> Scores:
-        """Scores each response by its group's vote; see `rlzoo.rewards.base.Reward`."""
+        """Scores by each group's vote; in validation, by the reference answer if there is one.
+
+        See `rlzoo.rewards.base.Reward`.
+        """
         answered = [i for i, prompt in enumerate(prompts) if prompt.answer.strip()]
         if not is_training and len(answered) == len(prompts):
             return super().__call__(prompts, texts, truncated, on_progress)

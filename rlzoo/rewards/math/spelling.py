@@ -377,8 +377,8 @@ def without_units(answer: str, attached: bool = False) -> str:
     """Removes the units after one or several numbers. Any other answer is returned unchanged.
 
     Args:
-        attached: whether a single letter directly after the number is a unit too. 5m is five metres
-            where a number is expected, and a product otherwise.
+        attached: whether a one-letter unit directly after the number is removed too. 5m is five
+            metres where a number is expected, and a product otherwise.
     """
     answer = _UNIT_FRACTION.sub(r"\\text{\1/\2}", answer)
     if (value := _number_before_unit(answer, attached)) is not None:

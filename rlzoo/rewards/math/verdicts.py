@@ -246,8 +246,8 @@ def parse_answer(answer: str) -> Parsed:
     """Parses an answer with math-verify, after `normalise` has been applied to it.
 
     Returns:
-        The parse result. It is [] for an empty answer, and a single string for an answer that is
-        not mathematics and is compared as text.
+        The parse result. It is [] for an empty answer, and a single string for an answer that
+        cannot be parsed, which is compared as text.
     """
     if not answer:
         return []

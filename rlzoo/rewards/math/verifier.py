@@ -41,8 +41,8 @@ class VerifierPool(WorkerPool):
         processes: the number of training processes on each machine, which share its cores.
 
     Attributes:
-        answers_read: the answer extracted from each response of this thread's last call, or None if
-            it has no answer.
+        answers_read: the first 200 characters of the answer extracted from each response of this
+            thread's last call, or None if it has no answer.
         unparsed_indices: the indices of the responses of that call whose reference answer cannot be
             parsed.
     """
@@ -113,7 +113,7 @@ class VerifierPool(WorkerPool):
                     unparsed.append(i)
         for i, answer in enumerate(answers):
             if not read[i] and verdicts[i] is Verdict.UNVERIFIABLE:
-                # The worker ended before it could report the answer.
+                # No worker reported an answer, for example because it was too long or hit a limit.
                 read[i] = encode_answer(boxed_answer(answer) or "").decode()
         self.answers_read = [text or None for text in read]
         self.unparsed_indices = unparsed
@@ -231,7 +231,8 @@ class MathReward(VerifierPool):
     def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
         """Returns the prompts whose reference answer cannot be parsed.
 
-        Such an answer can be matched only as text.
+        Such an answer can be matched only as text. An empty one, or a placeholder such as "proof",
+        matches no response.
         """
         prompts = [prompt for prompt in prompts if prompt.grader is None]
         self.verify([p.answer for p in prompts], [NO_ANSWER] * len(prompts))

@@ -256,7 +256,11 @@ class ExampleStep(Step):
         return self.losses(shift=self._replace_scores) if self.rows else Losses()
 
     def pushes(self, num_tokens: int) -> list[Push]:
-        """Returns each response's negative loss gradient, scaled by the step's `num_tokens`."""
+        """Returns each response's negative loss gradient, scaled by the step's `num_tokens`.
+
+        If the example sets a response's advantage, the gradient is divided by the token's share of
+        the loss instead.
+        """
         gradient = self.whole.gradients["total_loss"]
         weights = self.token_weights()
         shares = dict(zip(self.rows, weights.per_token / weights.divisor, strict=True))

@@ -78,7 +78,8 @@ class Block(NamedTuple):
 class Curves(NamedTuple):
     """The curves of the figure, with one field for each panel.
 
-    In each field, the curve of a correct response comes before that of a wrong one.
+    In each field, the curve of a correct response comes before that of a wrong one. `reference` has
+    only the curve of a correct response.
     """
 
     pass_rate: Sequence[Curve]

@@ -69,9 +69,10 @@ def mean_curve(curves: Sequence[Curve]) -> Curve:
 
 
 def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
-    """Returns the bounds of the 95% interval over seeds around the mean learning curve.
+    """Returns the bounds of the band that shows the variation between seeds.
 
-    The result is [2, validations]: the lower and the upper bound of `seed_interval`.
+    The result is [2, validations]: the lower and the upper bound of `seed_interval`. That is the
+    95% interval of the mean for three or more seeds, the two scores for two seeds, and NaN for one.
     """
     _, scores = align(curves)
     return np.transpose([seed_interval(validation) for validation in scores.T])

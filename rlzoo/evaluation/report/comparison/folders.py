@@ -24,8 +24,9 @@ from rlzoo.evaluation.report.comparison.warning_notes import read_run_warnings
 from rlzoo.evaluation.scores import evaluated_suites, read_scores, suite_folder
 from rlzoo.logs.run_settings import latest_settings, read_settings
 
-DEFAULT_EVALUATION = "evaluation/default"  # `TrainedRun.evaluate` writes to this folder.
-# An evaluation writes this file last, so the file shows that the evaluation is complete.
+# `TrainedRun.evaluate` writes to this folder, unless it is given settings other than `k`.
+DEFAULT_EVALUATION = "evaluation/default"
+# An evaluation writes this file after all its responses, so the file shows that it has finished.
 FIGURES = "figures.json"
 DRIFT = "drift.json"
 
@@ -94,7 +95,7 @@ def is_evaluation(path: Path) -> bool:
 
 
 def expand_folders(folders: Sequence[Folder]) -> list[Folder]:
-    """Lists every run and evaluation in the folders, without duplicates."""
+    """Replaces each folder by the runs or evaluations in it, without duplicates."""
     expanded = dict[tuple[Path, str | None], Folder]()
     for folder, name in folders:
         paths = results_in(folder)
@@ -228,8 +229,8 @@ def add_drift(result: Result, drift: Mapping[str, Any]) -> None:
 def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -> None:
     """Adds the scores of an evaluation to a result.
 
-    All stored responses count, except in a study, where only the suites and the k that the study
-    requested do.
+    Each question counts with its first k responses, where k is the largest number that all
+    questions have. In a study, only the suites and the k that the study requested are used.
     """
     result.evaluation_warnings = read_run_warnings(evaluation, owner(evaluation).name)
     ks: dict[str, int | None] = dict.fromkeys(evaluated_suites(evaluation))

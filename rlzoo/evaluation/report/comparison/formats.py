@@ -244,8 +244,8 @@ def score_text(score: Mean | None, metric: Metric) -> str:
         return MISSING
     digits = decimals(metric)
     text = number(score.value, digits)
-    # Only a mean over questions has a standard error. The confidence interval of such a mean is not
-    # symmetric, so both bounds are shown.
+    # Only a mean over questions has a standard error. The confidence interval of such a mean need
+    # not be symmetric, so both bounds are shown.
     if math.isfinite(score.stderr):
         return f"{text}\n({number(score.low, digits)}–{number(score.high, digits)})"
     if score.size == 2:

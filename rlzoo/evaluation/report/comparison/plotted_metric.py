@@ -146,7 +146,10 @@ def logged_points(name: str, cost: str, result: Result) -> Points:
 
 
 def stored_points(name: str, cost: str, result: Result) -> Points:
-    """Reads a column of a study's curves.csv, which remains when run directories are deleted."""
+    """Reads a validation metric or the KL divergence from `Result.curve`.
+
+    A study stores these values in curves.csv, so they remain when run directories are deleted.
+    """
     column = column_of(name, result.k)
     if not column.startswith("val/") and column != DRIFT_KL:
         return NO_POINTS
@@ -154,7 +157,7 @@ def stored_points(name: str, cost: str, result: Result) -> Points:
 
 
 def drift_entropy_points(cost: str, result: Result) -> Points:
-    """Reads the entropy from a study's curves.csv.
+    """Reads the entropy that a study has measured with `drift: true`.
 
     The last value is left out, since it was measured on validation prompts and the others on
     training prompts.

@@ -65,7 +65,10 @@ class Design:
 
 
 class Benchmark(NamedTuple):
-    """The scores of one model on a benchmark, keyed by the kind of score (see `KINDS`)."""
+    """The scores of one model on a benchmark, keyed by the kind of score (see `KINDS`).
+
+    If some responses have no score, the further key `unscored` holds their share.
+    """
 
     k: int
     means: dict[str, float]
@@ -80,12 +83,13 @@ class Result:
     """
 
     labels: Labels
-    # The training seed, or None for a model without one, such as the untrained model.
+    # The training seed, or None if none is known, as for the untrained model. `number_seeds` may
+    # replace it by a running number.
     seed: int | None
     # Maps each cost and score column to its values, one for each validation.
     curve: dict[str, list[float]] = field(default_factory=dict)
-    # Values of the whole run: its costs, and the final policy's entropy and KL from the initial
-    # one.
+    # Values of the whole run: its costs and, if they were measured, the final policy's entropy and
+    # KL from the initial one.
     totals: dict[str, float] = field(default_factory=dict)
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True

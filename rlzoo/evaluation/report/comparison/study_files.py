@@ -32,7 +32,8 @@ class StudyIndex(NamedTuple):
 
     design: Design
     # Maps the name of each run directory to the run's variant, in the study's order. The
-    # directories are next to `study.json`.
+    # directories are next to `study.json`. The mapping is empty in the folder of a study that keeps
+    # its runs elsewhere.
     runs: dict[str, Labels]
     # The folder of the study's evaluation, relative to each run directory.
     evaluation: str | None = None
