@@ -6,7 +6,10 @@ from rlzoo.types import Rollouts
 
 
 def episode_metrics(rollouts: Rollouts) -> dict[str, float]:
-    """Returns means over the step's episodes; {} without tools, environment or agent."""
+    """Averages statistics, such as the number of turns, over a rollout step's episodes.
+
+    The result is empty if the run has no tools, environment or agent.
+    """
     episodes = [episode for episode in rollouts.episodes if episode is not None]
     if not episodes:
         return {}

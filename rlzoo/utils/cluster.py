@@ -119,7 +119,7 @@ def in_slurm_shell() -> bool:
     Lightning checks for the same two job names.
     """
     named = os.environ.get("SLURM_JOB_NAME") in ("bash", "interactive")
-    # `srun bash job.sh` also names the job "bash", but is not interactive.
+    # The job name "bash" does not prove that a shell is interactive: `srun bash job.sh` has it too.
     started = "SLURM_STEP_ID" in os.environ and slurm_tasks() > 1
     return "SLURM_PTY_PORT" in os.environ or (named and not started)
 

@@ -225,7 +225,8 @@ def fits(annotation: Any, value: object) -> bool:
         return any(fits(part, value) for part in parts)
     is_list = typing.get_origin(plain) in (Sequence, list) or Ellipsis in parts
     if is_list and parts and isinstance(value, list) and not all(fits(parts[0], x) for x in value):
-        # List items are checked here, because pydantic would accept 1.0 for `Literal[1]`.
+        # An item of the list has the wrong type. The check by pydantic below could miss that: it
+        # accepts 1.0 for `Literal[1]`.
         return False
     if plain is typing.SupportsFloat:
         return isinstance(value, typing.SupportsFloat)

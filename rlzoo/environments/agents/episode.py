@@ -158,8 +158,8 @@ class AgentEpisode:
 
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
-        # Restart the agent's timer from the current time, not from the older timestamp `now`. Since
-        # `now`, the agent has only been waiting for this thread.
+        # Read the clock again: the caller's timestamp is older, and in the meantime the agent has
+        # only been waiting for this thread.
         self.running_since = time.monotonic()
 
     def restart(self) -> None:

@@ -131,7 +131,8 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"(?<![A-Za-z\\])pi(?![A-Za-z])", r"\\pi "),
         (r"^([-+]?)infinity$", r"\1\\infty"),
         (r"\^\s*(-\s*[0-9]+)", r"^{\1}"),
-        # Remove degree signs, except in the argument of a function, where they mean pi/180.
+        # Remove a degree sign, and a C or F after it, at the end of the answer or before a comma, a
+        # semicolon or a closing bracket. Elsewhere it may mean pi/180, as in \sin 30^\circ + 1.
         (
             r"\s*(?:\^\s*\{?\s*(?:\\circ|\\degree|o)(?![a-z])\s*\}?|\\degree(?![a-z]))\s*"
             rf"(?:(?:{TEXT}\{{\s*)?[CF]\}}?)?\s*(?=$|[,;)\]}}])",
@@ -424,7 +425,8 @@ def _number_before_unit(answer: str, attached: bool, several: bool = False) -> s
     if not rest.strip():
         return number.rstrip()
     if _UNFINISHED.search(number):
-        return None  # After an operator, as in 6 \cdot m, the letter is a factor.
+        # A letter after an operator, as in 6 \cdot m, is a variable and not a unit.
+        return None
     attached = attached and (number[-1].isdigit() or not rest[0].isalpha())
     return number.rstrip() if _is_unit(rest, attached, several) else None
 
