@@ -19,7 +19,7 @@ TEST_STAMP := .venv/.installed$(if $(CUDA),-cuda,-test)
 STAMP := .venv/.installed$(if $(CUDA),-cuda)
 METADATA := setup.py setup.cfg pyproject.toml rlzoo/__init__.py  # the last has the version
 TORCH := $(shell grep -o '^torch==[^ ]*' $(REQUIREMENTS))
-# The extras of `make test`. None of them needs a compiler.
+# The extras of the quick tests, also in `make test-newest`. None of them needs a compiler.
 QUICK_EXTRAS := test,deepspeed,peft,qlora,agents,curate,gguf
 
 # Modules are kept compiled, also where this variable forbids it: .venv is made here, and imports
@@ -159,7 +159,7 @@ newest: .venv/.created
 	$(UV_NEWEST) pip setuptools $(call range,torch) $(PIP_ARGS)
 	.venv/bin/uv build --quiet --clear --python $(NEWEST) --no-build-isolation --out-dir $(NEWEST)/dist
 	$(UV_NEWEST) --no-build-isolation --reinstall-package rlzoo-llm $(PIP_ARGS) \
-		"$$(echo $(NEWEST)/dist/*.whl)[test,deepspeed,peft,qlora,curate,tasks,gguf]"
+		"$$(echo $(NEWEST)/dist/*.whl)[$(QUICK_EXTRAS),tasks]"
 	.venv/bin/python -m pip download --quiet --no-deps --only-binary :all: --dest $(NEWEST)/vllm \
 		$(call range,vllm) $(PIP_ARGS)
 
