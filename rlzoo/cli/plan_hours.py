@@ -22,7 +22,7 @@ class HoursEstimate(NamedTuple):
 
     cfg: DictConfig
     algo: Trainable
-    model: PreTrainedModel  # on the meta device
+    model: PreTrainedModel  # The model is on the meta device.
     gpu: Gpu
     # The value of `partial_rollout_tokens`, or None if responses are generated whole.
     segment_tokens: int | None

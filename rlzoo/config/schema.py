@@ -137,7 +137,7 @@ class Value(NamedTuple):
 
     # The key where the value is defined, found by following `${...}` references to their end.
     key: str
-    value: Any  # with all references resolved
+    value: Any  # All `${...}` references in the value are resolved.
     # Whether the value is defined at the requested key itself, and not through `${...}`.
     is_direct: bool
 

@@ -24,7 +24,7 @@ import psutil
 IS_LINUX = sys.platform == "linux"
 GROUPS = Path("/sys/fs/cgroup")
 MEMBERSHIP = Path("/proc/self/cgroup")
-PR_SET_PDEATHSIG = 1  # from linux/prctl.h
+PR_SET_PDEATHSIG = 1  # This constant is defined in linux/prctl.h.
 WATCH_SECONDS = 0.05  # the interval at which `watch_process` checks a process
 
 

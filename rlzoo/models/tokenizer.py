@@ -254,7 +254,10 @@ def end_ids_of(tokenizer: PreTrainedTokenizerBase) -> list[int]:
 
 
 def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str:
-    """Removes special tokens from a text, so that it cannot end a chat message or begin one."""
+    """Removes special tokens, which could end a chat message or begin one, from a text.
+
+    It makes one pass, so the text around a removed token can join into a new special token.
+    """
     return _special_tokens(tokenizer).sub("", text)
 
 

@@ -24,7 +24,7 @@ class ImageFile(NamedTuple):
 
     path: str
     digest: str  # hexadecimal hash of the file's bytes
-    width: int  # in pixels, as an image viewer shows it
+    width: int  # The width in pixels, as an image viewer shows the image.
     height: int
 
 
