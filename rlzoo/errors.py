@@ -25,7 +25,8 @@ ALLOCATION_FAILED = re.compile(r"out.of.memory|_ALLOC_FAILED|_DEVICE_ALLOCATION_
 class UserError(ValueError):
     """An error that the user can fix. Its message says what is wrong and what to change.
 
-    `rlzoo.run` prints the message alone, without a stack trace, unless `debug=true`.
+    `rlzoo.run` prints the message alone, without a stack trace. `debug=true` adds the trace once
+    the checks of the settings have passed.
     """
 
 

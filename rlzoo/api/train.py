@@ -86,8 +86,8 @@ def train(
 ) -> TrainedRun:
     """Trains a model with reinforcement learning, like `rlzoo run`.
 
-    The defaults are the same too: GRPO, the sampler "auto", the model "tiny", the data "arithmetic"
-    and the reward "math".
+    The defaults are GRPO, the sampler "auto", the model "tiny", the data "arithmetic" and the
+    reward "math". Unlike `rlzoo run`, it uses a GPU by default if there is one.
 
     Args:
         overrides: settings as on the command line, such as "experiment=open_rs/exp3".
@@ -416,7 +416,7 @@ def messages_shown() -> Iterator[None]:
 
 
 def report_local_objects(cfg: DictConfig) -> None:
-    """Logs the names of the configured objects that the calling script itself defines.
+    """Logs the names of the `_target_` objects that the calling script itself defines.
 
     They must move to a module before `rlzoo run --config` can repeat the run.
     """

@@ -156,7 +156,7 @@ def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]
 
 
 def describe_shares(sources: Sequence[str | None], budgets: Sequence[int]) -> str:
-    """Describes how responses divide among data sets, as in "responses: math 82%, code 18%".
+    """Describes the data sets' shares of responses, as in "responses: code 18%, math 82%".
 
     `sources` and `budgets` have one entry for each prompt.
     """

@@ -1,4 +1,4 @@
-"""The sizes of the recipes' models, built in so that `plan=true` does not have to download them."""
+"""Built-in sizes of some recipes' models, so that `plan=true` need not download them."""
 
 from typing import Any
 
@@ -6,8 +6,8 @@ from transformers import AutoConfig, PretrainedConfig
 
 from rlzoo.models.loading import load_config
 
-# KEYS and SIZES hold values from the published config.json of the recipes' models, so that
-# `plan=true` works without the Hugging Face hub. A real run reads the model's own file.
+# KEYS and SIZES hold values from the published config.json of these models, so that `plan=true`
+# works for them without the Hugging Face hub. A real run reads the model's own file.
 KEYS = (
     "model_type",
     "vocab_size",

@@ -1,7 +1,8 @@
 """Runs a training run's start-up checks for `plan=`, without loading the model.
 
 Only checks that need no more than the settings, the model's configuration and local data files are
-run. A plan may be for another machine, so no check requires a GPU, vLLM, DeepSpeed or peft.
+run. A plan may be for another machine, so no check requires a GPU, vLLM or DeepSpeed. peft is
+needed only for `model.lora.target_modules=null`.
 """
 
 from collections.abc import Collection, Iterator

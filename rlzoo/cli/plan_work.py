@@ -127,7 +127,8 @@ def validations(
 
     Args:
         per_step: the number of responses per rollout step, pilots included.
-        prompts: the number of validation prompts; None assumes as many as the settings allow.
+        prompts: the number of validation prompts. None assumes the settings' `num_val` or
+            `val_prompts`, or 0 if neither is set.
     """
     if OmegaConf.select(cfg, "callbacks.validation") is None:
         return 0, Counter()

@@ -149,8 +149,8 @@ def length_advice(cfg: DictConfig, trial: TrialResult, signal: Signal) -> Advice
 def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
     """Returns advice for a run in which few prompts give a learning signal, or else None.
 
-    An algorithm with a teacher gets no such advice, since its signal does not depend on the
-    rewards.
+    An algorithm that learns from a teacher or from worked solutions gets no such advice, since it
+    can learn even if all rewards are equal.
     """
     if basis is Basis.TEACHER or signal.worth(basis) >= LITTLE / 2:
         return None

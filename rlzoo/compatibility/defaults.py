@@ -65,7 +65,7 @@ def keep_released_behavior(
 
     It does so in all nested nodes, such as the sources of a mixture. The run's first checkpoints
     lack these keys, and those written after a resume have the old values. A value that the user
-    sets is kept.
+    sets is kept, unless it equals the current default and the checkpoint lacks the key.
     """
     for name, (released, today) in ADDED_SETTINGS.items():
         before = resumed.get(name, released)

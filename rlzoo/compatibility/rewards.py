@@ -54,7 +54,7 @@ class Guess(NamedTuple):
     # Whether the reward's name suggests that it gives partial credit, or measures something other
     # than correctness.
     is_loose: bool = False
-    # Whether the reward's scores may depend on the reference answer.
+    # Whether the reward may judge correctness by comparing with the reference answer.
     may_compare: bool = False
     # A sort key for choosing which of several rewards judges correctness. Each flag is one clue in
     # favor of this reward, and the strongest clue comes first.

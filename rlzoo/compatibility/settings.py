@@ -21,7 +21,7 @@ WITH_ATTRIBUTES = "rlzoo.compatibility.with_attributes"
 
 
 def is_old_key(key: str) -> bool:
-    """Returns whether `update_settings` moves the value of a key."""
+    """Returns whether a key is an old one, which `update_settings` moves or removes."""
     return bool(re.match(r"sampler\.(allocator|callback)\b", key)) or any(
         f"{key}.".startswith(f"{old}.") for old in OLD_KEYS
     )
@@ -56,7 +56,7 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
     """Moves the values of old keys to the current keys, in place.
 
     Returns:
-        A message to the user for each old key that was found.
+        Messages to the user about the old keys that were moved or removed.
     """
     wrap_math_reward(config)
     messages = merge_sampler(config)

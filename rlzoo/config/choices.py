@@ -66,7 +66,8 @@ def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
 def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) -> Any:
     """Returns the reward to use, or None for the default.
 
-    Without a `reward` argument, the environment's reward is used if it has one.
+    Without a `reward` argument, an environment class's own reward is used if it has one. This does
+    not apply to an environment that is chosen by name.
     """
     if not reward:
         return "environment" if has_reward(environment) else None
@@ -150,7 +151,7 @@ def model_choice(model: Any) -> dict[str, Any]:
 def data_choice(data: Any) -> dict[str, Any]:
     """Returns the settings for `data=`: a name in conf/data, a path, rows or a mixture.
 
-    For rows and mixtures, `add_inputs` completes the settings later.
+    For rows and mixtures, the caller completes the settings later.
     """
     if isinstance(data, str) and data in option_names("data"):
         return {"data": data}

@@ -95,11 +95,11 @@ def compare(old: Record, new: Record) -> list[Difference]:
 class SettingComparison:
     """Compares the saved settings of two runs.
 
-    A key that only one record has is a difference if the records are comparable: the same rlzoo
-    version wrote them, and both come from settings or both from a user's Trainer. Otherwise, such a
-    key counts only if it is a component that was added to or removed from a collection, such as the
-    parts of a reward. An argument that users add to their own reward cannot come from a version
-    change either, so it gives a warning.
+    A key that only one record has is a difference if its node has the same class in both, and the
+    records are comparable: the same rlzoo version wrote them, and both come from settings or both
+    from a user's Trainer. Otherwise, such a key counts only if it is a component that was added to
+    or removed from a collection, such as the parts of a reward. An argument that users add to their
+    own reward cannot come from a version change either, so it gives a warning.
     """
 
     def __init__(self, old: Record, new: Record) -> None:

@@ -225,7 +225,7 @@ def component_config(
     for group in choices.built():
         cfg[group] = None
     if cfg.data is not None and is_rows(choices.data):
-        # With an environment, identical data rows count as separate prompts, because the
+        # With an `environment.target`, identical data rows count as separate prompts, because the
         # environment's `reset` can make each one different.
         may_repeat = cfg.data.get("environment") is not None
         cfg.data.path = str(save_rows(choices.data, folder, may_repeat))

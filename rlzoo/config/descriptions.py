@@ -1,4 +1,4 @@
-"""Describes settings and Python objects as plain config nodes that list every argument."""
+"""Describes settings and Python objects as plain config nodes, with default arguments."""
 
 import inspect
 from collections.abc import Callable, Mapping

@@ -63,7 +63,8 @@ class Caller(IntEnum):
 
     EXACT = 0  # a resume with resume=exact
     WEIGHTS = 1  # a resume with resume=weights
-    # A resume in a user's Trainer, or from a checkpoint that such a Trainer wrote.
+    # A resume in a user's Trainer, or with resume=exact from a checkpoint that such a Trainer
+    # wrote.
     TRAINER = 2
     # An evaluation that adds more responses to those that an earlier evaluation saved.
     EVALUATION = 3

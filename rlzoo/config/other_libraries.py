@@ -55,8 +55,8 @@ def names() -> dict[str, dict[str, Any]]:
 
 def explain(error: UnknownKeys) -> str:
     """Returns the message for unknown keys, with rlzoo's equivalents for TRL and verl settings."""
-    # Only training commands fill `error.keys`. For other commands, skip the translation of TRL's
-    # and verl's names.
+    # Only the `train` config and Python calls fill `error.keys`. For other configs, skip the
+    # translation of TRL's and verl's names.
     if not error.keys:
         return str(error)
     lines = []

@@ -29,8 +29,8 @@ class Record:
     """What a result depends on, as plain values that a checkpoint or a JSON file can store.
 
     Attributes:
-        settings: the nested settings, under the same keys as on the command line. Each node lists
-            every argument, including defaults.
+        settings: the nested settings, under the same keys as on the command line. Most nodes also
+            list the arguments that were left at their defaults.
         effects: the `Effect` value that a signature declares for each setting, by dotted key.
         implied: the keys whose values the settings do not state: defaults filled in from
             signatures, and objects passed from Python. Defaults from conf/ count as stated.

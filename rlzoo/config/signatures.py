@@ -81,8 +81,8 @@ def class_signature(cls: type) -> Signature:
 
     Each argument gets the first annotation found along the MRO.
 
-    rlzoo's constructors pass `**kwargs` only to their parents. An unknown constructor with
-    `**kwargs` may pass them anywhere, so its class counts as accepting any name.
+    rlzoo's constructors count as passing `**kwargs` only to their parents. An unknown constructor
+    with `**kwargs` may pass them anywhere, so its class counts as accepting any name.
     """
     owners = [base for base in cls.__mro__[:-1] if "__init__" in vars(base)]
     annotations: dict[str, Any] = {}

@@ -18,8 +18,8 @@ class Fixed(NamedTuple):
     in_programs: bool = False
 
 
-# The `trainer` config must have these keys. Lightning's defaults for these arguments do not work
-# with rlzoo.
+# The `trainer` config must have these keys, because rlzoo reads them or does not work with
+# Lightning's defaults for them.
 REQUIRED = (
     "strategy",
     "accelerator",

@@ -156,7 +156,7 @@ def find_top_module(name: str) -> Path | None:
 
 
 def split_statement(statement: ast.stmt) -> list[ast.stmt]:
-    """Splits an import into one statement per name, and drops docstrings and `__main__` blocks."""
+    """Splits an import into one per name; drops module docstrings and `__main__` blocks."""
     match statement:
         case ast.Import():
             return [ast.Import([alias]) for alias in statement.names]

@@ -563,7 +563,7 @@ def read_arguments(value: Any) -> dict[str, Any]:
 
 
 def is_chat(value: Any) -> bool:
-    """Returns whether a cell is a list of messages, or such a list serialized as a string."""
+    """Returns whether a cell is any list, or a list of messages serialized as a string."""
     return isinstance(value, list) or (isinstance(value, str) and bool(_CHAT.match(value)))
 
 

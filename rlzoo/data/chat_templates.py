@@ -53,8 +53,7 @@ def template_variables(source: str) -> set[str]:
 def with_date(source: str, date: datetime.datetime) -> str:
     """Fixes the date in a chat template, so that its `strftime_now` always formats `date`.
 
-    The replacement is a Jinja macro, since transformers passes only data to a template, and no
-    functions.
+    The replacement is a Jinja macro, since transformers 5.27 passes no functions to a template.
     """
     directives = sorted({*re.findall(r"%-?[A-Za-z]", source)})
     filters = "".join(f" | replace('{x}', {json.dumps(date.strftime(x))})" for x in directives)

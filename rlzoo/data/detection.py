@@ -128,8 +128,9 @@ def detect_layout(
     """Detects the layout of a table, and warns of unused columns that look like prompt content.
 
     Args:
-        settings: the configured columns, which refer to the first training file. Where another file
-            lacks one of them, that column is detected.
+        settings: the configured columns, which refer to the first training file. If another file
+            lacks the question, answer or options column, that column is detected. Any other column
+            that it lacks is left out.
         is_first: whether this is the first table that the data source opens, which is usually the
             training data.
         image_folders: the folders against which relative image paths are resolved.

@@ -1,4 +1,4 @@
-"""Splits JSON text into rows and checks their size, without parsing it and in bounded memory."""
+"""Splits JSON text into rows and checks their size, in bounded memory."""
 
 import json
 import re

@@ -43,8 +43,8 @@ class FilePrompts:
         path: the training prompts: a file, a folder, a pattern (`train-*.parquet`), OWNER/NAME on
             the Hugging Face hub, or a list of these.
         question_column: the column with the question. Dots index into nested dicts and lists
-            (`messages.0.content`), and several columns are joined by a space. For this and the
-            other column settings, `auto` detects the column.
+            (`messages.0.content`), and several columns are joined by a space or a line break. For
+            this and the other column settings except `id_column`, `auto` detects the column.
         answer_column: the column with the reference answer; None for a reward that needs none.
             `optional` detects the column, and accepts data or single rows without one.
         subset, revision, split: select the configuration, version and split of a data set on the

@@ -131,7 +131,8 @@ def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTok
     """Writes rollouts without the images and binary data that are embedded in the data's rows.
 
     Every response would repeat them, and a replay does not need them, since it calls no reward. A
-    reward that scores the file again (`rescore=`) sees only their sizes.
+    reward that scores the file again (`rescore=`) sees only their sizes. It still gets the prompt's
+    own images, which are kept in separate files.
     """
     prompts = [replace(prompt, row=without_media(prompt.row)) for prompt in rollouts.prompts]
     write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer)
@@ -158,8 +159,8 @@ def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenize
 
 
 def rollouts_table(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> pyarrow.Table:
-    # Every column gets an explicit type. Tools that read a folder take the types from its first
-    # file, which may have no rows, or only missing values.
+    # The columns get explicit types. Tools that read a folder take the types from its first file,
+    # which may have no rows, or only missing values.
     columns = prompt_columns(rollouts) | derived_columns(rollouts, tokenizer)
     for name, value in rollouts.present_fields().items():
         if column := FIELDS[name].column:
@@ -517,7 +518,7 @@ def answer_spans(mask: Tensor) -> list[tuple[int, int]]:
 def hash_file(path: Path) -> str:
     """Returns a digest of a file's size and of its first and last bytes.
 
-    Parquet keeps its statistics at the end of a file, and safetensors its header at the start.
+    Parquet keeps its statistics at the end of a file.
     """
     size = path.stat().st_size
     hasher = hashlib.blake2b(str(size).encode(), digest_size=16)

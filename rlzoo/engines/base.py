@@ -255,7 +255,7 @@ class Engine(Protocol):
         """Frees GPU memory until the next `load_weights`."""
 
     def wake(self) -> None:
-        """Starts the engine if it has not started; called before every `load_weights`."""
+        """Starts the engine if it has not started; called before `load_weights`."""
 
     def close(self) -> None: ...
 

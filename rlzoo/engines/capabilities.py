@@ -20,8 +20,8 @@ class Capabilities(NamedTuple):
             report it.
         tensor_parallel: the number of ranks that share the engine. They must all send it the same
             requests.
-        max_rows: how many responses the engine generates at once. It starts them in order of
-            arrival.
+        max_rows: how many responses the engine generates at once. It starts the waiting ones
+            regardless of their `priority`.
         kv_cache_gb, gpu_memory_share: the settings that limit the engine's GPU memory.
         kv_cache_dtype: the dtype of the KV cache; "auto" means the dtype of the weights.
         speculative_method: the method of speculative decoding, if any. Servers report theirs when

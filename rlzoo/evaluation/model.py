@@ -144,8 +144,9 @@ def candidate(
     Args:
         cfg: has `model`, `engine`, `reward` and `seed`, as conf/evaluate.yaml.
         tokenizer: the model's tokenizer.
-        environment: the tools of the model, if it has any.
-        unchecked: prompts whose reference answers the reward checks before any response is scored.
+        environment: the model's tools, game or agent, if it has any.
+        unchecked: prompts with reference answers. The reward is tested on a sample of them before
+            any response is scored.
     """
     engine: Engine = instantiate(
         cfg.engine,

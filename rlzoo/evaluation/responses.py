@@ -85,7 +85,8 @@ class SuiteResponses(NamedTuple):
     truncated: Tensor  # [Q, k] bool
     # [Q][k] the answer extracted from each response, or None if it has none.
     answers: list[list[str | None]]
-    # [questions, k] rewards. Set only if the reward does not mark responses as correct or wrong.
+    # [questions, k] rewards. Set only if the reward gives some response just a number, without
+    # marking it as correct or wrong.
     rewards: Tensor | None = None
     # [Q, k] bool: responses left without a grade because a judge, a reward's server or the
     # environment failed. None means that all are graded.
@@ -200,7 +201,7 @@ def generate_missing(
     Args:
         prompts: tokenized prompts with distinct ids; may be an iterator.
         num_responses: the total for each prompt, including those already in the folder.
-        folder: stores the responses to these prompts only. It is created if it does not exist.
+        folder: where the responses are stored. It is created if it does not exist.
         params: the sampling parameters. None uses those of `generator`.
         about: what else the responses depend on, such as the model; must be valid JSON.
         per_file: the number of responses per rank in each file.
@@ -289,7 +290,7 @@ def is_complete(
 ) -> bool:
     """Returns whether a folder has all responses, with none ungraded. All ranks must call it.
 
-    It raises the same errors as `generate_missing`.
+    Like `generate_missing`, it raises a UserError if the settings or the questions have changed.
     """
 
     def check() -> bool:

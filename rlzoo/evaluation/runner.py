@@ -272,7 +272,7 @@ def choose_reward(
     It does so only if the configured reward needs them.
 
     Raises:
-        UserError: reference answers are missing, and the run has no reward that works without them.
+        UserError: reference answers are empty, and the run has no reward that works without them.
     """
     if not reads_answers(cfg.reward) or all(
         # A reference answer that is an object or a list is stored in `ground_truth`. It counts as

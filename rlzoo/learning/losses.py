@@ -1,4 +1,4 @@
-"""Losses: pure functions of named tensors. They return weighted sums, never means.
+"""Losses as pure functions of tensors. Token losses are weighted sums, never means.
 
 Only the caller knows the divisor of the optimizer step, over all its microbatches and ranks.
 Letters in shapes are those of `rlzoo.types`: B rollouts, T response tokens (padded).

@@ -187,11 +187,12 @@ def pack(
 
 
 def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
-    """Splits items into as few microbatches as possible, with nearly equal token counts.
+    """Splits items into a small number of microbatches with nearly equal token counts.
 
     A microbatch holds at most `budget` tokens, or as many as the largest item if that is more.
 
-    From the 64th part on, the search takes larger steps and may return a few parts more.
+    It tries more and more parts until `balance` meets that limit. From the 64th part on, the search
+    takes larger steps and may return a few parts more.
     """
     tokens = [size.tokens for size in sizes]
     limit = max([budget, *tokens])

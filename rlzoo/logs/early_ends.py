@@ -1,7 +1,8 @@
 """Counts episodes that end without a result: by an exception, at a limit, or in a failure.
 
-The rewards of such episodes say nothing about the task. So the terminal output, `trial=true` and
-the report mention them first, and omit advice that assumes working episodes.
+The rewards of such episodes say nothing about the task. So if most episodes end this way, the
+terminal output, `trial=true` and the report say that first, and omit advice that assumes working
+episodes.
 """
 
 from __future__ import annotations

@@ -45,8 +45,8 @@ class StepCosts(NamedTuple):
 
     responses: int
     updates: int
-    # The number of pilots: responses that the sampler generates at the start of each epoch to
-    # estimate each prompt's difficulty.
+    # The number of pilots per epoch: responses that the sampler generates to estimate each prompt's
+    # difficulty.
     pilots: int = 0
     steps_per_epoch: int = 1
     # The mean length of a response, in tokens; 0 if it is unknown.
@@ -81,7 +81,8 @@ class Spent(NamedTuple):
 
     steps: int = 0
     responses: int = 0
-    # How many of `responses` were generated to estimate prompts' difficulty.
+    # How many of `responses` were generated to estimate prompts' difficulty, and have not been
+    # reused for training.
     pilots: int = 0
     tokens: int = 0
     updates: int = 0

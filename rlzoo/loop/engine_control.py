@@ -118,7 +118,7 @@ class EngineControl:
     def waking(self) -> Iterator[None]:
         """Wraps a weight sync, and turns an out-of-memory error into one with advice.
 
-        The sync's checks call the hook `policy_scores`. Metrics that it logs here are discarded.
+        Metrics that the algorithm logs during the sync are discarded.
         """
         loop = self.loop
         try:

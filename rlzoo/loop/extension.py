@@ -156,8 +156,8 @@ def score_joined_groups(
     Args:
         positions: [N] the index of each response among the step's own responses and those that the
             hook added.
-        first_rewards: [N] the rewards before the hook ran. Comparing with them reveals assignments
-            that bypass torch, such as those through NumPy.
+        first_rewards: [N] the rewards as the hook received them. Comparing with them reveals
+            assignments that bypass torch, such as those through NumPy.
     """
     is_assigned = as_markers(rollouts.rewards).cpu() != markers_of(positions)
     rollouts.rewards = as_plain(rollouts.rewards).detach().to("cpu", torch.float32)

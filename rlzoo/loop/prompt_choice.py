@@ -24,7 +24,7 @@ REPEAT_NUMBER = re.compile(r"#\d+$")
 
 
 def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> bool:
-    """Returns whether the sampler may give some prompts no response at all.
+    """Returns whether the sampler may leave some prompts out of training.
 
     The attribute `Sampler.chooses_prompts` decides if it is set. Otherwise the answer is inferred
     from `replaces`, `max_oversampling` and the hooks that the sampler overrides.
@@ -41,7 +41,7 @@ def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> b
 
 
 def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
-    """Returns the start-up notice that the sampler favours some prompts, or None if it does not.
+    """Returns the start-up notice for a sampler that may leave out prompts, or else None.
 
     Args:
         has_settings: True for `rlzoo run` and `rlzoo.train`, False for a plain Trainer.

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 MARGIN = 0.02
 # The shortest possible pass has two tokens: one of the prompt and one of the response.
 SHORTEST = 2
-# The random test sequences use only the first 256 token ids, which every vocabulary has.
+# The random test sequences use at most the first 256 token ids.
 NUM_TOKEN_IDS = 256
 
 

@@ -22,7 +22,7 @@ def publish(trainer: Trainer, row: Mapping[str, float]) -> None:
     values.
     """
     numbers = {name: float(x) for name, x in row.items() if not isinstance(x, str | None)}
-    # Only rank 0 has the row, so all ranks take its values.
+    # In RL, only rank 0 has the row, so all ranks take its values.
     numbers = all_gather(numbers)[0]
     trainer.callback_metrics.update({name: torch.tensor(x) for name, x in numbers.items()})
     shown = (name for name in numbers if name in ("reward", "loss") or name.startswith(AVG))

@@ -113,7 +113,7 @@ class Setting(NamedTuple):
     adapters: int | None = None
     critic: bool = False  # whether PPO trains a critic with its own backbone
     # Whether the algorithm needs a reference model. That is a frozen copy of the policy, except
-    # with LoRA, where it is the policy without adapters.
+    # with LoRA, where it is the policy with its initial adapters.
     reference: bool = False
     teachers: tuple[Shape, ...] = ()  # other frozen models
     offload: bool = False  # whether ZeRO keeps its states in host memory
@@ -334,7 +334,7 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
 def frozen_models(shape: Shape, setting: Setting) -> dict[str, float]:
     """Returns the bytes of the reference model and of the teachers.
 
-    With LoRA the reference takes none, because it is the policy without adapters.
+    With LoRA the reference takes none, because it is the policy with its initial adapters.
     """
     has_copy = setting.reference and setting.adapters is None
     teachers = (*setting.teachers, shape) if setting.average else setting.teachers

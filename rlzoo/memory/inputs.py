@@ -161,8 +161,8 @@ class MemoryInputs(NamedTuple):
     # The work of one engine in a typical rollout step. It is None unless the engine is vLLM on a
     # GPU.
     step: GenerationWork | None = None
-    # The GPU whose speed is used to choose among `auto` settings. If None, the choices ignore
-    # speed.
+    # The GPU whose speed is used to decide `offload_trainer=auto` and
+    # `gradient_checkpointing=auto`. If None, these choices ignore speed.
     gpu: Gpu | None = None
     # The bytes of host memory that a rank may use to offload the trainer when offloading is
     # optional and only saves time.

@@ -89,7 +89,7 @@ class Trainable(Described, Protocol):
 class Workload(NamedTuple):
     """Everything about a run that is needed to estimate its memory."""
 
-    algo: Trainable  # constructed, but its models are not built yet
+    algo: Trainable  # constructed; its models need not be built yet
     # The arguments of `load_policy`. Missing ones have their defaults.
     policy_options: Mapping[str, Any]
     hardware: Hardware

@@ -19,7 +19,7 @@ def trunk_flops(model: nn.Module, lengths: Tensor) -> float | None:
 
     Returns:
         None for models that do not use each weight once per token (experts, convolutions), or whose
-        attention does not cover all earlier tokens.
+        `layer_types` include anything but full attention.
     """
     config = model.config.get_text_config()  # type: ignore[union-attr, operator]
     kinds = set(getattr(config, "layer_types", None) or ["full_attention"])

@@ -1,9 +1,9 @@
 """Fused versions of transformers' layers, which are faster because they move less GPU memory.
 
 Under autocast, hidden states are float32 and matrix products are half precision. With weights in
-bfloat16, as under ZeRO, FSDP and LoRA, hidden states are bfloat16 too. Llama's code, which most
-families have copied, launches many kernels to normalize, cast and rotate the hidden states. The
-functions here launch few, and give the same results up to rounding.
+bfloat16, as under ZeRO, FSDP or `model.dtype=bfloat16`, hidden states are bfloat16 too. Llama's
+code, which most families have copied, launches many kernels to normalize, cast and rotate the
+hidden states. The functions here launch few, and give the same results up to rounding.
 """
 
 import inspect

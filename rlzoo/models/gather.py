@@ -231,8 +231,8 @@ def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: An
     If FSDP does not shard the module, the function is simply called.
 
     FSDP gathers a module's parameters only around its forward. To score responses, rlzoo calls
-    backbone and head separately instead of the full policy, so that [tokens, V] logits never exist
-    at once.
+    backbone and head separately instead of the full policy, so that the [tokens, V] logits need not
+    exist at once.
     """
     if not isinstance(module, FSDPModule) or vars(module).get("is_in_forward"):
         return function(*arguments)

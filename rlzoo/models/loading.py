@@ -418,7 +418,8 @@ def check_length(
     """Raises a UserError unless the model supports the longest prompt with the longest response.
 
     Args:
-        longest: tokens of the longest prompt in the data; None takes `max_prompt_tokens`.
+        longest: tokens of the longest prompt in the data, or an upper bound; None takes
+            `max_prompt_tokens`.
     """
     total = (max_prompt_tokens if longest is None else longest) + max_response_tokens
     actual = "" if longest is None else f" (the longest prompt has {longest})"

@@ -6,8 +6,8 @@ for the backward pass only if that matrix has at most `MAX_STORED_LOGITS` entrie
 All rows of a microbatch are packed into one sequence, with attention only within each row, if
 `rlzoo.models.checks` found that the model family supports it. Rows with the same prompt then share
 its tokens. Other families are padded. An episode of several sequences is cut into one row per
-sequence, and only this module does that. `rlzoo.models.fast_paths` switches off the optimizations
-that give wrong results on a device.
+sequence. `rlzoo.models.fast_paths` switches off the optimizations that give wrong results on a
+device.
 """
 
 import math
@@ -61,8 +61,8 @@ PACKED = "packed"
 SHARED_PROMPTS = "packed_shared_prompts"
 # For rows with more queries than this, causal sdpa is faster than sdpa with a mask.
 LONG_ROW = 1024
-# `plain_scores` processes at least this many tokens at a time, because it reads the output head's
-# whole weight for each block of tokens.
+# `plain_scores` allows at least this many tokens in a block, because it reads the output head's
+# whole weight for each block.
 PLAIN_BLOCK = 64
 # The largest head size that PyTorch's flash attention kernel supports (flash_api.cpp).
 LARGEST_FLASH_HEAD = 256

@@ -275,8 +275,8 @@ def full_precision(like: Tensor) -> torch.autocast:
 def takes_onednn(one: Tensor, other: Tensor) -> bool:
     """Returns whether to use oneDNN for a matrix product of the output head, for speed on a CPU.
 
-    `other` is a part of the head's weight, or hidden states. Only a model with a large hidden size
-    gains from oneDNN.
+    `other` is usually a part of the head's weight, or hidden states. Only a model with a large
+    hidden size gains from oneDNN.
     """
     return min(other.shape) >= MIN_WIDTH and prefers_onednn(one, other)
 

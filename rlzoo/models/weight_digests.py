@@ -71,8 +71,7 @@ def stored_tensors(file: Path) -> Iterator[tuple[str, Tensor]]:
 def tensor_digest(tensor: Tensor) -> str:
     """Returns two hashes of a tensor, joined by a colon as "OLD:NEW".
 
-    OLD covers only the leading values, and is what released rlzoo versions stored. NEW covers all
-    values.
+    OLD covers only the leading values, and is what rlzoo 0.5.0 stored. NEW covers all values.
     """
     digest = xxhash.xxh3_64()
     for chunk in tensor.detach().flatten().split(CHUNK_VALUES):
@@ -84,7 +83,7 @@ def are_same_weights(digests: Digests | list[str], others: Digests | list[str]) 
     """Returns whether two results of `weight_digests` belong to the same model.
 
     Tensors of the same name must be equal. One of the two models may have additional tensors, but
-    no additional adapters. Released versions stored the digests as a list.
+    no additional adapters. rlzoo 0.5.0 stored the digests as a list.
     """
     if isinstance(digests, list) or isinstance(others, list):
         return is_either_subset(released_digests(digests), released_digests(others))

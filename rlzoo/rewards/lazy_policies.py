@@ -42,10 +42,10 @@ def try_lazy_policies(
     The message names each such kind of response and the reward that it earns.
 
     The message is a warning only if one kind succeeds on most prompts, because a question may end
-    with its answer by chance. An LLM judge gets one request for each kind and prompt.
+    with its answer by chance. An LLM judge gets about one request for each kind and prompt.
 
-    Reward functions without `accepts_made_up`, such as the ranking judge, are left out. If such a
-    function decides correctness, nothing is tested.
+    Reward functions that set `limits_itself` but not `accepts_made_up`, such as the ranking judge,
+    are left out. If such a function decides correctness, nothing is tested.
 
     Args:
         instances: an instance of the environment for each prompt; () without an environment.

@@ -83,7 +83,7 @@ class StreamingScorer:
 
         Args:
             conversation: for a policy with tools, the messages after the prompt and the instance of
-                the environment. The last message is scored.
+                the environment. The last message becomes the response's text.
 
         Raises:
             Exception: the reward has raised this in the thread since the last call. Generation

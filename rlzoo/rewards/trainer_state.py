@@ -13,7 +13,7 @@ class RunLength(NamedTuple):
 
     rollout_step: int
     epoch: int
-    # None if the run has no limit on responses, updates or epochs.
+    # None if the run has no limit on responses, tokens, updates or epochs.
     total: int | None
 
 

@@ -84,8 +84,8 @@ class ResponseGenerator:
             n: the number of responses to each prompt, or a list of P numbers.
             prefixes: P x [L] token ids with which the responses begin. A prefix is part of
                 `responses`, so the reward reads it and it counts towards the length limit. `masks`
-                is False on it, so the loss leaves it out. A prefix that has an end token or reaches
-                the limit is scored without being continued.
+                is False on it, so the loss leaves it out. A prefix that ends with an end token or
+                reaches the limit is scored without being continued.
             max_tokens: the maximum number of new tokens in a response. The length limit still
                 applies.
             reward: replaces the run's reward for these responses; anything that

@@ -1,6 +1,7 @@
 """Scores whole groups with the reward functions that compare a prompt's responses.
 
-A function that is not known to score each response alone is treated as one of them.
+A function that is not known to score each response alone is treated as one of them, unless it takes
+`environments`.
 
 Scoring has three stages:
 

@@ -91,8 +91,8 @@ class BudgetPosition:
 
         Args:
             budgets: the number of responses for each of `allocation_prompts`, by its id. They sum
-                to `responses_per_allocation`, or to less if the sampler generates in several
-                rounds.
+                to `responses_per_allocation`, or to less if the sampler gives the same prompts
+                several rounds.
         """
         name = type(self.sampler).__name__
         if budgets.keys() != {prompt.id for prompt in self.allocation_prompts()}:

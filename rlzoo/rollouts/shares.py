@@ -32,7 +32,7 @@ def share_whole_groups(
 ) -> list[list[Slice]]:
     """Assigns whole groups to ranks. Used when several rollout steps generate at once.
 
-    Unlike `split_over_ranks`, it never splits a group. Each step begins at a different rank, so
+    Unlike `split_over_ranks`, it never splits a group. The assignment rotates from step to step, so
     that all ranks have work even if a step has fewer groups than there are ranks.
     """
     costs = [p + n * response_tokens for p, n in zip(prompt_tokens, budgets, strict=True)]
@@ -52,7 +52,8 @@ def split_over_ranks(
     """Splits the responses of a request over ranks, balanced by expected tokens.
 
     A group larger than 1 / RESPONSE_SLICES of a rank's work is split, so that no single rank gets
-    all responses of a prompt whose responses turn out long. Each slice prefills its prompt again.
+    all responses of a prompt whose responses turn out long. Each slice prefills its prompt again,
+    so a group with a long prompt may stay whole.
 
     Args:
         prompt_tokens: [P] tokens of each prompt.

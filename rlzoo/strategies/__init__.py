@@ -89,7 +89,7 @@ class FSDP(ModelParallelStrategy):
         """Returns the optimizer state to save, without initializing an unused optimizer.
 
         PyTorch initializes an empty state by taking a step with zero gradients. If that state
-        stayed, Adam's first real update would have about half its size.
+        stayed, Adam's first real update would have about three quarters of its size.
         """
         is_unused = not optimizer.state
         state = super().optimizer_state(optimizer)

@@ -112,7 +112,8 @@ class DeclaredScores(dict[str, list["Tensor"]]):
 class RolloutBatch:
     """A microbatch: the B responses of one forward pass, padded to T tokens.
 
-    A loss usually reads these tensors, each [B, T]. `ALWAYS` lists those for the forward pass too.
+    A loss usually reads these tensors, each [B, T]. The inputs of the forward pass, such as
+    `input_ids`, are declared below.
 
     Attributes:
         weights: the weight of each token in the loss; 0 on padding and on the replies of tools.
@@ -124,8 +125,8 @@ class RolloutBatch:
         engine_logprobs: the log-probs of the tokens in the inference engine.
 
     It also has a [B, T] float32 tensor for each name in the algorithm's `scores`, such as
-    `old_logprobs`, and in `Credit.targets`. Reading any other name raises an error, because a
-    default of 0 would pass for a probability of 1.
+    `old_logprobs`, and in `Credit.targets`. Reading a score that was not computed raises an error,
+    because a default of 0 would pass for a probability of 1.
 
     A row is usually a whole episode, even if the episode has several sequences; `read_sequences`
     finds them for a forward pass. An episode that is too long for one microbatch may be split, with

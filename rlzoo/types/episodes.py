@@ -13,7 +13,8 @@ class Episode(NamedTuple):
     # Tool calls that could not be parsed or named an unknown tool.
     invalid_calls: int = 0
     seconds: float = 0.0  # time spent in tools and in the environment
-    # Why the environment failed, if it did. Such a response does not train.
+    # Why the episode failed, if it did: the environment broke, or the agent program never called
+    # the policy. Such a response does not train.
     failed: str | None = None
     tool_errors: int = 0  # tool calls that raised an exception
     # The number of training sequences that were built from the LLM requests of the user's agent

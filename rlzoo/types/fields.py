@@ -33,8 +33,8 @@ class Declaration(ABC):
         key: the field's key in the result of `Rollouts.store`. None does not store it.
         column: the field's column in the rollout files. None writes no column.
         temporary: whether the value is valid only for exactly this set of responses, as an
-            advantage is. `Rollouts.at` drops it and nothing reads it back. By default it has no key
-            or column.
+            advantage is. `Rollouts.at` drops it, and its column is not read back. By default it has
+            no key or column.
     """
 
     key: str | None = OWN_NAME

@@ -72,8 +72,8 @@ class RolloutFields:
     # have changed the choice.
     num_near_ties: Annotated[int, StepTotal()] = 0
     # For each reward function, the number of responses on which it raised, timed out or returned an
-    # invalid value. These responses get that function's worst score, or 0 if that is worse; see
-    # `counted_scores`.
+    # invalid value. Those that still train get that function's worst score, or 0 if that is worse;
+    # see `counted_scores`.
     failed: Annotated[Mapping[str, int], StepTotal()] = field(default_factory=dict)
     # The number of responses whose reference answer cannot be parsed.
     num_unparsed_references: Annotated[int, StepTotal()] = 0
@@ -146,8 +146,8 @@ class RolloutFields:
         Sequence[ScoreRecord | None],
         ObjectPerResponse(ScoreRecord, key="score_record", column=None),
     ] = ()
-    # [N] True on responses that count as unverifiable because a judge gave no score or a reward
-    # service was down. None if there are none.
+    # [N] True on responses that count as unverifiable through no fault of the policy, as when a
+    # judge gave no score or a reward service was down. None if there are none.
     ungraded_mask: Annotated[
         Tensor | None, PerResponse("bool", key="ungraded", column="ungraded")
     ] = None

@@ -151,7 +151,8 @@ class Rollouts(RolloutFields):
     def comparable(self) -> bool:
         """Whether the responses were not read from a file and have a `lag` of 0.
 
-        They are then on-policy, except for tokens that `token_ages` marks as stale.
+        They are then on-policy, except for tokens that `token_ages` marks as stale or that the
+        algorithm supplied.
         """
         return not self.replayed and self.lag == 0
 

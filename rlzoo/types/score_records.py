@@ -29,7 +29,8 @@ class ScoreRecord(NamedTuple):
     # False if the reward gives only a score, and does not mark the response as correct or wrong.
     is_judged: bool = True
     answer: str | None = None
-    # Whether a reward function has excluded the response from training, even if it is correct.
+    # Whether the response is excluded from training even if it is correct, as when a judge gave no
+    # score or a reward service was down.
     is_excluded: bool = False
     # Whether the episode failed, in which case the response has no reward.
     has_failed_episode: bool = False

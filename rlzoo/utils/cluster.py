@@ -135,8 +135,8 @@ def srun_ranks() -> bool:
 def run_name() -> str:
     """Returns the default name of a run's directory: a date and time, or a SLURM job id.
 
-    The name is the same on every rank. It also stays the same if SLURM requeues the job or torchrun
-    restarts the processes.
+    Under srun or torchrun, the name is the same on every rank, and stays the same after a requeue
+    or a restart. Ranks that Lightning starts get it through RLZOO_RUN_NAME.
     """
     if "RLZOO_RUN_NAME" in os.environ:
         name = os.environ["RLZOO_RUN_NAME"]

@@ -50,7 +50,7 @@ ESCAPED = "$\N{WORD JOINER}{"
 IS_PATH = "path"
 # Marks a number as an upper limit, which may be infinite.
 IS_LIMIT = "limit"
-# Marks a learning rate. It may be given as a string, because YAML reads 1e-6 as one.
+# Marks a learning rate. It may be given as a string, because YAML reads 1e-6 as a string.
 IS_RATE = "rate"
 
 AtLeast0 = Annotated[int, Ge(0)]

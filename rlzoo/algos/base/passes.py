@@ -32,26 +32,27 @@ LOSS_METHODS = (
     *("microbatch_loss", "correct_off_policy"),
 )
 SCORE_METHODS = ("policy_scores", "score_batch")
-# The cap on importance weights in rollout steps that contain tokens sampled by older weights. It
-# applies only if `algo.tis_cap` is None.
+# The cap on importance weights in rollout steps with `Rollouts.has_old_tokens`, such as those with
+# partial rollouts. It applies only if `algo.tis_cap` is None.
 OLD_TOKENS_CAP = 2.0
 
 
 class LogprobPasses:
     """Plans and runs an algorithm's forward passes for old log-probs and other scores.
 
-    Old log-probs come from one of three sources. The engine's log-probs cost nothing. If the
-    weights have not changed since generation, an update takes them from its own training pass. All
-    other updates need a scoring pass (a forward pass without gradient) before training, as all
-    other scores do. The first rollout step always runs that pass, to compare the trainer with the
-    engine.
+    Old log-probs come from one of three sources. The engine's log-probs cost nothing. The first
+    update of a rollout step can take them from its own training pass, since the weights have not
+    changed yet. Later updates need a scoring pass (a forward pass without gradient) before
+    training, as all other scores do. The first rollout step always runs that pass, to compare the
+    trainer with the engine.
 
     Args:
         algo: a `PolicyAlgorithm`, whose settings are read at each call.
 
     Attributes:
         rollout_step: the index of the current rollout step, from 0.
-        engine_is_exact: whether the engine's log-probs equal the trainer's in this rollout step.
+        engine_is_exact: whether the engine's log-probs can replace the trainer's in this rollout
+            step.
         has_old_tokens, has_unknown_logprobs: copies of the current step's `Rollouts` properties.
         is_first: whether this is the first step that the run trains on (`Rollouts.is_first`).
         has_checked_correction: whether `loss_with_correction_check` has run its one-time check.

@@ -206,13 +206,14 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             kl_in: whether the KL is added to the "loss" or subtracted from the "reward".
             entropy_coef: weight of the entropy bonus. Minimalist's code has 1e-3, GVM's has 0.
             old_logprobs: the source of the old log-probs in the importance ratio: "trainer", which
-                may cost a forward pass, "engine", or "auto", which uses the engine's if the two are
-                equal.
+                may cost a forward pass, "engine", or "auto", which uses the engine's only if the
+                two are equal and the step has no importance weights.
             tis_cap: turns on truncated importance sampling (TIS), which corrects for the difference
                 between engine and trainer. The weights pi_trainer / pi_engine are capped at this
                 value, usually 2. None corrects only steps with tokens of older weights, with a cap
-                of 2. "auto" is 2 if the engine computes in half precision and the loss reads the
-                trainer's old log-probs, or with `pipeline=one_step`; otherwise it is None.
+                of 2; the lag of `pipeline=one_step` does not count. "auto" is 2 if the engine
+                computes in half precision and the loss reads the trainer's old log-probs, or with
+                `pipeline=one_step`; otherwise it is None.
             tis_min: importance weights below this value become 0, if `tis_mode` is one of the
                 masks; geometric_mask compares the geometric mean of a response's weights. IcePop
                 uses 0.5, with a `tis_cap` of 5.

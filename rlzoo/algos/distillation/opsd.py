@@ -63,8 +63,8 @@ class OPSD(Distillation):
 
     The teacher is the policy itself, with a worked solution as a hint in its prompt. The advantage
     of a token is its log-prob with the hint minus its log-prob without it. A response does not
-    train if it has no hint, or if it no longer fits the model's context with the hint. Rewards only
-    measure accuracy. In an agent's episode, the first prompt of each sequence gets the hint.
+    train if it has no hint, or if it no longer fits the model's context with the hint. Rewards do
+    not enter the loss. In an agent's episode, the first prompt of each sequence gets the hint.
 
     The defaults depart from the paper in two ways: they compare the generated tokens, not whole
     distributions; and the teacher is the current policy, not the initial one. opsd_paper.yaml has

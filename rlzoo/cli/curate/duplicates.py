@@ -129,7 +129,7 @@ def words(question: str) -> list[str]:
 
 
 def numbers_in_digits(tokens: Sequence[str]) -> Iterator[str]:
-    """Yields the tokens, with spelled-out numbers below a thousand turned into digits.
+    """Yields the tokens, with spelled-out numbers below 1,000 (except "one") as digits.
 
     For example, "two hundred five" becomes 205.
     """

@@ -139,7 +139,7 @@ def check_folder(folder: Path, expected: Mapping[Path, tuple[str, Record]]) -> N
 def refused_changes(path: Path, name: str, now: Record) -> str:
     """Describes the changes, if any, that invalidate a curation stage's saved result.
 
-    Changes that only might affect the result are logged as a warning.
+    A changed constructor default, which no setting states, is only logged as a warning.
     """
     stored = upgrade_stage_record(read_metadata(path), name, now.digests)
     differences = compare(Record.from_dict(stored), now)

@@ -75,7 +75,7 @@ def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
 def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> list[str]:
     """Describes the changes that make a stored run outdated.
 
-    A changed default that the variant does not set itself is only printed.
+    A changed constructor default, which neither the variant nor conf/ sets, is only printed.
     """
     before = Record.from_dict(upgrade_fingerprint(stored, now.digests))
     differences = [x for x in compare(before, now) if x.is_digest or has_ended(run_dir)]

@@ -59,8 +59,8 @@ def read_drift(run_dir: Path) -> dict[str, Any]:
 def measure_drift(run_dir: Path) -> dict[str, Any]:
     """Measures a policy's entropy and its KL to the initial policy, in nats per token.
 
-    The result has the final policy's values under `final`, and those of earlier rollout steps under
-    `along`.
+    The result has the final policy's values under `final`, and those of the earlier validated steps
+    under `along`.
 
     The final values are means over the tokens of one response to each of up to 256 validation
     prompts. The KL divergence is the mean log-ratio of the sampled tokens (the k1 estimator). The

@@ -58,7 +58,7 @@ def valid_configs(variants: Iterable[Variant]) -> dict[Variant, DictConfig]:
 
 
 def variant_devices(variant: Variant) -> int:
-    """Returns the number of GPUs that each run of a variant uses.
+    """Returns the number of GPUs per machine that each run of a variant uses.
 
     Returns 1 if the settings are invalid; the run itself reports that error.
     """

@@ -37,7 +37,8 @@ def resolve_image_columns(
 ) -> None:
     """Turns on the search for image columns of any name if the model accepts images.
 
-    It changes `image_column=auto` to `any`, which also finds columns with unusual names.
+    It changes `image_column=auto` to `any`, which also finds columns with unusual names. A run with
+    an environment or with `model.images=false` keeps `auto`.
 
     This applies to the training data and the evaluation suites, and must happen before they are
     read.

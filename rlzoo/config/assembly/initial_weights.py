@@ -41,7 +41,8 @@ def teacher_digests(algo: Algorithm) -> dict[str, Any]:
 def why_init_from_is_needed(algo: Algorithm) -> str | None:
     """Explains why a resume needs the initial weights, or returns None if it does not.
 
-    They are not needed if the checkpoint overwrites all of them.
+    They are needed if they are the reference model, or if the user's code builds the models.
+    Otherwise the checkpoint overwrites them.
     """
     source = algo.policy_source
     if not source.loads_by_name or overrides(algo, "build_models"):

@@ -74,9 +74,9 @@ def fit_memory(
         resumed: the settings stored in the checkpoint that the run resumes from.
 
     Raises:
-        DoesNotFit: the run does not fit into memory. This is not raised if a user's function builds
-            the policy and only `model=` names the model, because its adapters and precision are
-            then unknown.
+        DoesNotFit: `check_memory` finds that the run does not fit. This is not raised if a user's
+            function builds the policy and only `model=` names the model, because its adapters and
+            precision are then unknown.
     """
     workload = describe_workload(cfg, given if algo is None else given._replace(algo=algo))
     trust = cfg.model.trust_remote_code

@@ -1,7 +1,7 @@
 """Chooses the precision for `trainer=cpu`, based on the processor and the model.
 
-conf/trainer/cpu.yaml sets `${auto_precision:32-true}`. This becomes bf16-mixed if that is faster
-and the model is meant for bfloat16, and 32-true otherwise.
+conf/trainer/cpu.yaml sets `${auto_precision:32-true}`. This becomes bf16-mixed only if that is
+faster and the model is meant for bfloat16. Otherwise it is 32-true.
 """
 
 import logging

@@ -134,8 +134,8 @@ def resolve_template(
 def trains_on_answers(cfg: Settings, data: Settings) -> bool:
     """Returns whether a training data set has reference answers or solutions.
 
-    Only the first prompts are checked, and chats do not count. For a run on a corpus or on saved
-    rollouts, the result is always True.
+    Only the first prompts are checked, and chats do not count. For supervised training on a corpus
+    or on saved rollouts, the result is always True.
     """
     if cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"):
         return True

@@ -106,9 +106,9 @@ class TaskPool(WorkerPool):
 def read_answers(text: str) -> tuple[str, ...]:
     """Extracts the candidate answers from a response.
 
-    They come from the last box in its last `<answer>` element, or from that element's text if it
-    has no box. Without such an element, they come from the response's last box, else from the
-    answer that it states in words. Thinking blocks are ignored.
+    They come from the boxed answer (see `final_answers`) in its last `<answer>` element, or from
+    that element's text if it has no box. Without such an element, they come from the response's
+    boxed answer, else from the answer that it states in words. Thinking blocks are ignored.
     """
     text = without_thoughts(text)
     tag = last_tag(text)

@@ -94,8 +94,8 @@ class Agent:
         self.describe = describe
         self.describe_format = describe_format
         self.max_failures = max_failures
-        # One renderer per prompt template: that of the training data, then those of evaluation
-        # suites.
+        # One renderer per prompt template: that of the training data, if any, then those of
+        # evaluation suites.
         self.renderers: list[Renderer] = []
         # The event loop of an `async def` agent, while the agent runs.
         self.loop: AgentLoop | None = None

@@ -162,9 +162,9 @@ def unknown_url(method: str, path: str) -> ApiError:
 async def wait_for_reply(request: web.Request, reply: asyncio.Future[HttpReply]) -> HttpReply:
     """Waits for a reply, and sends interim responses so that the client does not time out.
 
-    Timeouts would drop the episodes with the longest answers. Only OpenAI's Python client states
-    its timeout in a header. Other clients get no interim response, since they may not understand
-    it.
+    Timeouts would drop the episodes with the longest answers. OpenAI's Python client states its
+    timeout in a header. Clients without that header get no interim response, since they may not
+    understand it.
     """
     try:
         interval = max(float(request.headers["x-stainless-read-timeout"]) / 3, 0.01)

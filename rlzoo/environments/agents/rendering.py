@@ -85,7 +85,7 @@ class Answer(NamedTuple):
     """A decoded response of the policy, in the form in which the agent gets it."""
 
     choice: Choice
-    text: str  # the message's content, including any prefill and the stop string
+    text: str  # the message's content, plus any prefill and the request's stop string
     digest: bytes  # identifies the conversation that ends with this answer; see `Chat.digests`
     # A hash of the prompt text and the answer's reasoning. It is used to check that the chat
     # template renders both unchanged in a later request.

@@ -42,7 +42,8 @@ SOUND_CORRECTIONS = (0.4, 2.5)
 SUSPECT_CORRECTION = 0.6
 # The diagnosis reports a problem if at least this fraction of episodes ends without a result.
 SOME_EARLY = 0.1
-# The sum of these metrics is the fraction of episodes that ended without a result.
+# In an agent's run, these metrics sum to the fraction of episodes that ended without a result. Runs
+# with tools or a game log only the first.
 EARLY_COLUMNS = ("tools/failed", "agent/errors", "agent/limit_reached")
 
 
@@ -60,7 +61,7 @@ def diagnose(run: Run) -> list[Finding]:
     Findings are sorted by level, then causes before symptoms, then in the order of the rules.
 
     If most episodes end without a result, their rewards say nothing about the questions, the
-    template or the learning rate. The rules that give advice on these are then skipped.
+    template or the learning rate. The rules in `about_rewards` are then skipped.
     """
     rules: tuple[Callable[[Run], Iterator[Finding]], ...] = (
         *(episodes_without_result, misleading_reward, endless_responses),

@@ -149,7 +149,10 @@ class Run(NamedTuple):
 
     @property
     def has_verdicts(self) -> bool:
-        """Whether the reward marks responses as correct or wrong, besides giving a number."""
+        """Whether the reward marks responses as correct or wrong, besides giving a number.
+
+        It is also True if the run has logged no reward.
+        """
         has_accuracy = "accept_rate" in self.metrics or bool(validated_ks(self.metrics))
         return has_accuracy or not self.metrics.keys() & {"reward", VAL_REWARD}
 

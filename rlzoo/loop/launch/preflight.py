@@ -154,7 +154,7 @@ def check_optimizer(cfg: DictConfig) -> Any:
 
 
 def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None:
-    """Raises a UserError if the learning-rate schedule ends before the run reaches a limit.
+    """Warns or raises a UserError if the learning-rate schedule does not fit the run.
 
     Args:
         updates_per_step: the algorithm's updates per rollout step; None reads them from the

@@ -134,7 +134,7 @@ def check_changes(cfg: DictConfig, before: Record, now: Record, checkpoint: Path
 def reached_limits(cfg: DictConfig, state: dict[str, Any]) -> list[str]:
     """Returns the limits that the checkpoint's run has already reached, each as `key=value`.
 
-    The result is the same on every rank, since it depends on the checkpoint alone.
+    The result is the same on every rank, since it depends only on the checkpoint and the settings.
     """
     data = data_state(state)
     ledger = Ledger()

@@ -36,7 +36,8 @@ from rlzoo.utils.own_files import (
 
 log = logging.getLogger(__name__)
 
-# These are the files and folders that a run writes, apart from its logs and its lock.
+# These are the main files and folders that a run writes. Its logs, its lock and the files of
+# trackers and resumes are not among them.
 FILES = (
     "config.yaml",
     "environment.json",

@@ -110,8 +110,8 @@ class SFTDataModule(lightning.LightningDataModule):
             stops generating at these tokens.
 
     Raises:
-        UserError: both `corpus` and `rollouts` are set, a prompt has no solution, or an example
-            exceeds the length limits.
+        UserError: both `corpus` and `rollouts` are set, a training prompt has no solution, or an
+            example exceeds the length limits.
     """
 
     # The algorithm adds this loop to the Trainer, instead of `rlzoo.loop.RolloutLoop`.

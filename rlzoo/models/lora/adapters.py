@@ -92,8 +92,9 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     "all-linear" selects every linear layer except the output head. The head never gets an adapter,
     because log-probs and gradient norms read its weight directly. If a model has `Conv1D` layers,
     as GPT-2 does, only those count as linear. None selects peft's default layers for the model's
-    family. The router of a mixture of experts gets no adapter. Neither does the vision tower, if
-    the run has images or `AutoModelForCausalLM` cannot load the model.
+    family. The router of a mixture of experts can get an adapter only if it is a plain linear
+    layer, as in Jamba. The vision tower gets none if the run has images or `AutoModelForCausalLM`
+    cannot load the model.
 
     Raises:
         UserError: a target matches no layer that can have an adapter.

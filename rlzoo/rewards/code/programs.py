@@ -244,7 +244,8 @@ def as_text(value: Any) -> str:
 def read_code(code: str) -> Iterator[Test]:
     """Yields the tests in Python code: one for each assert, or one for a whole script.
 
-    Code with other statements is a script, which passes if it raises nothing.
+    Code with other statements is a script, which `run_script` runs together with the tests that it
+    defines.
 
     For a single `assert call == literal`, the expected value stays outside the program's process.
     Otherwise the program could pass by returning an object that equals everything.

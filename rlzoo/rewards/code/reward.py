@@ -41,7 +41,7 @@ COLUMNS = (
     "unit_tests",
     "official_tests",
 )
-# The environment variables that programs inherit.
+# The environment variables that programs inherit, besides PYTHONPATH.
 VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")
 # A worker process's timeout is this many seconds longer than the time limits of the programs that
 # it runs.

@@ -471,8 +471,8 @@ def last_score(reply: str) -> re.Match[str] | None:
 def remarks_first(pattern: re.Pattern[str], reply: str) -> list[re.Match[str]]:
     """Returns the regex matches in a judge's reply, with the judge's final decision last.
 
-    A match that is only mentioned, in brackets or as a hypothetical, comes first. So it never
-    overrides one that the judge states.
+    A match that is only mentioned, in brackets or as a hypothetical, comes before those that the
+    judge states.
     """
 
     def is_stated(decision: re.Match[str]) -> bool:

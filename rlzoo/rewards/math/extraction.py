@@ -117,7 +117,7 @@ def final_section(text: str) -> str:
 
 
 def may_have_sections(text: str) -> bool:
-    """Cheaply tests whether a text may have thinking or an `<answer>`; it never misses one."""
+    """Cheaply tests whether a text may have thinking or an `<answer>`; it misses no tag."""
     return bool(_ANY_TAG.search(text)) or any(phrase in text for phrase in _PHRASES)
 
 

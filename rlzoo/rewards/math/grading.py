@@ -283,7 +283,8 @@ def _repeats_answer(
 def read_reference_answer(reference: str) -> str:
     """Extracts the final answer from a reference text, and normalizes it, keeping its units.
 
-    That is its last box, the text after "the answer is" or `####`, or else the whole text.
+    That is its last boxed answer, which may span several boxes, the text after "the answer is" or
+    `####`, or else the whole text.
     """
     section = final_section(reference)
     if boxes := final_answers(section):

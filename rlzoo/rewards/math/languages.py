@@ -1,7 +1,8 @@
 """Translates the words that change an answer into English: "or", "or more", "million" and others.
 
 The rest of the verifier knows these words only in English, and treats any other word after a number
-as a unit. Each list has words separated by `|`; a final `*` stands for any ending.
+as a unit. Each list has words separated by `|`; a final `*` stands for an ending of up to six
+letters.
 
 Greek words and some short words are treated as variables. So `5 pommes` equals 5, but `5 ans` does
 not.

@@ -218,7 +218,7 @@ def with_units(answer: str) -> str:
         answer = _FOR_ALL.sub("", re.sub(r"\s\s+", " ", answer))
     if "%" in answer or "p" in answer or "P" in answer:
         answer = _PERCENT.sub(r"\\%", answer)
-        # Drop words after a percentage, as in "5% increase".
+        # Drop a \text after a percentage, as in 5\% \text{ increase}.
         answer = re.sub(rf"(?<=%)\s*{TEXT}\{{[^{{}}]*\}}$", "", answer)
     answer = re.sub(r"\s+", " ", answer).strip(" `'\"")
     answer = answer.rstrip(".,;: 。।").rstrip("\\ ").rstrip()

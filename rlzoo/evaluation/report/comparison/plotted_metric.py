@@ -182,7 +182,9 @@ def sampled_entropy_points(cost: str, result: Result) -> Points:
 
 @functools.cache
 def sampled_entropy(path: Path, modified: int) -> float:
-    """Returns the mean of -log p over all tokens that the policy generated in a rollout step.
+    """Returns the mean of -log p over the tokens that the policy generated in a step.
+
+    Responses that `extend_rollouts` added do not count.
 
     Args:
         modified: the file's modification time. It only serves to invalidate the cache.
