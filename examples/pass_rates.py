@@ -20,7 +20,7 @@ suite = ask("arithmetic", instantiate(cfg.eval.arithmetic), tokenizer)
 folder = Path("outputs/arithmetic")
 # `candidate` loads the model, the engine and the reward.
 with candidate(cfg, tokenizer, ProgressBars()) as generator:
-    # Only responses that the folder lacks are generated, so an interrupted run can resume.
+    # Only missing and ungraded responses are generated, so an interrupted run can resume.
     generate_missing(generator, suite.prompts[:20], 4, folder, params=suite.params)
 # For each question, prints the number of correct responses and the number of graded responses.
 print(pass_rates(folder))

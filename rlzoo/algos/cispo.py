@@ -25,7 +25,7 @@ class CISPO(GRPO):
     The advantage of a response is its reward, standardized within its group. The loss is -log pi
     times the advantage and the clipped ratio, with no gradient through the ratio. So a clipped
     token keeps a gradient, unlike in PPO. The paper only bounds the ratio from above. The default
-    bound, 5, is TRL's.
+    bound, 5, is the one that TRL recommends.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.

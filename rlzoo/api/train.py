@@ -330,8 +330,8 @@ def save_model(
                 f"model= has other weights than {path}, which the run in this run_dir began with"
                 " and keeps using. To train the given model, choose a new run_dir."
             )
-        # The run already has checkpoints, so keep the model that it saved earlier. The run will
-        # either resume, or be refused because it is finished.
+        # The run already has checkpoints, so keep the model that it saved earlier. This call will
+        # either resume that run or be refused.
         return path
     reserve(folder.parent, f"{folder.name}/{path.name}")
     with staged(path, [path]) as (new,):

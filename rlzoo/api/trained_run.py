@@ -134,8 +134,8 @@ class TrainedRun:
 
         Questions get the run's prompt template and tools. With tools, the result is the final
         answer. Decoding is greedy and limited to `datamodule.max_response_tokens` tokens, unless
-        `options`, which go to transformers' `generate`, say otherwise. Only the end tokens and stop
-        strings of generation_config.json are used; `stop=` replaces the run's stop strings.
+        `options`, which go to transformers' `generate`, say otherwise. Of generation_config.json,
+        only the end tokens and stop strings are used; `stop=` replaces the run's stop strings.
         `images=`, a list of paths or PIL images, adds these images to each question.
         """
         from rlzoo.api.answering import answer_questions

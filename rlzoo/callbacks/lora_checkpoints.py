@@ -49,8 +49,8 @@ def why_whole(algo: PolicyModule) -> str | None:
         return "the policy is quantized"
     if not algo.policy_source.loads_by_name:
         return "the policy is given as an object"
-    # Restoring the base weights would need the model's own code, and reading a checkpoint never
-    # runs code.
+    # Restoring the base weights would need the model's own code, which rlzoo does not run when it
+    # reads a checkpoint.
     if has_remote_code(algo.policy):
         return "the model brings its own code"
     return None

@@ -69,8 +69,8 @@ def build_engine(cfg: DictConfig) -> "VLLMServerEngine":
     if may_have_images or LENGTHS & {*automatic_sizes(cfg)}:
         adapt_to_rewards(cfg)
         resolve_data(cfg)
-    # The servers get their own directory, because a new run refuses one that already has files. The
-    # host name is included because several machines may serve the same run.
+    # The servers write their logs to a directory of their own. Its name includes the host name,
+    # because several machines may serve the same run.
     cfg.run_dir = f"outputs/{run_name()}-servers-{socket.gethostname()}"
     engine: VLLMServerEngine = build(cfg.engine, eos_token_ids=[])
     engine.expect(cfg.model.get("images") is True, cfg.get("environment") is not None)

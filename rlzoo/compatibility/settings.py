@@ -63,8 +63,8 @@ def update_settings(config: MutableMapping[str, Any]) -> list[str]:
     for old in OLD_KEYS:
         path, _, name = old.rpartition(".")
         node = node_at(config, path)
-        # Search a list of the keys, because OmegaConf's `in` is false for a key whose `${...}`
-        # reference cannot be resolved.
+        # Search a list of the keys, because OmegaConf's `in` resolves the key's value, and is false
+        # if that value is `???`.
         if node is None or name not in [*node]:
             continue
         if old in UNUSED:

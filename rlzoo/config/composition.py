@@ -285,7 +285,7 @@ def hydra_config(
 def compose_with_short_names(config_name: str, overrides: Sequence[str]) -> DictConfig:
     """Works like Hydra's `compose`, but also accepts short key names such as `kl_coef=0.1`."""
     # First try the overrides without expanding short names. Skip this attempt if any override
-    # starts with `++`, as those from a settings file do: Hydra would add a short name as a new key
+    # starts with `++`, as many from a settings file do: Hydra would add a short name as a new key
     # instead of failing.
     if not any(text.startswith("++") for text in overrides):
         with suppress(ConfigCompositionException):

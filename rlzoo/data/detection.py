@@ -358,8 +358,8 @@ def resolve_columns(
     if columns.template_arguments == AUTO:
         names = [] if columns.is_raw else filled_columns([TEMPLATE_ARGUMENTS], rows)
         columns = columns._replace(template_arguments=next(iter(names), None))
-    # Only the usual names of an image column are tried here. `choose_images` later searches the
-    # other columns.
+    # Only the usual names of an image column are tried here. With `image_column=any`,
+    # `choose_images` later searches the other columns.
     if columns.image in (AUTO, ANY):
         columns = columns._replace(image=usual_image_column(rows))
     check_columns(columns, settings, rows, name)

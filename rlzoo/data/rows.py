@@ -598,8 +598,8 @@ def find_repeats(
     """Finds the prompts that repeat the question or the id of an earlier prompt.
 
     Returns two [P] arrays: the index of the first prompt with the same question or id, and whether
-    a row merely duplicates an earlier question and answer. With an environment the second is always
-    False, since a duplicate may be meant as another episode.
+    a row merely duplicates an earlier question and answer. If an environment reads the rows, the
+    second is always False, since a duplicate may be meant as another episode.
 
     Args:
         rows: [P] the prompts' row indices in the table.

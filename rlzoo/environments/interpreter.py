@@ -65,7 +65,7 @@ class PythonInterpreter(Environment):
     ) -> None:
         threads = workers_for(processes) if threads == "auto" else threads
         self.limits = Limits(seconds, memory_mb, MAX_PROCESSES, OUTPUT_KB, FILES_MB, isolation)
-        # A worker pool runs one call at a time, so each thread needs its own pool.
+        # Each thread gets its own pool with one worker.
         self.pools: LifoQueue[WorkerPool] = LifoQueue()
         for _ in range(threads):
             self.pools.put(sandbox_pool(1, seconds))

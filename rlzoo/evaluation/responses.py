@@ -488,8 +488,8 @@ def find_missing(
 
 def changed_column(stored_row: str, prompt: Prompt) -> str | None:
     """Returns a column of the prompt's data row that changed since its responses were stored."""
-    # A prompt with a `grader` is a generated task. Its data row is derived from the question, so
-    # the row needs no comparison.
+    # A prompt with a `grader` is a generated task. Its data row is generated along with the
+    # question, so the row is not compared.
     if not stored_row or prompt.grader is not None:
         return None
     old = json.loads(stored_row)

@@ -21,8 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-# torch is imported only for type checking, since the code that writes reports imports this module
-# and must not load torch.
+# Imported only for type checking, so that importing this module does not load torch.
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 

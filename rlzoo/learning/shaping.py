@@ -38,7 +38,8 @@ def plus_minus_one(rollouts: Rollouts, right_reward: float = 1.0) -> Tensor:
 def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
     """Marks responses that got a negative reward for their wrong answer, [N] bool.
 
-    With several reward parts, the part that judges the answer gives 1 to every correct response.
+    With several reward parts, a part is assumed to judge the answer if it gives 1 to every correct
+    response.
     """
     if not rollouts.parts:
         return wrong & (rollouts.rewards < 0)

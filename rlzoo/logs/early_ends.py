@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-# Imported only for type checking, because the report uses this module and must not load torch.
 if TYPE_CHECKING:
     from rlzoo.types import Episode
 

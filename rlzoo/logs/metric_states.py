@@ -1,8 +1,8 @@
 """Saves, restores and merges the state of a torchmetrics metric.
 
 The synchronization of torchmetrics is not used. It requires every rank to compute the metric, but a
-rank may have no microbatch in a rollout step. It also always sums over all ranks, but all ranks may
-update the metric with the same rollouts.
+rank may log nothing in a rollout step, since its microbatches may all be empty. It also combines
+the states of all ranks, but all ranks may update the metric with the same rollouts.
 """
 
 from collections.abc import Callable, Sequence

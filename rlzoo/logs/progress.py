@@ -192,8 +192,9 @@ class ProgressBars:
         # IPython's display handle for the progress line that is updated in place.
         self._notebook_line: Any = None
         if self._console.is_jupyter:
-            # In Jupyter mode, Rich would print each line as an HTML block, and bars with terminal
-            # control codes.
+            # In Jupyter mode, Rich would print each line as an HTML block. Without that mode, it
+            # would take the notebook for a terminal and print control codes, since Jupyter sets
+            # FORCE_COLOR.
             self._console = Console(force_jupyter=False, force_terminal=False)
             if enabled:
                 import IPython.display

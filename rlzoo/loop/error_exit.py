@@ -9,8 +9,8 @@ The checkpoint is the one that the run would have saved after that step, so a re
 step that failed. KeyboardInterrupt, which a second Ctrl-C raises, ends the run at once.
 
 A signal can itself cause an error, by also killing a service that the run uses. So after a signal,
-a run that has lost no update exits as preempted and not as failed. No resource is closed before the
-checkpoint is saved.
+a run that has lost no update exits as preempted and not as failed. Background generation stops
+before the checkpoint is saved, and other resources are closed after it.
 """
 
 from __future__ import annotations

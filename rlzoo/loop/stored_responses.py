@@ -1,7 +1,8 @@
 """Experience replay: adds an algorithm's stored responses to the groups of a rollout step.
 
-Their tokens are marked as sampled by older weights, as in partial rollouts. So they get importance
-weights from their stored log-probs, and are left out when trainer and engine are compared.
+Their tokens are marked as sampled by older weights, as in partial rollouts. So they are left out
+when trainer and engine are compared. If the loss uses advantages, they also get importance weights
+from their stored log-probs.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -150,7 +150,7 @@ def zero_stage(strategy: strategies.Strategy) -> int | None:
 def check_strategy(strategy: strategies.Strategy) -> None:
     """Refuses all strategies but a single device, DDP, and rlzoo's FSDP and DeepSpeed.
 
-    The weight sync can gather shards only from rlzoo's strategies.
+    The weight sync must be able to gather the strategy's weights.
     """
     if isinstance(strategy, FSDP) or zero_stage(strategy):
         return
@@ -246,7 +246,7 @@ def check_callbacks(trainer: Trainer) -> None:
 def check_monitors(trainer: Trainer) -> None:
     """Raises a UserError if a monitored `val/` metric is not in the first validation.
 
-    Lightning would notice that only after an epoch.
+    Lightning would notice that only after some training.
     """
     columns = [name for name in trainer.callback_metrics if name.startswith("val/")]
     stoppers = [x for x in get_callbacks(trainer) if isinstance(x, callbacks.EarlyStopping)]

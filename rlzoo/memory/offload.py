@@ -1,9 +1,9 @@
 """`offload_trainer`: trainer and inference engine use a GPU alternately.
 
 A weight sync first moves the trainer's models and optimizer states to host memory, and the engine
-gets its weights from there. They return to the GPU when the engine sleeps, before any callback hook
-runs. Reward models stay on the GPU, since they score during generation. DDP's gradient buckets stay
-too.
+gets its weights from there. They return to the GPU when the engine sleeps, before Lightning's
+callback hooks or `on_boundary` run. Reward models stay on the GPU, since they score during
+generation. DDP's gradient buckets stay too.
 """
 
 import logging

@@ -81,7 +81,7 @@ def check_trainable(model: nn.Module) -> None:
 def check_all_quantized(model: PreTrainedModel) -> None:
     """Raises a UserError if `llm_int8_skip_modules` has left linear layers unquantized.
 
-    `load_policy` would quantize those layers too.
+    `load_policy` ignores that setting, and itself chooses the layers to quantize.
     """
     skipped = getattr(model.config.quantization_config, "llm_int8_skip_modules", None)
     head = model.get_output_embeddings()

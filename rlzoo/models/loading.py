@@ -287,8 +287,8 @@ def short_list(names: Iterable[str]) -> str:
 def check_tied(policy: PreTrainedModel, source: str) -> None:
     """Raises a UserError if config.json ties two weights that differ in the weight files.
 
-    transformers would load them as two separate weights, but an inference engine or a reload of the
-    exported model would tie them.
+    transformers would load them as two separate weights, but a program that trusts config.json
+    would tie them.
     """
     tied = policy._tied_weights_keys
     if not getattr(policy.config, "tie_word_embeddings", False) or not isinstance(tied, dict):

@@ -4,10 +4,10 @@ Logits are computed in tiles, which are small blocks of the [tokens, V] matrix. 
 for the backward pass only if that matrix has at most `MAX_STORED_LOGITS` entries.
 
 All rows of a microbatch are packed into one sequence, with attention only within each row, if
-`rlzoo.models.checks` found that the model family supports it. Rows with the same prompt then share
-its tokens. Other families are padded. An episode of several sequences is cut into one row per
-sequence. `rlzoo.models.fast_paths` switches off the optimizations that give wrong results on a
-device.
+`rlzoo.models.checks` found that the model family supports it. Rows with the same prompt share its
+tokens if the family supports that too. Families that cannot be packed are padded. An episode of
+several sequences is cut into one row per sequence. `rlzoo.models.fast_paths` switches off the
+optimizations that give wrong results on a device.
 """
 
 import math

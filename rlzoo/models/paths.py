@@ -65,7 +65,7 @@ def model_directory(path: str, key: str = "model.path") -> str:
     as OWNER/NAME@v1.0. The files of a revision are downloaded.
 
     Raises:
-        UserError: there is no such directory, or it only has adapters.
+        UserError: there is no such directory, or it has LoRA adapters.
     """
     if path in INCLUDED:
         return str(INCLUDED[path])

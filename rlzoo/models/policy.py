@@ -57,7 +57,8 @@ def load_policy(
             if the family supports it, unless a run's memory estimate shows that it is not needed.
         trust_remote_code: run code that comes with a hub model.
         init_from: an rlzoo checkpoint or another model directory of the same architecture, from
-            which only the weights are loaded. Adapters in a checkpoint are merged.
+            which the weights are loaded; config.json still comes from `path`. Adapters in a
+            checkpoint are merged.
         lora: settings of low-rank adapters, see `rlzoo.models.lora`; None trains all weights,
             except those that were frozen in a model that a program passed to `rlzoo.train`.
         quantization: "nf4" or "fp4" keeps the frozen linear layers under `lora` in 4 bits.

@@ -255,8 +255,9 @@ class ResponseGenerator:
         reward = self._rewards.get(choice)
         reward.run_length = self._generator.reward.run_length
         reward.warn_once = self._warn_once
-        # Pretend that the reward has been used before. Otherwise every call of `generate` would
-        # repeat the one-time message on how rlzoo interprets the reward's scores.
+        # Pretend that the reward has been used before. Otherwise each newly built reward, such as
+        # the sum of a list, would repeat the one-time message on how rlzoo interprets the reward's
+        # scores.
         reward.has_totals = True
         return reward
 

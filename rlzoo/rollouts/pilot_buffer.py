@@ -5,8 +5,8 @@ A sampler generates pilots to estimate each prompt's accuracy before it sets the
 prompt's budget.
 
 If the budgets cover several steps, the pilots of all but the first step come from older weights.
-Their tokens are marked as old, as in partial rollouts. So they get importance weights, and are left
-out when the log-probs of trainer and engine are compared.
+Their tokens are marked as old, as in partial rollouts. So they get importance weights if the
+algorithm uses advantages, and are left out when the log-probs of trainer and engine are compared.
 """
 
 from collections import Counter

@@ -37,7 +37,7 @@ def given_response(token_ids: Tensor, logprobs: Tensor | None, truncated: bool) 
     """Wraps a response that the policy did not generate, such as an expert's.
 
     If it has log-probs, its tokens are marked as sampled by older weights. So they get importance
-    weights, as stored responses do.
+    weights if the algorithm uses advantages, as stored responses do.
     """
     everywhere = torch.ones(len(token_ids), dtype=torch.bool)
     per_token = {"given_tokens": everywhere}

@@ -59,7 +59,8 @@ class StepWorker:
 
     It reports all responses at once.
 
-    The engine's weights must not change meanwhile. The responses do not depend on timing.
+    The engine's weights must not change meanwhile. Timing does not decide which weights sample a
+    response, but with vLLM or agents it can change the batches, and so their rounding.
 
     Args:
         in_thread: True generates in a background thread; False generates at once, in the calling

@@ -111,7 +111,8 @@ class Prompt:
         observation: text that an environment adds to the question, if any.
         row_hash: tells apart prompts with the same question. It is a hash of the whole row if an
             environment reads the row or repeated rows count separately. Otherwise it is a hash of
-            the row's system prompt and chat template arguments, or 0 without them.
+            the row's system prompt and chat template arguments, or 0 without them. A chat's system
+            message is part of `question` instead.
         ground_truth: the reference answer if it is an object or a list; `answer` is its JSON.
         grader: the class that scores answers to a generated task, such as
             `rlzoo.data.tasks.grading.TaskPool`; None: the reward compares them with `answer`.

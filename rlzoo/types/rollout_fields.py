@@ -69,7 +69,7 @@ class RolloutFields:
     # responses as correct or wrong.
     sources_without_verdicts: Annotated[frozenset[str | None], StepSet()] = frozenset()
     # How many tokens were sampled in a near tie with another token, so that rounding errors could
-    # have changed the choice.
+    # have changed the choice. It is 0 with vLLM, which does not count them.
     num_near_ties: Annotated[int, StepTotal()] = 0
     # For each reward function, the number of responses on which it raised, timed out or returned an
     # invalid value. Those that still train get that function's worst score, or 0 if that is worse;
@@ -97,8 +97,9 @@ class RolloutFields:
     answers: Annotated[
         Sequence[str | None], ObjectPerResponse(str, key="answer", column="answer_read")
     ] = ()
-    # N x [L] False on tokens that the policy only reads: tool replies, the chat template around
-    # them, and a prefix that the algorithm supplied. None if there are no such tokens.
+    # N x [L] False on tokens that the policy only reads, such as tool replies, the chat template
+    # around them, and a prefix that the algorithm supplied. None means that the policy generated
+    # all tokens.
     generated: Annotated[list[Tensor] | None, PerToken("bool", fill=True, in_batch=False)] = None
     # [N] statistics of each response's tool use, if any.
     episodes: Annotated[

@@ -345,7 +345,7 @@ def unset_arguments(instance: object, cls: type) -> list[str]:
 
     Such an argument was not passed, and its attribute still has the default value.
 
-    `cls` must be an rlzoo class that is decorated with `checked`.
+    `cls` must be an rlzoo class that is decorated with `checks_arguments` or `checked`.
     """
     parameters = inspect.signature(vars(cls)["__init__"]).parameters
     names = defaulted_arguments(instance) & parameters.keys() if isinstance(instance, cls) else ()

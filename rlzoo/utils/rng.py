@@ -3,7 +3,7 @@
 The sampling noise of a response depends only on the run's seed, the stream (such as train or val),
 the rollout step, the generation round, the prompt id and the response's index. A run therefore
 generates the same responses on any number of ranks and after a resume, unless the engine's rounding
-errors change a token.
+errors change a token, or timing decides which weights sample it (`max_staleness`).
 """
 
 import hashlib

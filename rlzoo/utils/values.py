@@ -78,8 +78,9 @@ Precision = Literal[
 ]
 PathText = Annotated[str, MinLen(1), IS_PATH]
 
-# Validation is strict: numbers and strings are not converted into each other, and 1 is not true.
-# Values are validated as JSON, so that a list is accepted for a tuple.
+# pydantic must not convert values, such as a string to a number or 1 to true; `equal_values` has
+# the conversions that are allowed. Values are validated as JSON, so that a list is accepted for a
+# tuple.
 STRICT = ConfigDict(strict=True, allow_inf_nan=False, arbitrary_types_allowed=True)
 
 # The types of settings that several algorithms share.

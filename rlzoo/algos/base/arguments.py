@@ -23,7 +23,8 @@ from rlzoo.utils.values import FACTORY_ARGUMENTS, described, plain_value
 
 # In saved hyperparameters, this placeholder replaces a function or an object.
 NOT_SAVED = "<not saved>"
-# Only training needs these arguments, so a checkpoint can be loaded without their values.
+# Only training needs these arguments, so a checkpoint can be loaded without their values. The
+# constructor still asks for `teachers` if `teacher_coef` is above 0.
 NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")
 
 

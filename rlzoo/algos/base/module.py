@@ -116,7 +116,7 @@ def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..
 class PolicyModule(lightning.LightningModule):
     """A LightningModule that holds the policy, its optimizer and any frozen models.
 
-    It works with every strategy.
+    It works on a single device, with DDP, and with rlzoo's FSDP and DeepSpeed.
 
     `PolicyAlgorithm` explains the arguments.
 

@@ -1,8 +1,8 @@
 """All methods that rlzoo replaces in a Trainer and its parts, each with the reason.
 
 A method is replaced only where Lightning has no hook for the job. It is replaced on the instance,
-never on its class, and the replacement calls Lightning's own method. Replacements are partials of
-module-level functions, since the Trainer is pickled for spawned ranks.
+never on its class, and the replacement calls Lightning's own method. Replacements are partials, not
+closures, since the Trainer is pickled for spawned ranks.
 """
 
 from collections.abc import Callable
@@ -54,8 +54,8 @@ def run_with_checkpointing(
     # Wrapped because no hook runs after the last `on_save_checkpoint`, and sharded strategies
     # bypass CheckpointIO.
     wrap_method(connector, "dump_checkpoint", dump_checkpoint, trainer, preparer)
-    # Wrapped because the ranks must agree on which checkpoint to resume from, and Lightning has no
-    # hook that runs before the checkpoint is read.
+    # Wrapped because the ranks must agree on which checkpoint to resume from, and no hook gets the
+    # checkpoint's path before the file is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     return run(*args, **kwargs)
 

@@ -67,8 +67,8 @@ class Distillation(PolicyAlgorithm):
         top_k_of: Annotated[Literal["teacher", "student"], Needs("top_k")] = "teacher",
         **shared: Any,
     ) -> None:
-        # These attributes must be set before `super().__init__`, because it calls `check_options`,
-        # which reads them.
+        # `uses_advantages` must be set before `super().__init__`, because that calls
+        # `check_options`, which reads it.
         if divergence != "sampled":
             self.uses_advantages = self.keeps_policy_gradient
             self.traits = self.traits._replace(compares_distributions=True)

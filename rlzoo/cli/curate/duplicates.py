@@ -70,15 +70,15 @@ COPIED = 0.5
 # from a formula: at least this fraction of the evaluation question's n-grams. They are also similar
 # if they reach all of SAME_NUMBERS, SAME_WEIGHT and MIN_WEIGHT.
 PARTLY_COPIED = 0.2
-# For one question to count as a rewording of another, at least this share of their numbers must
-# occur in both.
+# For a rewording that is found by its words and not by n-grams, at least this share of the two
+# questions' numbers must occur in both.
 SAME_NUMBERS = 0.75
-# For one question to count as a rewording of another, their common words must make up at least this
-# share of each question's total word weight. A word's weight is its inverse document frequency.
+# For a rewording that is found by its words, the common words must make up at least this share of
+# each question's total word weight. A word's weight is its inverse document frequency.
 SAME_WEIGHT = 0.2
-# For one question to count as a rewording of another, the weights (inverse document frequencies) of
-# their common words must sum to at least this. The probability of sharing such rare words by
-# accident is e^-15.
+# For a rewording that is found by its words, the weights (inverse document frequencies) of the
+# common words must sum to at least this. The probability of sharing such rare words by accident is
+# e^-15.
 MIN_WEIGHT = 15.0
 
 # About this many rows are sampled to find shared phrases and to estimate how rare each word is.

@@ -1,7 +1,7 @@
 """Resolves the settings `data.image_column` and `model.images`.
 
-A model with a vision tower gets the data's images whatever their column is called. It keeps its
-vision tower only if the data contains images.
+By default, a model with a vision tower keeps it only if the data contains images. Unless the run
+has an environment, the model gets those images whatever their column is called.
 """
 
 import logging

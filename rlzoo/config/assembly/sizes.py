@@ -45,7 +45,7 @@ def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> Data
     if automatic_sizes(cfg) or automatic_passes(cfg):
         return measure_data(cfg, given, with_environment=lengths_follow_prompts(cfg, model))
     nodes = () if cfg.data is None else data_nodes(cfg).values()
-    # Sources other than `FilePrompts` generate their prompts, so there is nothing to count.
+    # Sources other than `FilePrompts` are not counted, because most of them generate their prompts.
     has_files = any(is_kind(target_of(data), FilePrompts) for data in nodes)
     return count_prompts(cfg) if has_files else None
 

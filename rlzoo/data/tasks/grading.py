@@ -209,7 +209,8 @@ def score(item: Mapping[str, Any], entry: dict[str, Any], answers: Sequence[str]
 def contains(answer: str, reference_answer: str | None) -> bool:
     """Returns whether an answer contains the reference answer as a substring, ignoring commas.
 
-    Most tasks give such answers partial credit, which would teach a policy to write long answers.
+    reasoning-gym's default scorer gives such answers partial credit, which would teach a policy to
+    write long answers.
     """
     if reference_answer is None:
         return False

@@ -274,9 +274,10 @@ class MismatchMonitor:
         Like `figures`, this may gather from all ranks.
 
         Args:
-            first: whether this is the run's first rollout step. A later step fails only if its mean
-                also exceeds LATER_FACTOR times the first step's mean. Non-finite log-probs of the
-                trainer fail only the first step: later, `algo.max_skipped_updates` handles them.
+            first: whether this is the run's first rollout step. In a later step, the mean must also
+                exceed LATER_FACTOR times the first step's mean. Non-finite log-probs of the engine
+                fail later steps too. Those of the trainer fail only the first step: later,
+                `algo.max_skipped_updates` handles them.
         """
         mean = self.figures().get("logprob_gap/mean")
         if mean is None:

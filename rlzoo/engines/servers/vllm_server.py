@@ -551,7 +551,8 @@ class VLLMServerEngine(VLLMBase):
 
     async def _clear_prefix_cache(self, session: Any, address: str) -> None:
         await self._reset_cache(session, address)
-        # The workers have dropped their cached image features, and the scheduler must be told so.
+        # Loading weights from a folder drops the workers' cached image features, but the scheduler
+        # still counts on them. This request clears the cache in both.
         if self.reads_images:
             url = f"{address}/reset_encoder_cache"
             await self.replicas.request(session, url, {}, receive=receive_nothing)

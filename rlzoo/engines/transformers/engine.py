@@ -491,8 +491,9 @@ class TransformersEngine(BaseEngine):
         """Runs the decoding loop, and yields each response as it finishes.
 
         Follow-up requests join the batch at points that do not depend on how long their tools took,
-        so that a run can be repeated exactly. Interruptible follow-ups depend on timing anyway, so
-        they also join whenever rows are free.
+        so that a run can be repeated exactly. Slow agents are an exception, since the wait for them
+        is limited. Interruptible follow-ups depend on timing anyway, so they also join whenever
+        rows are free.
         """
         queue = backlog.restart()
         rows = Rows(params.max_response_tokens, self.stop_ids)

@@ -64,7 +64,7 @@ def num_layers_without_keys(config: PretrainedConfig) -> int:
 def cache_layer_kinds(config: PretrainedConfig) -> list[type]:
     """Returns the class of each layer in transformers' cache.
 
-    The list is empty if the config has no `layer_types`, so that all layers are of one kind.
+    The list is empty if the config has no `layer_types`.
     """
     names = getattr(config.get_text_config(), "layer_types", None) or ()
     return [DYNAMIC_LAYER_TYPE_MAPPING.get(name, object) for name in names]

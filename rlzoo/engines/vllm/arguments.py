@@ -22,7 +22,8 @@ def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, A
         "max_model_len": max_model_len,
         "load_format": "dummy",  # The first weight sync supplies the real weights.
         "logprobs_mode": "processed_logprobs",  # log-probs after the temperature is applied
-        # The model's own generation config would add more end tokens.
+        # Ignores the sampling defaults of the model's generation config, such as a repetition
+        # penalty.
         "generation_config": "vllm",
         # Lets vLLM serve the turns of older multi-turn episodes first.
         "scheduling_policy": "priority",

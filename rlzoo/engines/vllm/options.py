@@ -157,7 +157,7 @@ def sampling_problem(config: Mapping[str, Any], on_gpu: bool) -> str | None:
 def check_draft_settings(config: Mapping[str, Any]) -> None:
     """Raises a UserError for invalid settings of a speculative method without a draft model.
 
-    vLLM would ignore such settings, or fail on them only after it has loaded the model.
+    vLLM would ignore some of these settings, and fail on others only after it has loaded the model.
     """
     method = config["method"]
     prefix = DRAFTLESS_METHODS[method]

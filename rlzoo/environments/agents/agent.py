@@ -68,7 +68,7 @@ class Agent:
     tools: Mapping[str, Any] = {}
     # An agent may return the reward itself, so reference answers are not checked before the run.
     may_give_reward = True
-    # The agent writes its own prompts, so the policy does not read the prompts of the data.
+    # The agent writes its own prompts, which may differ from those of the data.
     writes_prompts = True
 
     def __init__(

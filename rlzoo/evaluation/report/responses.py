@@ -202,7 +202,7 @@ def part_scores(
 
     The weights are None unless they reproduce the response's reward, since a resume may have
     changed them. `is_above` says that a part rewards this response more than its group's mean, so
-    that training reinforces it.
+    that this part raises the response's advantage.
     """
     scores = {
         column.removeprefix(PART): score

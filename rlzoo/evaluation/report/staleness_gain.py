@@ -76,7 +76,7 @@ class Prediction(NamedTuple):
 def is_part_of_step(phase: str) -> bool:
     """Returns whether a timed phase counts toward the step time in `time/idle_share`.
 
-    The phase "other" does not, since it is mostly the start of the run.
+    The phase "other" is left out, since it is mostly the start of the run.
     """
     return phase not in ("checkpointing", "other") and not phase.endswith("/val")
 

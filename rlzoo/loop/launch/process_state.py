@@ -97,8 +97,8 @@ def set_up_process(cfg: DictConfig) -> None:
     if not torch.cuda.is_available():
         # Without this variable, DeepSpeed prints a warning in every process that imports it.
         os.environ.setdefault("DS_ACCELERATOR", "cpu")
-    # Otherwise `trainer.deterministic` fills every new tensor with NaN, in the trainer and in a
-    # vLLM engine.
+    # Otherwise `trainer.deterministic` fills uninitialized tensors (`torch.empty`) with NaN, in the
+    # trainer and in a vLLM engine.
     setattr(torch.utils.deterministic, "fill_uninitialized_memory", False)  # noqa: B010 (untyped)
     if cfg.trainer.accelerator == "cpu":
         limit_kernel_caches()

@@ -134,7 +134,8 @@ def check_changes(cfg: DictConfig, before: Record, now: Record, checkpoint: Path
 def reached_limits(cfg: DictConfig, state: dict[str, Any]) -> list[str]:
     """Returns the limits that the checkpoint's run has already reached, each as `key=value`.
 
-    The result is the same on every rank, since it depends only on the checkpoint and the settings.
+    The result is the same on every rank, since it depends only on the checkpoint, the settings and
+    the files of `replay=`.
     """
     data = data_state(state)
     ledger = Ledger()

@@ -13,8 +13,8 @@ from rlzoo.utils.ranks import all_gather
 
 # About this many evenly spaced weights of each ZeRO partition are compared.
 SAMPLE_SIZE = 2**19
-# The compared weights are at least 31 positions apart. This keeps the check cheap for a small
-# model, and still samples every weight vector.
+# The compared weights are at least 31 positions apart. In a small model, this keeps the check cheap
+# and still samples every weight vector.
 MIN_STRIDE = 31
 
 

@@ -214,8 +214,8 @@ class SFTDataModule(lightning.LightningDataModule):
         self._set_seed(self.seed)
         apply_on_too_long(self.source, self.on_too_long)
         train = self.source.load("train") if self.uses_train_split else None
-        # Load the validation split after the training split, since the settings for column names
-        # apply to whichever file is opened first.
+        # Load the validation split after the training split, since the file that is opened first
+        # must have all the columns that the settings name.
         val = self.source.load("val")
         self.has_images = has_images(val) or has_images(train or ())
         if train is not None:

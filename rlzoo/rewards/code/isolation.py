@@ -35,7 +35,7 @@ CAPABILITY_VERSION = 0x20080522
 
 # The sandbox's root file system is mounted here, because this folder exists on every Linux.
 ROOT = "/proc"
-FOLDER = "/sandbox"  # the only folder that programs can write to
+FOLDER = "/sandbox"  # with full isolation, the only folder that programs can write to
 # If root started the run, sandboxed programs get user ids starting at this number. No Linux
 # distribution uses these ids. A container with fewer ids uses others; see `own_uid`.
 FIRST_UID = 0x70000000

@@ -105,7 +105,8 @@ def closing_fence(text: str, begin: int) -> tuple[int, int]:
     """Returns the start and end of the fence that closes a code block.
 
     A fence inside a string of the program, such as a docstring, does not count unless that string
-    is never closed.
+    is never closed. A string counts as never closed if one of its lines starts with a fence and a
+    language.
     """
     quotes = ""
     first = None

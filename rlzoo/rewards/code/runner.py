@@ -3,8 +3,8 @@
 It is a command with the arguments SOCKET LIMITS.
 
 `sandbox.py` starts the runner as a new process, so that its memory holds no expected outputs. The
-runner forks a process for each test. When the runner ends, the kernel ends all of these and removes
-their files.
+runner forks a process for each test. With `isolation="full"`, the kernel ends all of these and
+removes their files when the runner ends.
 """
 
 import ast

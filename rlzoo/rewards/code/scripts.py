@@ -8,8 +8,8 @@ which is optional and slower. Its plugins and conftest.py are not loaded.
   or passes a test that has unittest's `expectedFailure`.
 - A test function that returns False fails, except an async one in an `IsolatedAsyncioTestCase`.
 - A bare comparison at the top level counts as an assertion. If a script has only bare expressions,
-  such as `is_even(2)`, and none of them calls a function named `assert...`, each counts as an
-  assertion.
+  such as `is_even(2)`, and none of them is a comparison or calls a function named `assert...`, each
+  counts as an assertion.
 - A script cannot test the program if it has a test with `yield`, needs an unknown or async fixture,
   imports a missing package, or runs no test. A program that fails before this is noticed is still
   wrong, and so is one that ends its process before the tests are over.

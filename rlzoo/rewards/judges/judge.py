@@ -413,7 +413,8 @@ def visible_text(response: str) -> str:
 def as_scores(rewards: torch.Tensor, tokens: torch.Tensor) -> Scores:
     """Packs a judge's [N] scores and the [N] tokens that they cost into `Scores`."""
     # The judge gives no correct/wrong labels. If it decides correctness, a score of 1 counts as
-    # correct by default. The scores of a `RankingJudge` never mean correct or wrong.
+    # correct by default. The scores of a `RankingJudge` do not mean correct or wrong, unless
+    # `reward.correct_above` is set.
     verdicts: Any = None
     return Scores(rewards, verdicts, parts={"tokens": tokens})
 

@@ -40,7 +40,7 @@ _ADVERBS = r"(?: (?:\w+ly|also|indeed|thus|therefore|then|most|more)){0,2}"
 _BE = r"(?:is|are|was|(?:must|should|would|will|has to|seems to|appears to) be|seems)"
 
 # The following patterns match the text before an option's letter. If a pattern that supports an
-# option lacks a word, the only effect is that no option is chosen.
+# option lacks a word, a clause with that word chooses nothing.
 _LINE_START = re.compile(r"(?:\A|\n)[-•#>+ \t]*(?:\d\d?[.)] )?\Z")
 _ANNOUNCES = re.compile(
     rf"(?:(?:^|{_THEREFORE} |\b(?:I|we)\b.{{0,15}})(?:choose|select|pick|(?:go|going) with)"

@@ -9,7 +9,8 @@ end of the response.
 If the prompt ends with the opening tag of the thinking, this module does not see that tag. Thinking
 that is cut off is then read as ordinary text (see `reward.truncated`).
 
-Responses come from models and may be hostile, so no pattern here takes quadratic time.
+Responses come from models and may be hostile, so a pattern here must take linear time or get only a
+short piece of the text.
 """
 
 import re
@@ -455,8 +456,8 @@ PROSE = re.compile(
     rf"|(?:so|it|is|we|to|of|in|at|by|as|an|on|if|he|be)\b)|(?-i:[{FOREIGN}])",
     re.IGNORECASE,
 )
-# Matches a token that consists of mathematics. Each character can match in only one way, because
-# otherwise a failed match would take exponential time.
+# Matches a token that consists of mathematics. A one-letter command such as `\a` can match in two
+# ways, so each one doubles the time that a failed match takes.
 _MATH = re.compile(
     r"(?:[^A-Za-z\\]|\\(?:[A-Za-z]+|.)|\bsqrt\b|(?<![A-Za-z\\])[A-Za-z]{1,2}(?![A-Za-z]))+"
 )

@@ -198,7 +198,8 @@ def correctness(
 
     Args:
         compare: compares the two answers as expressions, if their text does not decide.
-        question: the text of the question, of which only the multiple-choice options are read.
+        question: the text of the question. It is used for multiple choice: for its options, and for
+            what its last sentence asks.
 
     Returns:
         The verdict. It is UNVERIFIABLE if nothing can be compared with the reference answer, and

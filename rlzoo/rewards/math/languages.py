@@ -166,8 +166,8 @@ _AFTER_VALUE = (
     rf"((?:[\d)}}\]$]|(?<![A-Za-z])[A-J])(?:[{UNSPACED}]{{1,3}}?|(?<=\d) {LETTER}{{3,20}})??,?)"
 )
 _BEFORE_VALUE = r"(?=[-−]?\d|\$|\\[(\[]|\\boxed|\\d?frac|[a-z](?:_\{?\d\}?)?\s?=|[A-J](?![A-Za-z]))"
-# A negated comparison is not rewritten, because "It cannot be less than 5" may end a proof that 5
-# is the answer.
+# A comparison after one of these negations is not rewritten, because "It cannot be less than 5" may
+# end a proof that 5 is the answer.
 _NOT_NEGATED = "(?<!not be )(?<!not )(?<!no )(?<!nicht )(?<!pas )(?<!не )"
 _BEFORE_NUMBER = r"(?=[\s}]{0,3}(?:\$|\\\()?[-−]?\d)"
 

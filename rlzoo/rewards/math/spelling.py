@@ -1,7 +1,8 @@
 """Normalizes the notation of answers, before they are compared as text and parsed.
 
-Every rule keeps the meaning: `\\tfrac12`, full-width digits, `28 percent` and `1.5e-5` become what
-math-verify reads as `\\frac12`, digits, `28\\%` and `1.5 \\cdot 10^{-5}`.
+For example, `\\tfrac12`, full-width digits, `28 percent` and `1.5e-5` become what math-verify reads
+as `\\frac12`, digits, `28\\%` and `1.5 \\cdot 10^{-5}`. Units and currency signs are removed, not
+converted.
 """
 
 import re
@@ -318,8 +319,8 @@ def _vulgar(match: re.Match[str]) -> str:
     return rf"\frac{{{numerator}}}{{{denominator}}}" if denominator else match[0]
 
 
-# The following code removes units after a number, as in `5 km/h` and `15 apples`. In an algebraic
-# expression such as `\pi r^2 h` or `3+4t`, every letter is a symbol; only words can be units.
+# The following code removes units after a number, as in `5 km/h` and `15 apples`. The letters in
+# `\pi r^2 h` and `3+4t` are kept as variables, but the h in `2\pi h` is read as hours and removed.
 
 _PREFIXES = ("", *"Y Z E P T G M k h da d c m n p f u μ".split())
 _SI = "m g s A K mol N J W V Pa Hz C F H T L l Wb lm lx Bq Gy Sv eV Ω bar cal Wh".split()
