@@ -293,7 +293,11 @@ def joined_boxes(text: str) -> list[str]:
 
 
 def boxed_answer(text: str) -> str | None:
-    r"""Returns the content of the last `\boxed{...}` and any boxes joined to it, or None."""
+    r"""Returns the content of the last `\boxed{...}` and any boxes joined to it, or None.
+
+    If Minerva's closing sentence ("The final answer is X. I hope it is correct") follows the last
+    box, its X is returned instead.
+    """
     return next(iter(_box_readings(text, closed_boxes(text))), None)
 
 
