@@ -12,6 +12,7 @@ from rlzoo_bench.gpu._gpu_items import ITEMS
 from rlzoo_bench.gpu._gpu_workspace import Pytest
 from tests.helpers.forked_popen import run_launcher
 from tests.simulated_gpu import run_on_simulated_gpu
+from tests.simulated_gpu.engine import shortcuts
 from tests.simulated_gpu.memory import set_capacity, set_total_memory
 from tests.simulated_gpu.patches import NUM_GPUS, ROOT
 from tests.simulated_gpu.short_runs import scale_to_tiny_policy, short_rows
@@ -49,6 +50,10 @@ def adapt_simulation(number: int) -> None:
         set_capacity(1e8)
     elif number == 25:  # vLLM's Qwen3-VL relies on zeros after a sleep.
         os.environ["SIMULATED_GPU_FILL"] = "0"
+    elif number == 27:
+        # An update can only interrupt the calls of later rollout steps if the batch has room for
+        # them. The oldest step goes first, and its 16 episodes would fill a batch of 8.
+        shortcuts.MAX_ROWS = 32
 
 
 def collect(*arguments: str) -> list[str]:
