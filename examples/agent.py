@@ -1,4 +1,4 @@
-"""Trains an agent that calls the policy twice: to write a note, then to answer from the note.
+"""Trains an LLM agent with two model calls: one writes a note, one answers from it.
 
 The second call sees only the note.
 

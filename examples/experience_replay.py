@@ -15,7 +15,7 @@ class Replay(GRPO):
     def __init__(self, *args: Any, num_replayed: int = 2, **options: Any) -> None:
         super().__init__(*args, **options)
         self.num_replayed = num_replayed
-        # The stored correct responses of each prompt id, latest first.
+        # The replay buffer. It maps each prompt id to its correct responses, latest first.
         self.pool: dict[str, list[StoredResponse]] = {}
 
     def stored_responses(self, rollouts: Rollouts) -> list[StoredResponse]:

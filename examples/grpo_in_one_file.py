@@ -33,8 +33,10 @@ from rlzoo.types import BatchRow, Prompt, collate
 ROLLOUT_STEPS = 24
 PROMPTS_PER_STEP = 16
 GROUP_SIZE = 8  # responses per prompt
-UPDATES_PER_STEP = 4  # optimizer steps on the responses of a rollout step
-VALIDATE_EVERY = 8  # rollout steps between validations
+# Optimizer steps per rollout step (one batch of generated responses).
+UPDATES_PER_STEP = 4
+# The number of rollout steps between validations.
+VALIDATE_EVERY = 8
 MAX_RESPONSE_TOKENS = 96
 TEMPERATURE = 1.0
 LEARNING_RATE = 1e-4
@@ -42,12 +44,13 @@ LEARNING_RATE = 1e-4
 
 @torch.no_grad()
 def generate(policy: PreTrainedModel, prompts: Sequence[Prompt], group_size: int) -> list[Tensor]:
-    """Returns the token ids of `group_size` responses to each prompt, group after group.
+    """Generates `group_size` responses per prompt; returns their token ids in prompt order.
 
     A response includes its end-of-sequence token. With `group_size=1`, decoding is greedy.
     """
     width = max(len(prompt.token_ids) for prompt in prompts)
-    input_ids = torch.zeros(len(prompts), width, dtype=torch.long)  # [P, width], padded on the left
+    # [prompts, tokens of the longest prompt], padded on the left
+    input_ids = torch.zeros(len(prompts), width, dtype=torch.long)
     attention_mask = torch.zeros_like(input_ids)
     for i, prompt in enumerate(prompts):
         input_ids[i, width - len(prompt.token_ids) :] = torch.tensor(prompt.token_ids)
@@ -76,7 +79,7 @@ def score(policy: PreTrainedModel, rows: Sequence[BatchRow]) -> list[Tensor]:
 def training_rows(
     rows: Sequence[BatchRow], old_logprobs: Sequence[Tensor], rewards: Tensor, group_ids: Tensor
 ) -> list[BatchRow]:
-    """Adds advantages and old log-probs to N rows, each a prompt with one response.
+    """Adds advantages and old log-probs to N rows. A row is a prompt with one response.
 
     Args:
         old_logprobs: N x [L] log-probs under the policy that generated the responses, in nats.
@@ -121,7 +124,7 @@ def main() -> None:
     with MathReward() as math_reward:
 
         def reward(prompts: Sequence[Prompt], responses: Sequence[Tensor]) -> Tensor:
-            """Returns [N] rewards: 1 for a correct final answer, otherwise 0."""
+            """Returns one reward per response, [N]: 1 for a correct final answer, otherwise 0."""
             texts = [response_text(tokenizer, response) for response in responses]
             return math_reward(prompts, texts, [False] * len(texts)).rewards
 

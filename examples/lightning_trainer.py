@@ -1,5 +1,7 @@
 """Trains GRPO with the GVM sampler in a plain Lightning Trainer.
 
+GVM (Gradient Variance Minimization) chooses how many responses each prompt gets.
+
     python examples/lightning_trainer.py
 
 `rlzoo run algo=grpo sampler=gvm` builds the same three objects from conf/, with more callbacks.

@@ -1,4 +1,4 @@
-"""Trains the tiny policy on a game behind an OpenEnv server.
+"""Trains rlzoo's tiny policy on a game that an OpenEnv server hosts.
 
     python examples/openenv.py [ADDRESS]
 
@@ -28,7 +28,7 @@ RULES = " I think of a number from 1 to 7. Find it with at most 3 guesses."
 
 
 class NumberGame:
-    """The client of the game's server, written as an environment class for TRL's trainers."""
+    """A client for the game server, written as a TRL-style environment class."""
 
     address = ""
 
@@ -87,7 +87,7 @@ async def play(request: web.Request) -> web.WebSocketResponse:
 
 
 def start_server() -> str:
-    """Serves the game in a thread; returns its address."""
+    """Starts the game server in a thread, and returns the server's URL."""
     listener = socket.create_server(("127.0.0.1", 0))
     app = web.Application()
     app.router.add_get("/ws", play)
@@ -97,7 +97,7 @@ def start_server() -> str:
 
 
 def examples(games: int) -> list[dict[str, Any]]:
-    """Returns supervised examples: one for each turn of games played with random guesses."""
+    """Plays games with random guesses, and returns one supervised example per turn."""
     rows = []
     for seed in range(games):
         choice = random.Random(f"example {seed}")

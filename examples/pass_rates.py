@@ -18,9 +18,10 @@ cfg = configuration([*model, "eval=arithmetic", "max_response_tokens=48"])
 tokenizer = load_tokenizer(cfg.model.path)
 suite = ask("arithmetic", instantiate(cfg.eval.arithmetic), tokenizer)
 folder = Path("outputs/arithmetic")
-# `candidate` loads the model, the engine and the reward.
+# `candidate` loads the model to evaluate, the inference engine and the reward function.
 with candidate(cfg, tokenizer, ProgressBars()) as generator:
-    # Only missing and ungraded responses are generated, so an interrupted run can resume.
+    # Generates only the responses that `folder` lacks or that are not graded yet, so an interrupted
+    # run can resume.
     generate_missing(generator, suite.prompts[:20], 4, folder, params=suite.params)
 # For each question, prints the number of correct responses and the number of graded responses.
 print(pass_rates(folder))

@@ -19,7 +19,7 @@ from rlzoo.types import Rollouts
 
 class MeanBaseline(GRPO):
     def compute_advantages(self, rollouts: Rollouts) -> Tensor:
-        """The reward minus the mean reward of all responses to the question."""
+        """Returns each response's reward minus the mean reward of its group."""
         self.log("mine/accuracy", rollouts.correct.float().mean())
         same_question = rollouts.group_ids[:, None] == rollouts.group_ids
         return rollouts.rewards - (same_question * rollouts.rewards).sum(1) / same_question.sum(1)

@@ -24,7 +24,7 @@ BETA = 0.05  # reward per nat of log-prob ratio
 class ImplicitRewards(PolicyAlgorithm):
     scores = ("old_logprobs", "ref_logprobs")
     credit_scores = ("ref_logprobs", "reward_model")
-    # Tells rlzoo's memory estimate that a second model of the policy's size is trained.
+    # Makes rlzoo's memory estimate include a second trained model of the policy's size.
     traits = Traits(has_separate_critic=True)
 
     def build_models(self) -> None:
@@ -43,7 +43,8 @@ class ImplicitRewards(PolicyAlgorithm):
         advantages = []
         for i, outcome in enumerate(leave_one_out_advantages(rollouts.rewards, rollouts.group_ids)):
             log_ratio = rollouts.scores["reward_model"][i] - rollouts.scores["ref_logprobs"][i]
-            # Each token's return is the sum of the token rewards from there to the end.
+            # Each token's return is the sum of the token rewards from that token to the end of the
+            # response.
             returns = BETA * log_ratio.flip(0).cumsum(0).flip(0)
             advantages.append(outcome + returns)
         return advantages

@@ -17,7 +17,10 @@ NUM_ATTEMPTS = 4
 
 
 def no_reward(completions: list[str], **columns: object) -> list[float]:
-    """Returns placeholder zeros: a question variant is rewarded only after attempts to solve it."""
+    """Returns zeros as placeholder rewards for newly written questions.
+
+    The real reward is set later, after the policy has tried to solve them.
+    """
     return [0.0] * len(completions)
 
 

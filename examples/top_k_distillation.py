@@ -14,7 +14,7 @@ from rlzoo.models.policy import load_frozen
 
 
 def top_k_loss(student: Tensor, rewards: Tensor, k: int | None) -> Tensor:
-    """Returns [M] policy-gradient losses over the student's k most likely tokens.
+    """Returns one policy-gradient loss per position, [M], over the student's top k tokens.
 
     Each loss is minus the student's expected reward over these tokens. `rewards` is [M, V].
     """
@@ -36,7 +36,7 @@ class TopKOPD(OPD):
 
 
 class DirectOPD(TopKOPD):
-    """Rewards tokens by how much RL training raised their log-probs in the teacher.
+    """Rewards each token by how much the teacher's own RL training raised its log-prob.
 
     `teacher_base` is the teacher before RL.
 

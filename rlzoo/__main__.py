@@ -26,7 +26,7 @@ COMMANDS = {
     "doctor": "checks whether this machine can train",
 }
 
-# The modules of those commands that are not in rlzoo/cli.
+# Maps a command to its module, if that module is outside rlzoo/cli.
 MODULES = {
     "run": "rlzoo.run",
     "ask": "rlzoo.api.ask",
@@ -76,7 +76,7 @@ def main() -> None:
 
 
 def start(module: str) -> None:
-    """Runs a module as `python -m` does, with the working directory on the path."""
+    """Runs a module as `python -m` does, with the working directory on `sys.path`."""
     if os.getcwd() not in sys.path and not sys.flags.safe_path:
         sys.path.insert(0, os.getcwd())
     with command_process():

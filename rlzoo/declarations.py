@@ -1,4 +1,4 @@
-"""Annotations that say more about a setting than its type, bounds and default.
+"""`Annotated` metadata for settings, such as the effect of changing one in a run.
 
 def __init__(self, timeout: Annotated[Positive, Effect.NOTHING] = 120.0)
 """
@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 
 class Declaration:
-    """The base of `Annotated` metadata that describes a setting without limiting its value."""
+    """Base class of `Annotated` metadata that describes, but does not constrain, a setting."""
 
 
 class Effect(Declaration, Enum):
@@ -24,8 +24,8 @@ class Effect(Declaration, Enum):
     # The setting controls how long a run lasts, what it reports or how it uses the machine. A
     # resume may change it, although some such settings, like `max_staleness`, affect the results.
     EXECUTION = "execution"
-    # The setting chooses the prompts or the model weights. A resume compares the prompts or weights
-    # themselves.
+    # The setting selects the prompts or the model weights. When a run resumes, the prompts or
+    # weights themselves are compared, not the setting's value.
     CONTENT = "content"
     # Changing the setting affects the results only through rounding.
     ROUNDING = "rounding"
@@ -42,8 +42,8 @@ class Effect(Declaration, Enum):
     # Changing the setting makes it a different run, which cannot resume from this run's
     # checkpoints.
     RUN = "run"
-    # The user's code, or a file that a setting names, has changed. No setting is annotated with
-    # this effect.
+    # Marks a change in the user's code, or in a file named by a setting. No setting is annotated
+    # with this effect.
     CODE = "code"
 
 

@@ -49,7 +49,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 def write_error(
     error: BaseException, path: Path, next_step: str = ""
 ) -> OSError | UserError | None:
-    """Returns a clear error if a write failed on a full disk or a limit on the file size.
+    """Returns a clear error for a write that hit a full disk or a file size limit.
 
     Returns None if `error` has another cause, or comes from a UserError, which already says what to
     do.
@@ -82,7 +82,7 @@ def write_error(
 
 @contextmanager
 def atomic_write(path: Path, rank: int = 0) -> Iterator[Path]:
-    """Yields a temporary path beside `path`, and renames that file to `path` when the block ends.
+    """Yields a temporary path next to `path`, to be renamed to `path` when the block ends.
 
     So `path` is never half written. After an error the temporary file is removed, since on a full
     disk it would use up the remaining space.
@@ -117,7 +117,8 @@ def install_command(extra: str) -> str:
         extra: a key of `options.extras_require` in setup.cfg, such as "peft".
     """
     packages = extra_packages(extra)
-    # Without this variable, DeepSpeed's setup.py fails on a machine with a GPU but no nvcc.
+    # Without DS_IGNORE_CUDA_DETECTION, DeepSpeed's setup.py fails on a machine that has a GPU but
+    # no nvcc.
     variable = "DS_IGNORE_CUDA_DETECTION=1 " if extra in ("deepspeed", "train") else ""
     # The packages of the pip extra are unknown if rlzoo is not installed, or if the checkout is
     # newer than the installation.
@@ -174,7 +175,10 @@ def convert_text(file: object) -> str:
 
 
 class UnreadableCheckpoint(UserError):
-    """A checkpoint cannot be read. The message names the file and the cause, but no setting."""
+    """Raised for an unreadable checkpoint.
+
+    The message names the file and the cause, but not the config setting that points to the file.
+    """
 
 
 def refuse_remote_run_dir(run_dir: object) -> None:

@@ -48,7 +48,8 @@ from rlzoo.logs.warning_files import recording_warnings
 from rlzoo.utils.cluster import check_processes, is_first, port_in_use, run_name
 from rlzoo.utils.garbage import command_process, large_imports
 
-FAILED = 2  # exit code of a run that was refused or failed
+# The exit code of a run that failed, or that rlzoo refused to start.
+FAILED = 2
 INTERRUPTED = 130  # exit code of a run stopped by Ctrl-C
 READ_ONLY = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR)
 # The exit code of a run that saved and stopped after SIGTERM, SIGHUP or SLURM's SIGUSR1.
@@ -56,7 +57,7 @@ PREEMPTED = 143
 EXCLUDE_KEYS = "hydra.job.config.override_dirname.exclude_keys"
 # Import paths of optional functions, which are loaded only when they are needed.
 PARTS = {
-    # expands --config FILE and reward=[a,b]
+    # This function expands the arguments `--config FILE` and `reward=[a,b]`.
     "values": "rlzoo.config.config_file.expand_config_file",
     "help": "rlzoo.cli.usage.help_text",
     "plan": "rlzoo.cli.plan.plan_lines",
@@ -95,14 +96,15 @@ def main() -> None:
             sys.argv[1:] = arguments = complete_arguments(flags_first(arguments))
         multirun = bool({"-m", "--multirun"} & {*arguments})
         if multirun or not any(argument.startswith("run_dir=") for argument in arguments):
-            # Hydra composes the settings more than once, so the run's name is fixed beforehand.
+            # Hydra composes the config more than once. Choose the run's name now, so that it is the
+            # same each time.
             os.environ["RLZOO_RUN_NAME"] = run_name()
         if multirun:
             sys.argv.append(f"{EXCLUDE_KEYS}={constant_keys(arguments)}")
         if not flags:
             with ExitStack() as stack:
-                # If the settings name a user's own algorithm class, composing them imports PyTorch
-                # here.
+                # Composing the config imports PyTorch here if the config names a user's own
+                # algorithm class.
                 with large_imports():
                     cfg = stack.enter_context(hydra_config(arguments))
                 if cfg.hydra.mode != RunMode.MULTIRUN:
@@ -146,7 +148,8 @@ def run(cfg: DictConfig) -> float | None:
 
     If such a job fails, the sweeper decides whether the others still run.
     """
-    # Add the terminal filter again, since Hydra has just replaced the logging handlers.
+    # Hydra has just replaced the logging handlers, so add `is_for_terminal` again. This filter
+    # decides which messages the terminal shows.
     for handler in logging.getLogger().handlers:
         handler.addFilter(is_for_terminal)
     hydra_config = HydraConfig.get()
@@ -183,9 +186,9 @@ def job_score(cfg: DictConfig) -> float | None:
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:
-        # Escape `${` in prompt texts, so that Hydra does not interpolate it. The texts are still
-        # unescaped here if the command line has Hydra's flags, since Hydra then composed `cfg`
-        # itself.
+        # Escape `${` in prompt texts, so that Hydra does not interpolate it. This step is needed if
+        # the command line has Hydra's flags: Hydra then composed `cfg` itself, without escaping the
+        # texts.
         escape_file_texts(cfg)
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():

@@ -33,7 +33,9 @@ class GDPO(GRPO):
     _has_checked_settings = False
 
     def shape_rewards(self, rollouts: Rollouts) -> Tensor:
-        """Shapes a single reward as GRPO does; a sum of several rewards is left unchanged.
+        """Applies GRPO's reward shaping, unless the reward is a sum of several rewards.
+
+        Such a sum is left unchanged.
 
         In that case, a warning names the settings that have no effect.
         """

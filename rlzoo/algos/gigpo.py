@@ -14,7 +14,7 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import LearningRate, NonNegative, Share
 
 # A relative tolerance for float32 rounding errors. Two returns count as equal if they differ by at
-# most this fraction of the largest reward of their episodes.
+# most ROUNDING times the largest absolute reward among the compared episodes.
 ROUNDING = 2 * torch.finfo(torch.float32).eps
 
 

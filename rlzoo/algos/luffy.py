@@ -99,7 +99,7 @@ class LUFFY(GRPO):
         return Rollouts.join([rollouts, solutions.at(is_usable)])
 
     def estimate_added(self) -> AddedResponses:
-        """Reports no added responses, since the solutions are not generated."""
+        """Reports no extra generation, since the added solutions come from the data set."""
         return AddedResponses()
 
     def _why_unusable(self, num_solved: int, solutions: Rollouts) -> str:
@@ -128,7 +128,7 @@ class LUFFY(GRPO):
     @token_level
     @zero_without_advantage
     def policy_loss(self, logprobs: Tensor, batch: RolloutBatch) -> LossOutput:
-        """Returns the surrogate loss on generated tokens plus `shaped_loss` on the solutions."""
+        """Returns the surrogate loss on generated tokens plus `shaped_loss` on solution tokens."""
         generated = batch.replaced(weights=batch.weights * ~batch.given_mask)
         loss_sum, metrics = super().policy_loss(logprobs, generated)
         weights = batch.weights * batch.given_mask
@@ -137,7 +137,7 @@ class LUFFY(GRPO):
 
 
 def scored_solutions(prompts: list[Prompt], generator: ResponseGenerator) -> Rollouts:
-    """Scores the written solution of each prompt, and returns the solutions as rollouts.
+    """Scores the prompts' worked solutions from the data set, and returns them as rollouts.
 
     If the reward rejects a solution whose last line is a boxed answer, that line is rewritten as
     `#### ANSWER`, the only form that GSM8K's own rewards read. A solution that is stored as
@@ -163,7 +163,9 @@ def is_wrong(solutions: Rollouts) -> Tensor:
 
 
 def shaped_loss(logprobs: Tensor, advantages: Tensor, weights: Tensor, gamma: float) -> Tensor:
-    """Returns -advantage * p / (p + gamma), summed over tokens of probability p.
+    """Returns the sum over tokens of -advantage * p / (p + gamma).
+
+    p is the token's probability.
 
     See arXiv:2504.14945 Eq. 6.
 

@@ -15,8 +15,8 @@ from rlzoo.types.kwargs import TreeRLKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1, LearningRate
 
-# The key in `rollouts.scores` for each token's origin. The value is the 1-based number of the
-# original response that the token comes from, or 0 for a token sampled in a branch.
+# The key in `rollouts.scores` for each token's origin in the tree. A token of the k-th initial
+# response has the value k, counted from 1. A token sampled in a branch has 0.
 CHAIN = "tree_chain"
 
 
@@ -63,7 +63,7 @@ class TreeRL(PolicyAlgorithm):
         self.num_branches = num_branches
 
     def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
-        """Samples new continuations from forks in each response, and adds them to its group."""
+        """Branches each response at its least likely tokens, and adds the results to its group."""
         forks = [
             (i, position)
             for i, logprobs in enumerate(rollouts.engine_logprobs)

@@ -26,7 +26,7 @@ from rlzoo.utils.values import AtLeast1, LearningRate, Text
 HAS_VALUE = "has_mc_value"
 # The key in `rollouts.scores` of the per-token Monte Carlo value estimates.
 VALUES = "mc_values"
-# A state is a group's index and a prefix of one of its responses.
+# A state is a pair: (group index, token prefix of one of the group's responses).
 State = tuple[int, tuple[int, ...]]
 
 
@@ -117,7 +117,7 @@ class VinePPO(PolicyAlgorithm):
     def _find_states(
         self, rollouts: Rollouts, generator: ResponseGenerator
     ) -> dict[State, list[int]]:
-        """Returns the prefixes that need a value estimate, those before each reasoning step.
+        """Returns the response prefixes to estimate values for, one before each reasoning step.
 
         Each prefix is mapped to the indices of the responses that start with it.
         """
@@ -187,7 +187,7 @@ def step_starts(token_texts: Sequence[str], pattern: str) -> list[int]:
 
 
 def step_advantages(values: Tensor, has_value: Tensor, reward: float, baseline: float) -> Tensor:
-    """Returns each token's advantage, [L]: the value after its step minus the value before it.
+    """Returns per-token advantages, [L]: the value change over the token's reasoning step.
 
     See arXiv:2410.01679 Eq. 6.
 

@@ -56,8 +56,8 @@ def answer_questions(
     images = options.pop("images", None) or []
     prompts = [to_prompt(str(i), question, images) for i, question in enumerate(questions)]
     if any(prompt.images for prompt in prompts):
-        # Reload with `load_tokenizer`, which records the model's path so that its processor can be
-        # found.
+        # Reload the tokenizer with `load_tokenizer`, which records the model's path. That path is
+        # needed to find the model's processor for images.
         tokenizer = load_tokenizer(path)
     prompts = template.encode(prompts, tokenizer, ANY_LENGTH)
     requests = [
@@ -131,8 +131,9 @@ def run_episodes(
     for episode in (record.episode for record in records):
         if episode.failed is not None:
             raise UserError(f"environment: {episode.failed}.")
-        # If the user's agent program was aborted, there is no answer, so raise an error. An aborted
-        # episode of a step-by-step environment (`sequences` is None) still has its last answer.
+        # Raise an error if the user's agent program was aborted, since it then has no answer. In
+        # contrast, an aborted episode of a step-by-step environment (`sequences` is None) still has
+        # its last answer.
         if episode.is_aborted and episode.sequences is not None:
             reason = episode.error or f"it has reached environment.{episode.limit}"
             raise UserError(f"The agent has no answer: {reason}")
@@ -173,8 +174,8 @@ def run_template(run: StoredRun) -> PromptTemplate:
     """Rebuilds a run's prompt template, so that it accepts both question strings and chats."""
     node = dict(run.component("data.template") or {})
     node.pop("chats_alone", None)
-    # A run on a mixture of data sets may have a template for each. Drop those, and use only the
-    # main template.
+    # A run on a mixture of data sets may have a prompt template for each data set, under "sources".
+    # Drop those, and use only the main template.
     node.pop("sources", None)
     template: PromptTemplate = build({"_target_": PromptTemplate} | node)
     return template

@@ -1,4 +1,7 @@
-"""`rlzoo.compare`, which returns the table of `rlzoo study` and `rlzoo report` as a DataFrame."""
+"""`rlzoo.compare`, which compares runs in a DataFrame.
+
+The table is the same as in `rlzoo study` and `rlzoo report`.
+"""
 
 from __future__ import annotations
 

@@ -192,7 +192,7 @@ def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> Trained
 
 
 def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
-    """Builds the `TrainedRun` that `train` returns, and attaches the caller's Python objects.
+    """Builds the `TrainedRun` that `train` returns, with the caller's in-memory objects.
 
     These are the objects without an import path, such as lambdas, that generation and evaluation
     may need as tools or rewards.
@@ -207,7 +207,10 @@ def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
 def component_choices(
     algo: Any, sampler: Any, model: Any, data: Any, reward: Any
 ) -> dict[str, Any]:
-    """Converts the component arguments of `train` to settings, and skips those that are None."""
+    """Converts `train`'s component arguments, such as `algo`, to config settings.
+
+    Arguments that are None are skipped.
+    """
     arguments = {
         algorithm_choice: algo,
         sampler_choice: sampler,
@@ -223,7 +226,10 @@ def component_choices(
 
 
 def trainer_choice(has_gpu: bool) -> dict[str, Any]:
-    """Returns the trainer settings: GPUs if available, and the ranks of torchrun or srun."""
+    """Returns the trainer settings for this launch.
+
+    They select GPUs if available, and use the processes that torchrun or srun has started.
+    """
     if srun_ranks() and has_gpu and not under_torchrun():
         return {"trainer": "slurm"}
     choice: dict[str, Any] = {"trainer": "gpu" if has_gpu else "cpu"}
@@ -250,7 +256,10 @@ def check_questions(cfg: DictConfig) -> None:
 
 
 def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
-    """Saves an in-memory model, tokenizer and data in the run directory, and points `cfg` there."""
+    """Saves an in-memory model, tokenizer and data in the run directory.
+
+    Their paths are written to `cfg`.
+    """
     folder = Path(str(cfg.run_dir)) / INPUTS
     if not isinstance(model, str | os.PathLike | None):
         add_model(cfg, model, tokenizer, folder)
@@ -264,8 +273,8 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
         tokenizer.save_pretrained(reserve(folder.parent, f"{folder.name}/tokenizer"))
         cfg.tokenizer = str(folder / "tokenizer")
     if is_rows(data):
-        # With an environment, identical rows are separate prompts, since `reset` can vary the
-        # episode.
+        # With an RL environment, identical data rows count as separate prompts, since the
+        # environment's `reset` can vary the episode.
         may_repeat = cfg.data.get("environment") is not None
         cfg.data.path = str(save_rows(data, folder, may_repeat))
     expand_sources(cfg, mixed_sources(data), folder)
@@ -330,8 +339,8 @@ def save_model(
                 f"model= has other weights than {path}, which the run in this run_dir began with"
                 " and keeps using. To train the given model, choose a new run_dir."
             )
-        # The run already has checkpoints, so keep the model that it saved earlier. This call will
-        # either resume that run or be refused.
+        # The run already has checkpoints, so keep its previously saved model. The current `train`
+        # call will either resume that run or be refused.
         return path
     reserve(folder.parent, f"{folder.name}/{path.name}")
     with staged(path, [path]) as (new,):
@@ -416,7 +425,7 @@ def messages_shown() -> Iterator[None]:
 
 
 def report_local_objects(cfg: DictConfig) -> None:
-    """Logs the names of the `_target_` objects that the calling script itself defines.
+    """Logs the names of the config's `_target_` objects that the calling script defines.
 
     They must move to a module before `rlzoo run --config` can repeat the run.
     """

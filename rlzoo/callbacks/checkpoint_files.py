@@ -25,7 +25,9 @@ RESUME = "Then resume with ckpt_path=auto."
 
 
 class RunCheckpointIO(CheckpointIO):
-    """A checkpoint plugin that writes rlzoo's checkpoints, and delegates all other files.
+    """A checkpoint plugin that writes rlzoo's checkpoints.
+
+    All other files go to the Trainer's original plugin.
 
     Args:
         plugin: the plugin that the Trainer would use without rlzoo's `Checkpoint`.
@@ -52,8 +54,8 @@ class RunCheckpointIO(CheckpointIO):
         if Path(path).parent != self.folder or not UNFINISHED.fullmatch(Path(path).name):
             self.plugin.save_checkpoint(checkpoint, path, storage_options=storage_options)
             return
-        # Lightning copies only tensors, lists and dicts for its writer thread, so other objects are
-        # copied here.
+        # For an asynchronous save, Lightning copies only tensors, lists and dicts. Copy the other
+        # objects here, before the writer thread gets them.
         if self.asynchronous:
             checkpoint = Converter(copy_if_object)(checkpoint)
         self.writer.save_checkpoint(checkpoint, path)
@@ -86,8 +88,7 @@ class PublishingIO(TorchCheckpointIO):
     """
 
     def __init__(self, plugin: CheckpointIO, publish: Callable[[Path], None]) -> None:
-        # An asynchronous plugin would return before the file is complete, so the plugin that it
-        # wraps is used.
+        # Unwrap an asynchronous plugin, since it would return before the file is complete.
         if isinstance(plugin, AsyncCheckpointIO):
             plugin = plugin.checkpoint_io or TorchCheckpointIO()
         self.plugin = plugin
@@ -170,7 +171,7 @@ def folder_problem(folder: Path) -> str | None:
 
 
 def space_problem(folder: Path, num_bytes: int) -> str | None:
-    """Describes the problem if a folder has no room for the trained weights, or returns None.
+    """Returns a message if a folder has no room for the trained weights, or else None.
 
     Every checkpoint holds at least these weights.
     """
@@ -193,7 +194,10 @@ def existing_folder(folder: Path) -> Path:
 
 
 def list_files(folder: Path, pattern: re.Pattern[str]) -> list[Path]:
-    """Lists the entries of a folder whose whole name matches; [] if the folder is missing."""
+    """Lists the entries of a folder whose whole name matches a regex.
+
+    Returns [] if the folder is missing.
+    """
     return [path for path in folder.glob("*") if pattern.fullmatch(path.name)]
 
 

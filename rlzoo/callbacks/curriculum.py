@@ -21,7 +21,8 @@ from rlzoo.utils.values import ShareAbove0, Text
 
 log = logging.getLogger(__name__)
 
-# Matches a number in a level's name. A hyphen counts as a minus sign only at the start of the name.
+# Matches a number in the name of a difficulty level, such as "level 2". A hyphen counts as a minus
+# sign only at the start of the name.
 NUMBER = re.compile(r"((?:^-)?\d+(?:\.\d+)?)")
 
 
@@ -108,7 +109,7 @@ class Curriculum(Callback):
             )
 
     def accuracy(self, rollouts: Rollouts, level: object) -> float:
-        """Returns the mean accuracy over the prompts of a level, or 0 if there are none.
+        """Returns the mean accuracy on a difficulty level's prompts, or 0 if there are none.
 
         Every prompt counts equally, however many responses it has.
         """

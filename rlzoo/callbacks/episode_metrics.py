@@ -1,4 +1,4 @@
-"""The metrics of responses with tools, and of the episodes of an agent."""
+"""Metrics of responses that call tools, and of episodes run by a user's agent program."""
 
 from collections.abc import Sequence
 

@@ -20,7 +20,9 @@ FOLDERS = ("policy", "adapter")
 
 @checked
 class Export(Callback):
-    """Writes the final policy, its tokenizer and its template to `policy/`, in Hugging Face format.
+    """Writes the final policy, tokenizer and prompt template to `policy/`.
+
+    The policy and tokenizer are in Hugging Face format.
 
     LoRA adapters are merged into the weights, and also written to `adapter/` in peft's format.
     Before training starts, a trial export without weights checks that this will work.
@@ -45,7 +47,8 @@ class Export(Callback):
             if trainer.is_global_zero:
                 require_own(self.folder.parent, FOLDERS, "run_dir")
                 fault = check_export(pl_module.policy, self.tokenizer, self.folder.parent)
-        # Only rank 0 ran the check. Its result is shared so that every rank raises the error.
+        # Only rank 0 checked that the policy can be exported. Share the result, so that every rank
+        # raises any error.
         fault = all_gather(fault)[0]
         if fault:
             raise UserError(fault)
@@ -62,7 +65,7 @@ class Export(Callback):
         self.fault = write_policy(pl_module, self.folder, self.tokenizer, adapter_folder)
 
     def reserve_folders(self, algo: PolicyAlgorithm) -> Exception | None:
-        """Marks the export's folders as rlzoo's, and returns the error if that fails.
+        """Marks the export folders as written by rlzoo, and returns the error if that fails.
 
         It fails, for example, if the user has created such a folder during the run.
         """

@@ -60,8 +60,8 @@ def refusing_lightnings_arguments(init: Callable[Arguments, None]) -> Callable[A
 class ModelCheckpointInterface(ModelCheckpoint):
     """Provides the attributes of a ModelCheckpoint for rlzoo's files, but saves nothing."""
 
-    # ModelCheckpoint finds `last.ckpt` by these two attributes. They are pinned here, since a
-    # program may change them on the parent class.
+    # ModelCheckpoint builds the name `last.ckpt` from CHECKPOINT_NAME_LAST and FILE_EXTENSION. Both
+    # are pinned here, since a program may change them on ModelCheckpoint itself.
     CHECKPOINT_NAME_LAST = NAME_PARTS["CHECKPOINT_NAME_LAST"]
     FILE_EXTENSION = NAME_PARTS["FILE_EXTENSION"]
 

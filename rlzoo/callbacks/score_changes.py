@@ -1,4 +1,4 @@
-"""Finds the changes in a resume that make validation scores incomparable with earlier ones."""
+"""Finds changes in a resumed run that make old and new validation scores incomparable."""
 
 from typing import Any, NamedTuple
 
@@ -7,8 +7,8 @@ from rlzoo.config.records import Record
 from rlzoo.declarations import Effect
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
 
-# These settings of a benchmark (how often it runs, and its responses per question) do not change
-# its expected score.
+# Two benchmark settings that do not change the expected score: how often the benchmark runs, and
+# the number of responses per question.
 SUITE_SCHEDULE = (".every", ".k")
 
 
@@ -24,7 +24,7 @@ class ScoreBasis(NamedTuple):
 
     @classmethod
     def from_state(cls, data_state: dict[str, Any], record: dict[str, Any] | None) -> "ScoreBasis":
-        """Builds a `ScoreBasis` from the data module's state and the run's recorded settings.
+        """Builds a `ScoreBasis` from the DataModule's state dict and the run's saved settings.
 
         `record` is that of `rlzoo.callbacks.state.Run`.
         """

@@ -42,7 +42,7 @@ def source_metrics(rollouts: Rollouts, scores: Callable[[Rollouts], Metrics]) ->
 
 
 def source_columns(metrics: Mapping[str, Metrics]) -> Metrics:
-    """Flattens the metrics into columns named `source/NAME/METRIC`.
+    """Flattens each data set's metrics into columns named `source/NAME/METRIC`.
 
     The prefix ensures that no cell of a CSV file begins with a user's text.
     """
@@ -50,7 +50,10 @@ def source_columns(metrics: Mapping[str, Metrics]) -> Metrics:
 
 
 def training_columns(rollouts: Rollouts, sources: Sequence[str]) -> Metrics:
-    """Returns a rollout step's columns by source. Sources without responses get shares of 0."""
+    """Returns a rollout step's metric columns for each data set in a mixture.
+
+    A data set without responses gets a response share and a token share of 0.
+    """
     without = {source: {"response_share": 0.0, "token_share": 0.0} for source in sources}
     return source_columns(without | source_metrics(rollouts, training_scores))
 
@@ -66,11 +69,12 @@ def mean_reward(rollouts: Rollouts) -> float:
 
 
 def mean_prompt_reward(rollouts: Rollouts, k: int) -> float:
-    """Returns the mean reward over prompts that have `k` responses each.
+    """Returns the mean of the per-prompt mean rewards. Each prompt has `k` responses.
 
     As in an accuracy, every prompt counts equally, however many of its responses have a score.
     """
-    # If all responses have a score, a single mean gives the same value with less rounding error.
+    # If all responses have a score, the mean over responses equals the mean of the per-prompt
+    # means, and has less rounding error.
     if not (rollouts.verdicts == UNVERIFIABLE).any():
         return mean_reward(rollouts)
     means = prompt_rewards(rollouts.rewards.view(-1, k), rollouts.verdicts.view(-1, k))
@@ -87,7 +91,7 @@ def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
 
 
 def ungraded(rollouts: Rollouts) -> Tensor:
-    """Marks responses that a failed environment, judge or reward server left ungraded.
+    """Marks responses left ungraded because an environment, judge or reward server failed.
 
     The result is [N] bool.
     """
@@ -102,7 +106,7 @@ def failed_episodes(rollouts: Rollouts) -> Tensor:
 
 
 def grades(rollouts: Rollouts) -> Tensor:
-    """Returns [N] float64: 1 for a correct response, NaN for an ungraded one, and else 0."""
+    """Returns [N] float64 grades: 1 if a response is correct, NaN if ungraded, otherwise 0."""
     return rollouts.correct.double().masked_fill(ungraded(rollouts), math.nan)
 
 
@@ -140,7 +144,7 @@ def accept_rate(rollouts: Rollouts) -> Metrics:
 
 
 def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]) -> Metrics:
-    """Averages each validation score over the sources that have it, by the sources' weights.
+    """Averages each validation score over the data sets that report it, by their weights.
 
     `stderr` is the standard error of avg@k, or of the reward if no source has verdicts.
     """

@@ -1,4 +1,4 @@
-"""The state of a run: its costs and limits, its engine, and its queue of rollout steps."""
+"""A training run's state: costs, stop conditions, inference engine and rollout queue."""
 
 from __future__ import annotations
 
@@ -143,11 +143,13 @@ class Run:
         self.offload.bring_back()
 
     def is_endless(self, max_epochs: int | None) -> bool:
-        """Returns whether neither `limits` nor `max_epochs` would end the run."""
+        """Returns True if the run has no stop condition, either in `limits` or in `max_epochs`."""
         return max_epochs in (None, -1) and all(x is None for x in vars(self.limits).values())
 
     def check_limits(self, data: DataPosition, trainer_limit: str | None) -> None:
-        """Sets `ended_by` if the run has reached a limit. All ranks must call it.
+        """Stores the limit that the run has reached, if any, in `ended_by`.
+
+        All ranks must call it.
 
         Clocks differ between ranks, so rank 0 decides.
 
@@ -161,7 +163,7 @@ class Run:
         self.ended_by = results[0][0] or requested
 
     def will_continue(self, updates: int) -> bool:
-        """Deprecated. Returns whether the limits allow another step after `updates` updates.
+        """Deprecated. Returns whether the run may go on after `updates` more optimizer updates.
 
         The time limit is ignored.
         """

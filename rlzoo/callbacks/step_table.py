@@ -4,7 +4,7 @@ from lightning import Callback, Trainer
 
 
 class StepTable(Callback):
-    """Lets the loop print a line for each rollout step, and a progress bar for each phase."""
+    """Makes the training loop print a line per rollout step and a progress bar per phase."""
 
     def is_shown(self, trainer: Trainer) -> bool:
         """Returns True on rank 0, unless Lightning's progress bar is using the terminal."""

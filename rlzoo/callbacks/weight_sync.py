@@ -51,7 +51,8 @@ def refuse_broken(policy: nn.Module) -> None:
 
 class ScoredProbe(NamedTuple):
     sequences: list[list[int]]
-    # [M] the trainer's log-prob of every token except the first of each sequence.
+    # The trainer's log-probs of all sequences' tokens, concatenated into shape [M]. The first token
+    # of each sequence is left out.
     logprobs: Tensor
 
 
@@ -85,8 +86,8 @@ def agrees_roughly(engine: Engine, expected: ScoredProbe, algo: PolicyAlgorithm)
     return all(all_gather(mismatch <= algo.mismatch.allowed_mean(first=True)))
 
 
-# With `check="first"`, the engine's weights are verified after this many weight syncs: the initial
-# sync, and the sync after the engine first slept.
+# The number of weight syncs that `check="first"` verifies: the initial sync, and the sync after the
+# engine's first sleep.
 CHECKED_SYNCS = 2
 OnDevice = Callable[[], AbstractContextManager[None]]
 
@@ -131,7 +132,7 @@ class WeightSync(Callback):
         self.sync(run, data, algo)
 
     def restart_checks(self) -> None:
-        """Resets the count of weight syncs, so that `check="first"` verifies them again.
+        """Resets the sync counter, so that `check="first"` verifies the next weight syncs.
 
         It is called when the engine is put to sleep before the first update.
         """
@@ -159,11 +160,12 @@ class WeightSync(Callback):
             run.engine.load_weights(engine_weights(algo, run.engine.dtype), run.ledger.updates)
             error = self.compare(run.engine, data, algo, on_device) if check else None
             if expected is not None and not agrees_roughly(run.engine, expected, algo):
-                # The quick comparison failed. Run the full one, since rounding may still explain
-                # the difference.
+                # The quick log-prob check failed. Run the full log-prob comparison, since rounding
+                # may still explain the difference.
                 check = True
                 error = self.compare_logprobs(run.engine, data, algo, on_device, longest=0)
-        # A sync is counted only after loading succeeds, so one that is retried is still verified.
+        # A weight sync is counted only after the weights have loaded, so a retry of a failed sync
+        # is still verified.
         self.num_syncs += 1
         if check and (errors := [message for message in all_gather(error) if message]):
             fail_check(errors[0], RuntimeError)
@@ -175,7 +177,7 @@ class WeightSync(Callback):
         algo: PolicyAlgorithm,
         on_device: OnDevice = nullcontext,
     ) -> str | None:
-        """Describes how this rank's engine differs from the trainer, or returns None.
+        """Describes how this rank's engine differs from the trainer; None if they match.
 
         All ranks must call it, since gathering sharded weights and comparing log-probs both involve
         all ranks. `on_device` is a context in which the trainer is on its GPU; see

@@ -36,7 +36,7 @@ EXTRAS = {
 }
 MIN_MEMORY = 4e9  # bytes of memory that training the tiny policy needs
 MIN_DISK = 5e9  # bytes of disk space for the tiny policy's checkpoints
-# These overrides make a run that ends after one rollout step.
+# Config overrides for a training run that ends after one rollout step.
 STEP = (
     "sampler=uniform engine=transformers datamodule.prompts_per_epoch=8 limits.max_responses=64"
     " datamodule.responses_per_step=64 data.num_val=8 val_every=0 report=false"

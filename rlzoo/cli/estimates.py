@@ -6,8 +6,9 @@ from transformers import AutoConfig, PretrainedConfig
 
 from rlzoo.models.loading import load_config
 
-# KEYS and SIZES hold values from the published config.json of these models, so that `plan=true`
-# works for them without the Hugging Face hub. A real run reads the model's own file.
+# KEYS names config fields, and SIZES holds their values from each listed model's published
+# config.json. This lets `plan=true` work for these models without the Hugging Face hub. A real run
+# reads the model's own config.json.
 KEYS = (
     "model_type",
     "vocab_size",

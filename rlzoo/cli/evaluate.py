@@ -1,4 +1,4 @@
-"""Evaluates models on suites of questions.
+"""Evaluates models on benchmarks.
 
 rlzoo evaluate model=DIR 'eval=[math500,aime24]' k=16    generates and scores responses
 rlzoo evaluate model=DIR eval=heldout.jsonl              the same for a file of questions
@@ -45,7 +45,8 @@ SHARED_SETTINGS = ("k", "temperature", "top_p", "top_k", "max_response_tokens", 
 # The settings that `compare=` and `rescore=` use. These two modes generate no responses, so they
 # need only a few.
 READ_BY = {"compare": ("reference", "format"), "rescore": ("reward", "k")}
-# The evaluation sets these keys itself. Each maps to the advice for a user who tries to set it.
+# Config keys that `rlzoo evaluate` sets itself. Each maps to the advice shown to a user who tries
+# to override it.
 DERIVED = {
     "datamodule.max_prompt_tokens": "Leave it out: no question is dropped for its length.",
     "datamodule.max_response_tokens": "Set max_response_tokens.",
@@ -165,7 +166,7 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
 
 
 def check_unused(cfg: DictConfig, overrides: Sequence[str]) -> None:
-    """Raises for overrides of keys that the evaluation sets itself, and warns of unused ones."""
+    """Rejects overrides of keys that `rlzoo evaluate` sets, and warns of unused overrides."""
     action = next((name for name in READ_BY if cfg[name] is not None), None)
     for override in overrides:
         key = override.lstrip("+~").partition("=")[0]

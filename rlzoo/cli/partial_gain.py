@@ -1,4 +1,4 @@
-"""Estimates the speedup from partial rollouts, for the advice of `plan=` and `trial=true`."""
+"""Estimates the speedup from partial rollouts, so `plan=` and `trial=true` can advise."""
 
 import time
 from collections.abc import Sequence
@@ -18,18 +18,19 @@ from rlzoo.types import Rollouts
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import derive_seed
 
-# Partial rollouts are advised only if they speed up a rollout step by at least this factor, because
-# they come at the price of training on tokens from older weights.
+# Partial rollouts are recommended only if they speed up a rollout step by at least this factor.
+# Their drawback is that the policy trains on tokens sampled by older weights.
 MIN_SPEEDUP = 1.25
 
 
 class Gain(NamedTuple):
-    """The time that partial rollouts would save in one rollout step of a trial."""
+    """The time that partial rollouts would save per rollout step, measured by `trial=true`."""
 
     segment_tokens: int
     longest: int  # the length of the step's longest response, in tokens
     step_seconds: float  # the duration of the step without partial rollouts
-    saved_seconds: float | None  # None if the saving was not measured
+    # The seconds that partial rollouts would save in the step, or None if this was not measured.
+    saved_seconds: float | None
 
     @property
     def speedup(self) -> float | None:
@@ -50,7 +51,7 @@ def segment_tokens_of(cfg: DictConfig, sampler: Sampler | None = None) -> int | 
     Raises:
         UserError: `partial_rollout_tokens` is set, but the run cannot use partial rollouts.
     """
-    # The data module of `algo=sft` has no such setting.
+    # The DataModule of `algo=sft` has no `partial_rollout_tokens` setting.
     if "partial_rollout_tokens" not in cfg.datamodule:
         return None
     if cfg.datamodule.max_staleness and not is_set(cfg):
@@ -128,12 +129,13 @@ def trial_advice(cfg: DictConfig, gain: Gain) -> tuple[dict[str, int | None], st
 
 
 def steady_groups(rollouts: Rollouts, segment_tokens: int) -> list[Group]:
-    """Returns the unfinished responses that a typical step with partial rollouts would extend.
+    """Builds the unfinished responses that a typical partial-rollout step would continue.
 
     If every step starts responses like `rollouts`, then each step generates every segment of them
     once. So each response appears once empty, and once cut at each multiple of `segment_tokens`.
     """
-    # The key is the prompt's index and the number of tokens generated so far.
+    # The groups of unfinished responses, keyed by (prompt index, number of tokens generated so
+    # far).
     groups: dict[tuple[int, int], Group] = {}
     for i, prompt in enumerate(rollouts.group_ids.tolist()):
         for length in range(0, len(rollouts.responses[i]), segment_tokens):

@@ -73,19 +73,20 @@ class Plan(NamedTuple):
     # The run's counts of steps and responses, one entry for each assumed mean response length.
     # Empty if the run generates no responses.
     work: list[Work]
-    # For each entry of `work`, the hours by phase. The dictionaries are empty on a CPU, on a GPU of
-    # unknown speed, and if the run does not fit into memory.
+    # The estimated hours of each phase of the run, one dict per assumed mean response length. The
+    # dicts are empty on a CPU, on a GPU of unknown speed, or if the run does not fit into memory.
     hours: list[dict[str, float]]
-    # The run ends after this many passes over the data. Set only if the size of the data set is
-    # unknown; 0 otherwise.
+    # The number of passes over the data after which the run ends. It is set only if the data set's
+    # size is unknown, and is 0 otherwise.
     passes: int = 0
     # The speedup of a rollout step from partial rollouts, at each mean response length.
     speedups: Sequence[float] = ()
     # The value of `partial_rollout_tokens` that `speedups` assumes.
     segment_tokens: int | None = None
-    # The extra responses that `extend_rollouts` generates. None if the algorithm gives no estimate.
+    # An estimate of the extra responses that the algorithm's `extend_rollouts` hook generates, or
+    # None if the algorithm gives no estimate.
     added: AddedResponses | None = None
-    # The errors that would stop the run at its start, from `PlanChecks`.
+    # The error messages that would stop the run at start-up. `PlanChecks` collects them.
     refusals: Sequence[str] = ()
     unchecked: Sequence[str] = ()
     # The GPU layouts (ways to distribute the run over GPUs) that fit into memory, fastest first.
@@ -94,14 +95,14 @@ class Plan(NamedTuple):
 
     @property
     def middle_hours(self) -> float | None:
-        """The run's estimated hours for the median assumed response length, or None."""
+        """The run's estimated hours at the median of the assumed response lengths, or None."""
         if not self.hours or not self.hours[0]:
             return None
         return sum(self.hours[len(self.hours) // 2].values())
 
 
 def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> Plan:
-    """Estimates the memory, work and hours of a run. Its settings must already be checked.
+    """Estimates a run's memory, steps, responses and hours from already checked settings.
 
     Args:
         mean_lengths: the mean response lengths to assume, as ascending shares of the maximum
@@ -132,7 +133,7 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
 
 
 def assume_machine(cfg: DictConfig) -> Assumptions:
-    """Returns the hardware and packages that the plan assumes.
+    """Returns the hardware and installed packages that the `plan=` estimate assumes.
 
     `plan=true` uses this machine. For a named GPU, or a GPU run on a machine without one, the plan
     assumes another machine on which all optional packages are installed.
@@ -200,7 +201,7 @@ def estimate(
 
 
 def local_data(cfg: DictConfig) -> DataSize | None:
-    """Returns the size of the data set if it consists of readable files on this machine.
+    """Returns the data set's size if its files are on this machine and can be read.
 
     Otherwise returns None. `PlanChecks` reports files that cannot be read.
     """

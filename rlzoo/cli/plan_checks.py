@@ -51,7 +51,7 @@ PLAIN_REWARDS = ("rlzoo.rewards.math.", "rlzoo.rewards.parts.")
 
 
 class NoPrompts:
-    """An empty prompt source, with which a data module can be built without loading data."""
+    """An empty prompt source, used to build a DataModule without loading data."""
 
     template = PromptTemplate()
 
@@ -60,7 +60,7 @@ class NoPrompts:
 
 
 class PlanChecks:
-    """Collects the errors that would stop a run at its start, and lists what cannot be checked.
+    """Collects the errors that would stop a run at start-up, and lists the skipped checks.
 
     Args:
         model: the policy, on the meta device.
@@ -209,7 +209,7 @@ class PlanChecks:
         return data
 
     def plain_reward(self) -> WeightedReward | None:
-        """Builds the reward, or returns None if that might be costly or impossible here.
+        """Builds the reward, or returns None if that might be costly or fail on this machine.
 
         A part outside PLAIN_REWARDS may load a model, or need an API key or a sandbox.
         """

@@ -18,7 +18,7 @@ BETWEEN_STEPS = ("pilots", "validation", "planning")
 
 
 class HoursEstimate(NamedTuple):
-    """The inputs for estimating a run's hours, apart from its GPU layout and response length."""
+    """Estimates a run's hours for a given GPU layout and mean response length."""
 
     cfg: DictConfig
     algo: Trainable
@@ -57,7 +57,7 @@ class HoursEstimate(NamedTuple):
         return seconds
 
     def calls(self, work: Work) -> dict[str, tuple[int, GenerationWork]]:
-        """Returns the number of engine calls and their workload for each generation phase."""
+        """Maps each generation phase to its number of engine calls and their total workload."""
         data = self.cfg.datamodule
         limit = data.max_response_tokens
         whole = GenerationWork(0, self.prompt, work.mean, limit)
@@ -87,10 +87,10 @@ class HoursEstimate(NamedTuple):
         passes = trainer_work(self.algo, self.model, forecast.inputs, step)
         of_step = trainer_seconds(forecast, self.gpu, passes)
         seconds = {name: work.steps * value for name, value in of_step.items()}
-        # Pilot responses are sampled to estimate a prompt's difficulty. This estimate charges a
-        # forward pass for each, although only the correct ones need one, and only if the sampler
-        # uses gradient norms. It leaves out the backward pass that `sampler.norm_of` needs unless
-        # it is "head".
+        # Pilot responses are sampled to estimate a prompt's difficulty. The time estimate counts
+        # one forward pass per pilot response. In fact only correct pilots need one, and only if the
+        # sampler uses gradient norms. The estimate omits the backward pass, which is needed unless
+        # `sampler.norm_of` is "head".
         operations = passes.forward * work.pilots
         seconds["planning"] = passing_seconds(operations, self.gpu, forecast.inputs.setting.ranks)
         return seconds

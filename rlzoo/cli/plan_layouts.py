@@ -1,4 +1,4 @@
-"""The part of `plan=` that compares layouts, which are ways to distribute a run over GPUs."""
+"""Compares ways to distribute a run over GPUs (GPU layouts), for `plan=`."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -19,7 +19,10 @@ ROWS = {
 def work_rows(
     works: Sequence[Work], by_phase: Sequence[Mapping[str, float]]
 ) -> Iterator[list[str]]:
-    """Yields the rows of the table of work and hours, with a column per mean response length."""
+    """Yields the rows of the `plan=` table that shows a run's workload and hours.
+
+    The table has one column per assumed mean response length.
+    """
     if not works:
         return
     for name, field in ROWS.items():

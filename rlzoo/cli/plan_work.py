@@ -13,7 +13,8 @@ from rlzoo.config.placeholders import expected_length
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.logs.limits import AddedResponses
 
-# The number of questions in some benchmarks of conf/eval, so that a plan need not load them.
+# The number of questions in some benchmarks of conf/eval, so that `plan=` need not load the
+# benchmarks.
 QUESTIONS = {
     "gsm8k": 1319,
     "math500": 500,
@@ -27,14 +28,16 @@ QUESTIONS = {
 
 
 class Work(NamedTuple):
-    """The steps, responses and validations of a run, at one assumed response length."""
+    """A run's counts of steps, responses and validations at one assumed response length."""
 
     mean: float  # The assumed mean length of a response, in tokens.
     steps: int  # The number of rollout steps.
-    updates: int  # An upper bound, since updates without a gradient are skipped.
+    # The number of optimizer updates. This is an upper bound, since updates without a gradient are
+    # skipped.
+    updates: int
     responses: int  # The number of responses for training.
-    # The number of epochs begun. The estimate assumes that the sampler allocates its budget of
-    # responses among the prompts once per epoch.
+    # The number of epochs begun. The sampler is assumed to decide once per epoch how many responses
+    # each prompt gets.
     plans: int
     # The number of pilot responses, which are sampled to estimate a prompt's difficulty.
     pilots: int
@@ -43,13 +46,16 @@ class Work(NamedTuple):
     reused: int
     validations: int
     validated: int  # The number of responses in all validations.
-    # The limit that ends the run, as `key=value`. If there is none, this is None and the counts are
-    # for one epoch. `count_work` ignores `limits.max_seconds`; only a trial takes it into account.
+    # The limit that ends the run, as `key=value`. None means that no limit does; the counts then
+    # cover one epoch. `count_work` ignores `limits.max_seconds`; only `trial=true` takes that limit
+    # into account.
     ended_by: str | None
-    added: int = 0  # The number of responses that `extend_rollouts` generates.
-    # The mean number of newly generated tokens in a response that `extend_rollouts` adds.
+    # The number of extra responses that the algorithm's `extend_rollouts` hook generates.
+    added: int = 0
+    # The mean number of newly generated tokens per extra response from the algorithm's
+    # `extend_rollouts` hook.
     added_mean: float = 0.0
-    # The mean length of a validation response, as a multiple of `mean`.
+    # The mean length of a validation response divided by that of a training response (`mean`).
     validated_length: float = 1.0
 
     @property
@@ -89,8 +95,9 @@ def count_work(
     last_step, ended_by = length or (costs.steps_per_epoch, None)
     steps = steps or last_step
     plans = math.ceil(steps / costs.steps_per_epoch)
-    # The validation interval is based on `responses_per_step` and the pilots, even if a sampler
-    # generates more responses in a rollout step.
+    # The validation interval is computed from `responses_per_step` plus the pilot responses, which
+    # are sampled to estimate prompt difficulty. This holds even if a sampler generates more
+    # responses per rollout step.
     per_step = costs._replace(responses=cfg.datamodule.responses_per_step).mean_responses
     times, by_limit = validations(cfg, steps, per_step, num_validated)
     validated = by_limit.total()
@@ -121,7 +128,9 @@ def count_work(
 def validations(
     cfg: DictConfig, steps: int, per_step: float, prompts: int | None
 ) -> tuple[int, Counter[int]]:
-    """Counts a run's validations, including those at its start and end, and their responses.
+    """Counts a run's validations and the responses that they generate.
+
+    The validations at the start and end of the run are included.
 
     The responses are counted separately for each limit on the response length.
 
@@ -160,5 +169,5 @@ def suites(cfg: DictConfig) -> dict[str, DictConfig]:
 
 
 def questions(name: str, suite: DictConfig) -> int | None:
-    """Returns the number of questions in a benchmark, or None if its file would have to be read."""
+    """Returns a benchmark's number of questions, or None if that requires reading its file."""
     return suite.data.get("num_test") or QUESTIONS.get(name)

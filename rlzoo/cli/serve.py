@@ -1,4 +1,4 @@
-"""`rlzoo serve SETTINGS`: starts vLLM servers for a run on another machine."""
+"""`rlzoo serve SETTINGS`: starts vLLM servers for a run that trains on another machine."""
 
 import argparse
 import shlex
@@ -49,7 +49,7 @@ def read_settings(arguments: Sequence[str]) -> DictConfig:
 
 
 def build_engine(cfg: DictConfig) -> "VLLMServerEngine":
-    """Builds the run's server engine.
+    """Builds the run's `VLLMServerEngine`.
 
     The data is read only if it determines the length limits or whether there are images.
     """
@@ -115,7 +115,7 @@ def serve(engine: "VLLMServerEngine", host: str, first_port: int) -> None:
 
 
 def watch(local: "LocalServers") -> None:
-    """Reports each server that ends, and raises a UserError once all have ended.
+    """Reports each vLLM server that exits, and raises a UserError once all have exited.
 
     A training run continues with the remaining servers.
     """

@@ -1,4 +1,4 @@
-"""The part of `plan=` that estimates the vLLM servers which a run starts itself."""
+"""Estimates, for `plan=`, the memory and speed of the vLLM servers that a run starts."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -53,7 +53,7 @@ def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> Serv
 
 
 def server_notes(cfg: DictConfig, plan: ServerPlan | None) -> Iterator[str]:
-    """Yields notes on how trainer and servers share the GPUs, and on whether a server fits."""
+    """Yields notes on the trainer/server GPU split, and on whether a server fits in memory."""
     split = configured_split(cfg.engine)
     if split is None:
         return

@@ -1,4 +1,4 @@
-"""The part of `trial=true` that predicts the speedup from `max_staleness` and advises a value."""
+"""Predicts the speedup from `max_staleness` and recommends a value, for `trial=true`."""
 
 import copy
 import math
@@ -24,7 +24,7 @@ from rlzoo.evaluation.report.staleness_gain import (
     run_has_server,
 )
 
-# At most this many rollout steps of a run are simulated.
+# To predict the speedup from `max_staleness`, at most this many rollout steps are simulated.
 MAX_STEPS = 256
 
 
@@ -36,7 +36,7 @@ class Outlook(NamedTuple):
 
 
 class StalenessCheck(Callback):
-    """Checks during a trial whether the full run could use `max_staleness`.
+    """Checks during `trial=true` whether the full run could use `max_staleness`.
 
     If the setting is used but not supported, it raises the same error as the run would. The trial
     itself has neither prefetching nor partial rollouts, so the check restores both settings on a
@@ -63,7 +63,9 @@ class StalenessCheck(Callback):
 def read_outlook(
     cfg: DictConfig, trial_dir: Path, episode_seconds: Sequence[Sequence[float]], work: Work
 ) -> Outlook | None:
-    """Simulates the run's step timings from the trial's metrics.csv; None without that file.
+    """Simulates the full run's step times from the metrics.csv that `trial=true` wrote.
+
+    Returns None if that file is missing.
 
     Args:
         episode_seconds: for each step of the trial, the seconds that each episode spent in its
@@ -79,15 +81,15 @@ def read_outlook(
 def simulated_steps(
     measured: Sequence[StepSeconds], episode_seconds: Sequence[Sequence[float]], work: Work
 ) -> list[StepSeconds]:
-    """Extrapolates the timings of a run's rollout steps from the few steps of its trial.
+    """Extrapolates a full run's step times from the few steps that `trial=true` measured.
 
     Steps of equal duration would overlap perfectly, which would overstate the speedup. So each
     simulated step samples its episodes from those of the trial, and waits for the slowest one.
     """
     durations = [seconds for step in episode_seconds for seconds in step]
     pairs = [*zip(measured, episode_seconds, strict=True)]
-    # The first step is skipped if there are others, since its time includes starting tools and
-    # rewards.
+    # The first measured step is skipped unless it is the only one, since it includes the start-up
+    # time of tools and rewards.
     pairs = pairs[1:] or pairs
     num_drains = max(1, work.validations - 1 if durations else 0, work.plans if work.pilots else 0)
     interval = math.ceil(work.steps / num_drains)

@@ -36,13 +36,13 @@ from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.cluster import is_first
 
-# A trial keeps starting rollout steps for this many seconds, because the time of the first step
-# includes start-up costs.
+# A `trial=true` run keeps starting rollout steps for this many seconds, because the time of the
+# first step includes start-up costs.
 MIN_SECONDS = 20.0
 # On a CPU, a full rollout step may take hours if the model has more parameters than this.
 TINY = 5e7
-# On a CPU, a trial shrinks its rollout steps to the following sizes if the model has more
-# parameters than `TINY`. The number of responses per prompt is unchanged.
+# The following constants size the smaller rollout steps that `trial=true` uses on a CPU for a model
+# with more than `TINY` parameters. The number of responses per prompt is unchanged.
 MIN_PROMPTS = 4
 MAX_PROMPTS = 8
 RESPONSES = 32
@@ -50,7 +50,9 @@ MAX_TOKENS = 256
 
 
 def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
-    """Runs a trial and prints its findings. The settings must already be checked.
+    """Runs `trial=true`, a short preview of a run, and prints the findings.
+
+    The settings must already be checked.
 
     Raises:
         UserError: the run cannot start, or generates no responses.
@@ -75,8 +77,8 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
 
     def resolve_whole(step: DictConfig, algo: Algorithm) -> None:
         forecast = fit_memory(whole, size=size, algo=algo)
-        # The trial uses the full run's GPU layout, even if its own smaller sizes would allow
-        # another.
+        # The trial uses the full run's distributed strategy and tensor parallel size, even if its
+        # smaller steps would allow others.
         step.strategy = whole.strategy
         replace_auto(step, dict.fromkeys(TENSOR_PARALLEL, forecast.inputs.engine.parallel))
         if has_automatic_limit(cfg) and algo.extends_rollouts:
@@ -121,7 +123,7 @@ def restored_state(sampler: object) -> Iterator[None]:
 
 
 def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig:
-    """Returns the trial's settings: one rollout step, or several if the steps are short.
+    """Returns the config for `trial=true`: one rollout step, or several if they are fast.
 
     The trial uses the full run's algorithm and sampler. It writes its responses, metrics and logs,
     but no checkpoint or policy.
@@ -140,8 +142,8 @@ def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig
         prompts = min(prompts, MAX_PROMPTS, max(MIN_PROMPTS, RESPONSES // group))
         data.max_response_tokens = min(sizes.max_response_tokens, MAX_TOKENS)
     data.responses_per_step = prompts * group
-    # The epoch is shortened to one step. A sampler that estimates each prompt's difficulty from
-    # extra (pilot) responses then generates them only for that step's prompts.
+    # The epoch is shortened to one rollout step. Some samplers generate extra (pilot) responses to
+    # estimate each prompt's difficulty; they then do so only for that step's prompts.
     data.prompts_per_epoch = prompts
     data.refresh_every = None
     data.partial_rollout_tokens = None

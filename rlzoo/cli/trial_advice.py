@@ -1,4 +1,4 @@
-"""Recommends settings for a run, based on the result of its trial."""
+"""Recommends settings for a run, based on what `trial=true` measured."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -17,23 +17,26 @@ from rlzoo.logs.progress import format_count
 from rlzoo.memory.workload import on_gpu
 from rlzoo.rewards.incentives.watch import describe_harm
 
-FOLDER = "trial"  # The trial writes to this folder of the run directory.
-# The trial advises a higher length limit if the share of untruncated responses is below this.
+# `trial=true` writes to this subfolder of the run directory.
+FOLDER = "trial"
+# `trial=true` recommends a higher response length limit if the share of untruncated responses is
+# below this.
 ENOUGH_ENDED = 0.7
-# The trial tries other prompt templates if the run's template scores below this. The score,
-# `Signal.worth`, is usually the share of prompts that give a learning signal.
+# `trial=true` tries other prompt templates if the run's own template scores below this value. The
+# score (`Signal.worth`) is usually the share of prompts that give a learning signal.
 LITTLE = 0.5
-# Another prompt template is advised only if it beats the run's template by this factor, either in
-# learning signal or, on a CPU, in shorter responses.
+# Another prompt template is recommended only if it is better than the run's by this factor. Better
+# means more learning signal or, on a CPU, shorter responses.
 CLEARLY = 1.5
-# The short run that is advised on a CPU aims for at most this many responses per rollout step.
+# On a CPU, `trial=true` may recommend a shorter run. That run aims for at most this many responses
+# per rollout step.
 SMALL_STEP = 64
 
 Values = Mapping[str, str | int | None]
 
 
 class Syntax(Enum):
-    """The syntax in which advice writes settings: command-line overrides or Python arguments."""
+    """How recommended settings are written: as command-line overrides or Python arguments."""
 
     COMMAND = auto()
     PYTHON = auto()
@@ -77,8 +80,8 @@ def advice_lines(
 def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) -> Iterator[Advice]:
     """Yields the recommendations that follow from a trial's measurements."""
     yours = trial.signals[YOURS]
-    # `fact` is set if most episodes ended without a result. No advice is given then, since the
-    # measured rewards and times say nothing about a run that works.
+    # `fact` holds a diagnosis if most episodes ended without a result. No advice is given in that
+    # case, since the measured rewards and times say nothing about a working run.
     if yours.fact:
         return
     for incentive in trial.incentive_watch.harmful() if trial.incentive_watch else ():
@@ -113,9 +116,9 @@ def best_template(signals: Mapping[str, Signal], basis: Basis, counts_tokens: bo
             CPU.
     """
     yours = signals[YOURS]
-    # If most responses are already correct, exclude templates with a lower accuracy. Such a
-    # template could produce more groups that mix correct and wrong responses, but only by
-    # misleading the policy.
+    # If most responses are already correct, exclude the templates that are less accurate than the
+    # run's own. Such a template could produce more groups that mix correct and wrong responses, but
+    # only by misleading the policy.
     least_correct = (yours.correct or 0) if yours.is_mostly_correct else 0
     names = [name for name, signal in signals.items() if (signal.correct or 0) >= least_correct]
     name = max(names, key=lambda x: (signals[x].worth(basis), -signals[x].tokens))
@@ -136,7 +139,10 @@ def template_advice(name: str, signal: Signal, syntax: Syntax) -> Advice:
 
 
 def length_advice(cfg: DictConfig, trial: TrialResult, signal: Signal) -> Advice | None:
-    """Advises a higher length limit if many responses are truncated and the context has room."""
+    """Recommends a higher length limit if many responses are truncated.
+
+    The model's context window must have room for longer responses.
+    """
     limit = cfg.datamodule.max_response_tokens
     reaches_runs_limit = trial.max_tokens is None or limit <= trial.max_tokens
     higher = 4 * limit if trial.response_room is None else min(4 * limit, trial.response_room)

@@ -1,4 +1,4 @@
-"""The callback that measures a trial's rollout steps and generates its extra responses."""
+"""The `trial=true` callback: it measures rollout steps and generates extra responses."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -42,10 +42,11 @@ START_PHASES = ("engine_start", "logprob_check", "rehearsal")
 TEMPLATES = ("number", "plain", "qwen_boxed")
 # Each alternative template is tried on at most this many prompts.
 MAX_TRIED_PROMPTS = 32
-# If a trial generates responses to estimate their length in validation, it uses at most this many
-# prompts, with one response each.
+# If `trial=true` samples responses to estimate their length in validation, it uses at most this
+# many prompts, with one response each.
 MAX_VAL_PROMPTS = 16
-SHORT = 50  # Responses with more tokens than this take long on a CPU.
+# A response with more than this many tokens is slow to generate on a CPU.
+SHORT = 50
 
 
 def say(*lines: str) -> None:
@@ -55,7 +56,7 @@ def say(*lines: str) -> None:
 
 
 class StepClock:
-    """Averages the run's times and counts per rollout step, over the steps since `restart`."""
+    """Averages a run's phase times and counters over the rollout steps since `restart`."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -68,7 +69,7 @@ class StepClock:
         self.counts = ledger.counts.copy()
 
     def end_step(self, ledger: Ledger) -> tuple[dict[str, float], defaultdict[str, float]]:
-        """Counts a finished step, and returns the mean seconds and counts per step."""
+        """Records the end of a step, and returns the mean phase times and counters per step."""
         self.steps += 1
 
         def means(now: Mapping[str, float], before: Mapping[str, float]) -> dict[str, float]:
@@ -108,13 +109,13 @@ class Trial(Callback):
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
         if not self.result.signals:
             start_reward(pl_module.loop.run.generator)
-            # Restarts the step's clock, so that the time to start the reward does not count in the
-            # step's `time/idle_share`.
+            # Restarts the step timer, so that the reward's start-up time does not count in the
+            # step's `time/idle_share` metric.
             pl_module.loop.mark_step_start()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        # Clears the counts of trained prompts, so that the trial's summary omits them. A trial has
-        # too few steps to show which prompts the full run would train on.
+        # Clears the counts of how often each prompt was trained on, so that the trial's summary
+        # omits them. A trial has too few steps to show which prompts the full run would train on.
         pl_module.loop.run.prompt_counts = PromptCounts()
 
     def print_round(self, rollouts: Rollouts) -> None:
@@ -169,12 +170,13 @@ class Trial(Callback):
         result.seconds, result.counts = self.clock.end_step(ledger)
         once = [*START_PHASES]
         if is_first_step:
-            # In the first step, the phase "other" includes starting the models, data and reward.
+            # In the first step, the timed phase "other" includes the start-up of the models, data
+            # and reward.
             once.append("other")
             passes = algo.logprob_passes
             if {*passes.read_scores} <= {"old_logprobs"} and not passes.must_score_old(first=False):
-                # Only the first step recomputes all log-probs to compare them with the engine's, so
-                # this phase is a one-time cost.
+                # The trainer's log-prob pass is a one-time cost here. Only the first step
+                # recomputes all log-probs, to compare them with the engine's.
                 once.append(LOGPROB_PHASE)
         start_seconds = sum(result.seconds.pop(name, 0.0) for name in once)
         if is_first_step:
@@ -212,7 +214,7 @@ class Trial(Callback):
         self.result.val_lengths = rollouts.lengths.tolist()
 
     def try_templates(self, run: Run, algo: Any, prompts: Sequence[Prompt]) -> None:
-        """Tries the step's questions with other prompt templates, if another template may help.
+        """Samples the step's questions again with other prompt templates, if that may help.
 
         All ranks must call it.
         """
@@ -250,9 +252,9 @@ class Trial(Callback):
         sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
         whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
         saved = (whole - partial) * result.counts["responses/train"]
-        # This run needs no forward pass for old log-probs, since it can use the engine's. With
-        # partial rollouts, tokens from older weights would need that pass, so its time is
-        # subtracted from the saving.
+        # This run reuses the engine's log-probs as the old log-probs, which saves a forward pass.
+        # With partial rollouts, tokens from older weights would need that pass. So the pass's time
+        # is subtracted from the time that partial rollouts save.
         if algo.logprob_passes.engine_is_exact:
             saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
         return Gain(tokens, longest, step, saved)
@@ -277,7 +279,7 @@ def start_reward(generator: RolloutGenerator) -> None:
 def longest_validation(
     cfg: DictConfig, data: RolloutDataModule, max_tokens: int | None
 ) -> SamplingParams:
-    """Returns the validation sampling settings, with the largest response length limit.
+    """Returns validation's sampling settings, using the highest validation length limit.
 
     That is the largest limit of any validation set, capped by `max_tokens` and the model's context.
     """
@@ -323,7 +325,7 @@ def has_fixed_template(data: RolloutDataModule, prompts: Iterable[Prompt]) -> bo
 
 
 def reword(prompts: Sequence[Prompt], data: RolloutDataModule) -> dict[str, Sequence[Prompt]]:
-    """Encodes the prompts with each template in `TEMPLATES` that differs from the run's."""
+    """Re-encodes the prompts with each template in `TEMPLATES` other than the run's own."""
     bare = [replace(prompt, token_ids=()) for prompt in prompts]
     reworded: dict[str, Sequence[Prompt]] = {}
     for name in TEMPLATES:

@@ -63,7 +63,10 @@ def rows(signals: Mapping[str, Signal]) -> Iterator[list[str]]:
 
 
 def teaching_rule(trial: TrialResult) -> str:
-    """Returns the meaning of the column "prompts that teach" for the trial's algorithm."""
+    """Returns the sentence that explains the trial table's column "prompts that teach".
+
+    It says when a prompt gives the run's algorithm a learning signal.
+    """
     has_verdicts = trial.signals[YOURS].correct is not None
     contrast = "both correct and wrong responses" if has_verdicts else "different rewards"
     conditions = {
@@ -76,7 +79,7 @@ def teaching_rule(trial: TrialResult) -> str:
 
 
 def source_lines(sources: Sources, basis: Basis) -> Iterator[str]:
-    """Yields lines on which reward functions give the learning signal, and on length bias."""
+    """Yields report lines on which rewards give the learning signal, and on length bias."""
     subject = "The reward's signal" if basis is Basis.TEACHER else "The signal"
     active = [f"{name} ({format_count(n, 'prompt')})" for name, n in sources.parts.items() if n]
     origin = " and ".join(active)

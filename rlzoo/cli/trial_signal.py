@@ -19,14 +19,14 @@ from rlzoo.types import Prompt, Rollouts
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
-# The label of the run's own prompt template in the trial's table.
+# Labels the run's own prompt template in the template comparison that `trial=true` prints.
 YOURS = "yours"
 # On a CPU, the trial advises scaling large images down to this number of pixels.
 SMALL_IMAGE = 512 * 512
 SHAPING = "the algorithm's shape_rewards"
-# If rewards and response lengths correlate at least this strongly, in either direction, the trial
-# reports that the reward mainly teaches response length. It does so only if no group has both
-# correct and wrong responses.
+# A threshold for the absolute correlation of reward and response length. If it is reached and no
+# group has both correct and wrong responses, `trial=true` reports that the reward mainly teaches
+# response length.
 MIN_LENGTH_CORRELATION = 0.6
 
 
@@ -49,7 +49,7 @@ class Basis(Enum):
 
 
 def basis_of(algo: PolicyAlgorithm) -> Basis:
-    """Returns the kind of learning signal that an algorithm needs, from its declared traits."""
+    """Infers from an algorithm's declared traits which kind of learning signal it needs."""
     requirements = declared_requirements(algo)
     traits = algo.traits
     if "solutions" in requirements or algo.teachers is not None:
@@ -64,7 +64,7 @@ def basis_of(algo: PolicyAlgorithm) -> Basis:
 
 
 class Signal(NamedTuple):
-    """Statistics of the responses under one prompt template: a row of the trial's table."""
+    """Statistics of the responses that `trial=true` sampled with one prompt template."""
 
     responses: int
     prompts: int
@@ -74,11 +74,11 @@ class Signal(NamedTuple):
     # wrong.
     correct: float | None
     ended: float  # The share of responses that ended before the length limit.
-    tokens: float  # The mean length of a response.
+    tokens: float  # The mean length of a response, in tokens.
     # The length of the longest correct response, in tokens; 0 if there is none.
     longest_correct: int
-    # A message from `main_fact` that explains why most episodes ended without a result, and how to
-    # fix that. None if there is no such problem.
+    # If most episodes ended without a result, a message that explains why and how to fix it (see
+    # `main_fact`). Otherwise None.
     fact: str | None = None
     # The mean number of image tokens per prompt. It is 0 if the run already scales images down to
     # at most SMALL_IMAGE pixels.
@@ -123,21 +123,22 @@ class Signal(NamedTuple):
 
 
 class Sources(NamedTuple):
-    """Describes which of the reward's functions cause the advantages in a rollout step."""
+    """Describes which reward functions cause the advantages in a rollout step."""
 
     # The number of prompts that were trained on, through a nonzero advantage or a teacher's signal.
     trained: int = 0
-    # For each reward function whose weight is not 0, the number of trained prompts whose responses
-    # got different scores from that function. With an algorithm such as PPO, scores are compared
-    # across prompts too. The key `SHAPING` counts the prompts whose rewards differ only through the
-    # algorithm's `shape_rewards`.
+    # Maps each reward function to the number of trained prompts whose responses it scored
+    # differently from each other. Functions with weight 0 are left out. With an algorithm such as
+    # PPO, scores are compared across prompts too. The extra key `SHAPING` counts the prompts whose
+    # rewards differ only because of the algorithm's `shape_rewards` hook.
     parts: Mapping[str, int] = {}
-    # True if responses are graded for correctness and rewards differ within some group, but no
-    # group has both correct and wrong responses.
-    ignores_correctness: bool = False
-    # The mean lengths of the responses with an above-average reward, and of the other responses.
-    # None unless reward and length are strongly correlated and no group has both correct and wrong
+    # True if correctness contributes nothing to the reward differences: responses are graded for
+    # correctness and some group has unequal rewards, yet no group has both correct and wrong
     # responses.
+    ignores_correctness: bool = False
+    # The mean response length as a pair: (responses with an above-average reward, all others). It
+    # is set only if reward and length are strongly correlated and no group has both correct and
+    # wrong responses.
     lengths: tuple[float, float] | None = None
 
 
@@ -166,7 +167,7 @@ def teaching_mask(step: Rollouts, basis: Basis) -> Tensor:
 
 
 def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tensor:
-    """Returns an [N] mask of the responses whose group has differing `values`.
+    """Returns an [N] mask of the responses in groups whose `values` are not all equal.
 
     Responses outside the mask `counted` are never marked.
 
@@ -178,7 +179,7 @@ def differ_in_group(values: Tensor, group_ids: Tensor, counted: Tensor) -> Tenso
 
 
 def count_prompts(step: Rollouts, mask: Tensor) -> int:
-    """Counts the step's prompts for which `mask` [N] marks at least one response.
+    """Counts the step's prompts that have at least one response selected by `mask` [N].
 
     If the algorithm has derived a prompt with the id `PARENT/NAME`, it counts for its parent.
     """
@@ -211,7 +212,7 @@ def find_sources(step: Rollouts, algo: PolicyAlgorithm, weights: Mapping[str, fl
 def compare_rewards(
     step: Rollouts, group_ids: Tensor, counted: Tensor, weights: Mapping[str, float]
 ) -> Sources:
-    """Describes how rewards differ within each group, for the responses marked in `counted`.
+    """Describes how rewards differ within groups, among the responses that `counted` marks.
 
     `counted` and `group_ids` have shape [N].
     """

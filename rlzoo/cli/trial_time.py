@@ -14,8 +14,8 @@ from rlzoo.config.assembly.memory import val_response_tokens
 from rlzoo.logs.limits import MAX_STEPS, AddedResponses
 from rlzoo.logs.progress import format_count
 
-# The estimate assumes that these timed phases take equally long, whatever the size of the rollout
-# step.
+# The run time estimate assumes that the duration of these phases does not depend on the size of a
+# rollout step.
 FIXED_PHASES = ("weight_sync", "offload", "other")
 # The kinds of responses that the sampler requests: "train" to train on, and "pilot" to estimate a
 # prompt's difficulty.
@@ -23,7 +23,7 @@ GENERATED = ("train", "pilot")
 
 
 def sampled_share(trial: TrialResult) -> float:
-    """Returns the ratio of a trial step's training responses to `responses_per_step`.
+    """Returns a trial's actual training responses per step divided by `responses_per_step`.
 
     It differs from 1 if the sampler replaces prompts or stops early.
     """
@@ -76,20 +76,20 @@ def run_work(cfg: DictConfig, trial: TrialResult) -> Work:
 
 
 def run_hours(cfg: DictConfig, trial: TrialResult) -> float:
-    """Returns the hours of the whole run on this machine."""
+    """Estimates how many hours the full run would take on this machine."""
     return work_seconds(cfg, trial, run_work(cfg, trial)) / 3600
 
 
 def generation_seconds_per(trial: TrialResult, unit: str) -> float:
-    """Returns the seconds to generate and grade one unit, which is "responses" or "tokens"."""
+    """Returns the generation and grading seconds per response or per token, as `unit` says."""
     seconds = sum(s for name, s in trial.seconds.items() if name.partition("/")[2] in GENERATED)
     count = sum(trial.counts[f"{unit}/{stream}"] for stream in GENERATED)
-    # The count can be 0, since an agent may finish without generating a token.
+    # The count can be 0, since the user's agent program may finish without generating a token.
     return seconds / max(1.0, count)
 
 
 def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:
-    """Returns the seconds that `work` would take at the speed measured in the trial."""
+    """Estimates the seconds for the steps and responses in `work`, at the trial's speed."""
     seconds = {k: s for k, s in trial.seconds.items() if k.partition("/")[2] not in GENERATED}
     per_step = sum(seconds.pop(name, 0.0) for name in FIXED_PHASES)
     if trial.gain and is_set(cfg):
@@ -112,7 +112,7 @@ def duration(hours: float) -> str:
 
 
 def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[str]:
-    """Yields the lines on the run's estimated duration, and on what the estimate leaves out."""
+    """Yields report lines with the run's estimated duration and what the estimate omits."""
     work = run_work(cfg, trial)
     sampled = sampled_share(trial)
     if sampled != 1:
@@ -139,7 +139,7 @@ def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[st
 
 
 def lower_bound_notes(cfg: DictConfig, trial: TrialResult, ended_by: str) -> Iterator[str]:
-    """Yields the reasons for which the run may take longer than the estimate."""
+    """Yields the reasons why the run may take longer than estimated."""
     ended = trial.signals[YOURS].ended
     limit = cfg.datamodule.max_response_tokens
     if (cut := trial.max_tokens) is not None:

@@ -52,7 +52,7 @@ Description = tuple[str, str, dict[Path, str]]
 
 
 def help_text(overrides: Sequence[str]) -> str | None:
-    """Returns the help that `--help` or `KEY=?` asks for, or None if there is no such request.
+    """Returns the help text if the arguments contain `--help` or `KEY=?`, otherwise None.
 
     Raises:
         UserError: `KEY=?` names a setting that does not exist.
@@ -169,7 +169,7 @@ def describe_keys(
         if sources[-1] in placeholder_arguments(cfg, "default_lr"):
             value = describe_default_lr(cfg)
         elif value is None:
-            # Shows a placeholder such as ${passes:3} as it is written, because it is resolved only
+            # Shows a placeholder such as ${passes:3} unresolved, because its value is determined
             # later.
             value = written.get(sources[-1])
         nodes = OmegaConf.to_container(OmegaConf.create([value]))
@@ -179,7 +179,10 @@ def describe_keys(
 
 
 def shown(file: Path) -> Path:
-    """Returns a path relative to the working directory if it lies inside, and unchanged if not."""
+    """Makes a path relative to the working directory if it is inside that directory.
+
+    Other paths are returned unchanged.
+    """
     return file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
 
 
@@ -207,7 +210,7 @@ def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
 
 
 def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
-    """Returns a custom algorithm's scalar defaults for arguments that the config does not set."""
+    """Returns a custom algorithm's scalar defaults for the arguments left unconfigured."""
     algorithm = class_with_defaults(node)
     parameters = constructor_signature(algorithm).parameters if algorithm else {}
     return {
@@ -220,7 +223,7 @@ def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
 
 
 def describe_default_lr(cfg: DictConfig) -> float | str:
-    """Returns the default learning rate, or a text if that depends on the model's size.
+    """Returns the default learning rate, or a description if it depends on the model size.
 
     The text gives both possible rates, since looking up the model's size is slow.
     """
@@ -269,7 +272,7 @@ def comment_at(lines: Sequence[str], i: int) -> str:
 
 
 def choices(group: str) -> dict[str, str]:
-    """Returns each choice of a config group with its description. Those in subfolders are last."""
+    """Maps a config group's choices to their descriptions. Choices in subfolders come last."""
     folder = conf_dir() / group
     files = sorted(folder.rglob("*.yaml"), key=lambda file: (len(file.parts), file))
     nested = {path.parent for path in conf_dir().glob(f"{group}/*/*.yaml")}
@@ -282,7 +285,7 @@ def choices(group: str) -> dict[str, str]:
 
 
 def first_comment(file: Path) -> str:
-    """Returns the first sentence of a YAML file's opening comment, without a module reference."""
+    """Returns the first sentence of a YAML file's opening comment, minus any "; rlzoo/..."."""
     lines = itertools.dropwhile(lambda line: line.startswith("# @"), file.read_text().splitlines())
     comment = " ".join(
         x[2:] for x in itertools.takewhile(lambda line: line.startswith("# "), lines)

@@ -1,4 +1,4 @@
-"""`rlzoo why RUN [PATTERN]`: shows which behaviours each part of a run's reward favours."""
+"""`rlzoo why RUN [PATTERN]`: shows the behaviours that each reward function favours."""
 
 import argparse
 import pkgutil

@@ -16,14 +16,16 @@ def update_algorithm(algorithm: type) -> None:
     members = dict(vars(algorithm))
     scores = getattr(algorithm, "scores", ())
     changes: dict[str, Any] = {}
-    # `piece_scores` is the old name of `policy_scores`. A subclass that overrides either gets both
-    # names, so that its own subclasses still reach the override with `super().piece_scores`.
+    # `piece_scores` is the old name of the hook `policy_scores`. If a class overrides either name,
+    # the override is installed under both. Its subclasses can then still call it as
+    # `super().piece_scores`.
     if "policy_scores" in members:
         changes["piece_scores"] = members["policy_scores"]
     elif "piece_scores" in members:
         changes["policy_scores"] = members["piece_scores"]
-    # `units` is the old name of the hook `select`. That hook alone chose the responses to train on,
-    # and `algo.rejected` had no effect. So `rejected` is fixed to "drop".
+    # `units` is the old name of the hook `select`. In older releases, `units` alone chose the
+    # responses to train on, and the setting `algo.rejected` had no effect. So `rejected` is pinned
+    # to "drop" for a class that defines `units`.
     if "units" in members:
         drop = property(lambda self: "drop", lambda self, value: None)
         changes |= {"select": members["units"], "rejected": drop}

@@ -33,7 +33,7 @@ def upgrade_checkpoint(state: dict[str, Any]) -> None:
         upgrade_run_state(callbacks["Loop"])
         upgrade_run_record(callbacks["Loop"], state)
     for callback in callbacks.values():
-        # This is the state of `RolloutLog` or of a subclass.
+        # A callback state with the key "ledger_csv" belongs to `RolloutLog` or a subclass of it.
         if isinstance(callback, dict) and "ledger_csv" in callback:
             callback.setdefault("ranks_csv", {"rows": 0, "columns": [], "cells": []})
 
@@ -108,7 +108,7 @@ def upgrade_epoch_count(state: dict[str, Any], progress: dict[str, Any]) -> None
 
 
 def order_state(data_pass: int, position: int) -> dict[str, Any]:
-    """Returns a `PromptOrder` state at a position in the data, with no prompts drawn yet."""
+    """Builds a `PromptOrder` state for a position in the data, with no prompts sampled yet."""
     import torch
 
     places = torch.zeros(0, dtype=torch.long)
@@ -116,7 +116,7 @@ def order_state(data_pass: int, position: int) -> dict[str, Any]:
 
 
 def run_state_of_format_1(data: dict[str, Any]) -> dict[str, Any]:
-    """Extracts the run's state from the data module's state, where checkpoint format 1 kept it."""
+    """Extracts the run's state from a format 1 checkpoint's DataModule state."""
     engine = (data["fingerprint"] or {}).get("engine")
     return {"ledger": data["ledger"], "record": data.get("record"), "drawn_by": engine}
 

@@ -1,4 +1,4 @@
-"""Lets a run that was started with an older release's defaults keep them when it is resumed."""
+"""Lets a resumed run keep the defaults of the older release that started it."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -7,8 +7,8 @@ from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.compatibility.settings import is_auto, is_gvm
 
 PARSER_VERSION = 3  # the default of data.parser_version
-# For each changed default in the `sizes` of `model=tiny`: its values in older releases, and its
-# current value.
+# The defaults that have changed in the `sizes` section of `model=tiny`. Each maps to a pair:
+# (values in older releases, current value).
 CHANGED_SIZES = {
     "max_responses": ((9216, 10752), 7168),
     "val_every": ((8,), "auto"),
@@ -32,11 +32,11 @@ RELEASED_ARGUMENTS = {"tis_cap": None, "head_dtype": "model"}
 # The old defaults of settings that default to "auto" today. A result saved with the old default
 # stays valid, and a resumed run behaves as before.
 BECAME_AUTO = {"tensor_parallel": 1, "n_max": 16}
-# The default learning rate of older releases, with or without LoRA, unless the model declared its
-# own.
+# The default learning rate of older releases, with or without LoRA. It applied unless the model
+# declared its own rate.
 RELEASED_LR = 1e-6
-# The former `discount` of the sampler `Auto`. It was a fixed value at first, and then the default
-# of the setting.
+# The `discount` of the `Auto` sampler in older releases. It was hard-coded at first, and later
+# became the setting's default.
 RELEASED_DISCOUNT = 0.99
 
 
@@ -80,15 +80,15 @@ def keep_released_behavior(
 
 
 def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> None:
-    """Restores the `sizes` defaults with which an older release started a run.
+    """Restores the old defaults of the `sizes` config section when an older run is resumed.
 
     A resume may change these settings, so it would otherwise silently take the current defaults.
 
     Args:
         resumed: the configuration in the checkpoint.
     """
-    # Checkpoints of format 1 have no `sizes` node, and keep the sizes at the top level and under
-    # `limits`.
+    # Checkpoints of format 1 have no `sizes` section in their config. They keep those settings at
+    # the top level and under `limits`.
     before = resumed.get("sizes") or {**resumed, **resumed.get("limits", {})}
     for name, (released, today) in CHANGED_SIZES.items():
         if before.get(name) in released and cfg.get("sizes", {}).get(name) == today:
@@ -96,7 +96,7 @@ def keep_released_sizes(cfg: Mapping[Any, Any], resumed: Mapping[str, Any]) -> N
 
 
 def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the old defaults that a resumed run keeps for its "auto" algorithm arguments.
+    """Returns the old defaults that replace "auto" in a resumed run's algorithm arguments.
 
     They are taken from `RELEASED_ARGUMENTS`.
 
@@ -111,7 +111,7 @@ def released_arguments(present: Mapping[str, Any], recorded: Mapping[str, Any]) 
 
 
 def idle_arguments(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the old algorithm defaults that are equivalent to "auto" for a saved run.
+    """Returns the old algorithm defaults that act like "auto" under a saved run's settings.
 
     They are taken from `RELEASED_ARGUMENTS`.
 
@@ -151,7 +151,7 @@ def released_lr(recorded: float | str | None, declared: float | str | None) -> f
 
 
 def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the GVM sampler's old defaults for the settings that the user left `unset`.
+    """Returns the GVM sampler's old defaults for the settings that the user did not set.
 
     A setting is skipped if the run saved a different value for it.
     """
@@ -163,7 +163,7 @@ def released_gvm_settings(unset: Collection[str], recorded: Mapping[str, Any]) -
 
 
 def complete_released_sampler(config: dict[str, Any]) -> None:
-    """Adds the sampler settings that an older release's config.yaml lacks, to reproduce its run."""
+    """Fills in the sampler settings missing from an old config.yaml, to reproduce its run."""
     sampler = config.get("sampler") or {}
     is_from_preset = is_gvm(sampler) and "alpha" in sampler
     if is_from_preset and "cost" not in sampler:
@@ -173,7 +173,7 @@ def complete_released_sampler(config: dict[str, Any]) -> None:
 
 
 def restore_released_sampler(sampler: Any, unset: Collection[str]) -> dict[str, Any]:
-    """Makes a sampler act as in older releases, and returns the defaults that it got.
+    """Gives a sampler the defaults of older releases, and returns the values that were set.
 
     If the user turned on `reuse`, it becomes "first_step".
 

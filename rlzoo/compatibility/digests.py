@@ -12,7 +12,8 @@ NUM_BLOCKS = 1024
 BLOCK_BYTES = 4096
 END_BYTES = 1 << 16
 NUM_LEADING_VALUES = 4096
-# The number of colon-separated parts in a weight file's digest, in rlzoo 0.6.0 and 0.5.0.
+# The number of colon-separated fields in a weight file's hash: two in rlzoo 0.6.0, and one in
+# 0.5.0.
 NUM_PARTS = (2, 1)
 
 
@@ -42,7 +43,7 @@ def have_same_parts(digest: str, other: str) -> bool:
 
 
 def released_digests(digests: dict[str, str] | list[str]) -> set[str]:
-    """Returns a model's tensor digests in the form of rlzoo 0.5.0.
+    """Returns the hashes of a model's tensors in the format that rlzoo 0.5.0 used.
 
     The argument is a dictionary of current digests, or the list that 0.5.0 stored.
     """
@@ -96,7 +97,7 @@ def has_weights_id(path: str, stored: str) -> bool:
         from huggingface_hub import hf_hub_download
 
         commit = Path(hf_hub_download(path, "config.json")).parent.name
-        # rlzoo 0.3.0 stored no commit.
+        # rlzoo 0.3.0 did not record the model's commit on the hub, so its id ends in "@None".
         return stored in (f"{path}@{commit}", f"{path}@None")
     files = [source]
     if source.is_dir():

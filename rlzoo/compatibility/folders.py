@@ -31,11 +31,11 @@ STUDY_FILES = (
 )
 COMPARISON_FILES = ("comparison.json", "comparison.md", "comparison.tex", "comparison.csv")
 CURATION_FILES = ("source.arrow", "stages", "rows.parquet", "report.markdown")
-# At most this many bytes are read from each file.
+# At most this many bytes of a file are read to check whether rlzoo wrote it.
 MAX_BYTES = 2**20
 LEDGER_HEADER = b"rollout_step,responses,tokens,"
 LOG_LINE = re.compile(rb"^\d{4}-\d\d-\d\d [\d:,]+ [A-Z]+ rlzoo\.[\w.]+: ", re.MULTILINE)
-# Every report page has this element, before its data.
+# Every HTML report from rlzoo has this tag in front of its embedded data.
 PAGE_ELEMENT = b'<script type="application/gzip" id="data">'
 
 
@@ -108,7 +108,7 @@ def is_curation_source(file: Path) -> bool:
 
 
 def read_start(file: Path) -> bytes:
-    """Returns the beginning of a file, or nothing if there is no such file."""
+    """Returns the first bytes of a file, or empty bytes if the file does not exist."""
     if not file.is_file():
         return b""
     with file.open("rb") as stream:

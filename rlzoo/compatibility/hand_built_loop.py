@@ -23,7 +23,7 @@ def LoopComponents(**callbacks: object) -> list[object]:  # noqa: N802
 
 
 def accepts_parts(init: Callable[..., None]) -> Callable[..., None]:
-    """Decorates a loop's `__init__` to also accept the old `(run, data, algo, callbacks)`."""
+    """Lets a loop's `__init__` also take the old arguments `(run, data, algo, callbacks)`."""
 
     @wraps(init)
     def construct(loop: Any, /, *parts: Any, **settings: Any) -> None:
@@ -53,12 +53,12 @@ def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[obj
     # A partial instead of a closure, because ddp_spawn pickles the loop.
     loop.make_run = partial(given_run, run)
     generator = run._generator
-    # Passes on the run's engine and reward, so that the data module builds neither.
+    # Hands the run's engine and reward to the DataModule, so that it does not build its own.
     if generator is not None:
         data.engine = generator.engine
         data.reward = generator.reward
 
 
 def given_run(run: object, bars: object) -> object:
-    """Returns the program's own `Run`. It stands in for `LoopCallback.make_run`."""
+    """Returns the `Run` that the user built. It replaces `LoopCallback.make_run`."""
     return run

@@ -15,8 +15,8 @@ from types import CodeType, ModuleType
 from rlzoo.compatibility.deprecation import OldNameWarning
 from rlzoo.compatibility.old_names import BECAME_PACKAGES, MODULES, NAMES, SUPPORTED
 
-# The source folder of the package `rlzoo_bench` in a git checkout, where it need not be installed.
-# In a wheel, that package is installed beside rlzoo.
+# The source folder of the package `rlzoo_bench` in a git checkout, where the package need not be
+# installed. A wheel installs the package beside rlzoo.
 BENCHMARKS = Path(__file__).parents[2] / "experiments" / "benchmarks"
 
 
@@ -32,7 +32,7 @@ def present_name(path: str) -> str:
 
 
 def is_supported(old: str) -> bool:
-    """Returns whether an old name works without a warning."""
+    """Returns whether an old import path still works without a deprecation warning."""
     return any(f"{old}.".startswith(f"{name}.") for name in SUPPORTED)
 
 

@@ -32,9 +32,9 @@ def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
 
-    # These flags matter for the methods that compute the loss. This method only forwards to
-    # built-in code, so it declares the same properties as the built-in loss. Only a subclass's
-    # override may add terms to the loss.
+    # These two flags describe a method that computes the loss. The deprecated method only forwards
+    # to built-in code, so it gets the flags of the built-in loss. Only a subclass's override may
+    # add terms to the loss.
     vars(method)["zero_without_advantage"] = True
     vars(method)["token_level"] = True
     return method
@@ -112,8 +112,8 @@ class MovedMethods:
     needs_reference_model = moved_call("rlzoo.learning.traits.needs_reference_model", call)
     kl_in_reward = moved_call("rlzoo.learning.traits.kl_in_reward", call)
     updates_per_step = moved_call("rlzoo.learning.traits.updates_per_step", call)
-    # If True, a prompt's responses are spread over the optimizer steps of a rollout step, as
-    # rlzoo's first releases did.
+    # If True, one prompt's responses are spread over the optimizer steps of a rollout step, as in
+    # rlzoo's first releases.
     splits_groups = False
     connect = moved_to("rlzoo.config.assembly.connection.connect")
     microbatch_loss = moved_to("rlzoo.algos.base.microbatch.microbatch_loss")

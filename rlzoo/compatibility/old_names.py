@@ -5,7 +5,8 @@ line for each released name that it changes. A new name may itself be renamed la
 `rlzoo/compatibility/imports.py` follows a chain of renames to its end.
 """
 
-# Modules and packages that moved but kept their names. The keys are (old package, new package).
+# Modules and packages that moved but kept their names. Each key is (old parent package, new parent
+# package), and its value lists the names that moved.
 MOVED: dict[tuple[str, str], str] = {
     ("rlzoo", "rlzoo.algos"): "distillation",
     ("rlzoo", "rlzoo.config"): "assembly",
@@ -76,9 +77,9 @@ MOVED: dict[tuple[str, str], str] = {
     ("rlzoo_bench", "rlzoo_bench.versions"): "main_job readability same_metrics start_checks",
 }
 
-# Modules that became packages. Each maps to a pair of strings. The first is the submodule that
-# holds the old module's contents. The second lists sibling modules that moved into the package,
-# from `PACKAGE_NAME` to `PACKAGE.NAME`.
+# Maps each module that became a package to two strings. The first names the submodule that holds
+# the old module's contents. The second lists sibling modules that moved into the package: for
+# example, `vllm_cache` became `vllm.cache`.
 BECAME_PACKAGES: dict[str, tuple[str, str]] = {
     "rlzoo.algos.base": ("policy_algorithm", ""),
     "rlzoo.cli.study": ("command", "changes drift evaluation output settings variants"),
@@ -197,7 +198,7 @@ MODULES: dict[str, str] = {
     "rlzoo.tools.evaluation": "rlzoo.evaluation.runner",
 }
 
-# Maps functions of other libraries, which saved settings may name, to their rlzoo equivalents.
+# Saved settings may name functions of other libraries. This table maps them to rlzoo's equivalents.
 EQUIVALENTS: dict[str, str] = dict.fromkeys(
     (
         "transformers.get_constant_schedule_with_warmup",
@@ -282,7 +283,8 @@ ALGORITHM_NODES = (
     "rlzoo.supervised.SFT",
 )
 
-# Renamed configuration keys. A value moves to the new key if that key's parent node exists.
+# Maps old configuration keys to their new names. The value is moved if the new key's parent node
+# exists in the config.
 SETTINGS: dict[str, str] = {
     "doctor": "trial",
     "callbacks.doctor": "callbacks.logprob_check",
@@ -294,8 +296,8 @@ SETTINGS: dict[str, str] = {
     "reward.seconds_per_answer": "reward.parts.accuracy.seconds_per_answer",
 }
 
-# Maps each removed boolean setting to a pair: (new key, new value that replaces true). False
-# corresponds to the new key's default.
+# Maps each removed boolean setting to (new key, new value). `old=true` becomes that value, and
+# `old=false` corresponds to the new key's default.
 SWITCHES: dict[str, tuple[str, str]] = {
     "algo.overlong_filter": ("reward.truncated", "drop"),
     "reward.truncated_is_wrong": ("reward.truncated", "wrong"),
@@ -330,7 +332,7 @@ PILOT_SETTINGS = ("pilots", "reuse", "logprob", "average", "norm_of")
 DEFAULT_PILOTS = {"Pilots": 4, "GVM": 8}
 RATE_SAMPLERS = ("GVM", "GVMBudgets", "Neyman", "Knapsack", "VIP")
 
-# An algorithm's former hooks and declarations, each with its replacement.
+# Maps removed hooks and flags of the algorithm classes to their replacements.
 DECLARATIONS: dict[str, str] = {
     "piece_scores": "policy_scores",
     "units": "select, with algo.rejected=drop",

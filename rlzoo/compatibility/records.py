@@ -14,7 +14,7 @@ from rlzoo.declarations import Effect
 
 Fields = dict[str, Any]
 
-# The checkpoint key under which older releases saved the settings of a user's own Trainer.
+# Older releases saved the settings under this checkpoint key if the user ran their own Trainer.
 TRAINER_SETTINGS = "rlzoo_settings"
 # The prefix of the generated `_target_` path for an object that the user passed in from Python.
 LOCAL = "rlzoo.config.local."
@@ -26,11 +26,12 @@ FILE = "file "
 NOT_SETTINGS = ("rlzoo version", "rewards list their settings")
 # The name under which an old evaluation stored the digest of the model's config.
 MODEL_CONFIG = "config.json of the model"
-# The key of an old digest of a model's weight files; see `read_released_weights`.
+# The key for an old-format hash of a model's weight files; see `read_released_weights`.
 WEIGHT_FILES = "model.weight_files"
 LISTS = {"free_on_resume": Effect.EXECUTION, "without_effect": Effect.NOTHING}
-# rlzoo 0.3.0 saved text descriptions of rewards and environments. It omitted the arguments in
-# `NOT_IN_VERDICTS` for a reward, and those in `NOT_IN_RESPONSES` for an environment.
+# rlzoo 0.3.0 saved text descriptions of rewards and environments. A reward's description omitted
+# the arguments in `NOT_IN_VERDICTS`. An environment's description omitted those in
+# `NOT_IN_RESPONSES`.
 NOT_IN_VERDICTS = (
     *("weight", "wrong", "seconds", "num_workers", "processes", "recycle_after"),
     *("seconds_per_answer", "memory_mb", "max_answer_chars"),
@@ -39,7 +40,7 @@ NOT_IN_RESPONSES = ("seconds", "threads", "max_episodes", "max_failures")
 
 
 def listed_effects(attributes: Mapping[str, Any]) -> dict[str, Effect]:
-    """Returns the `Effect` of changing each argument, read from old-style declarations.
+    """Maps arguments to the `Effect` of changing them, using a class's old-style lists.
 
     The old style is an attribute, such as `free_on_resume`, that lists the arguments which may
     change. `LISTS` has the names of these attributes.
@@ -98,8 +99,8 @@ def built_algorithm(configured: Mapping[str, Any], built: Mapping[str, Any] | No
     node = {name: x for name, x in configured.items() if name not in (*factories, "policy")}
     if built is not None:
         return node | dict(built)
-    # Drop the saved `tokens_per_microbatch`: it is the size that was fitted to memory, not the
-    # constructor's argument.
+    # Drop the saved `tokens_per_microbatch`. It is the microbatch size after fitting to memory, not
+    # the value that the constructor got.
     node.pop("tokens_per_microbatch", None)
     if not str(node.get("_target_")).startswith("rlzoo.") or LOCAL in node["_target_"]:
         # Leave out the optimizer and the schedule. They are unknown, because a user's constructor
@@ -130,7 +131,7 @@ def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fiel
     # None stood for the default seed.
     if (settings.get("sampler") or {}).get("seed", 0) is None:
         settings["sampler"] = {k: x for k, x in settings["sampler"].items() if k != "seed"}
-    # None stood for the model's default rate.
+    # `critic_lr=None` stood for the model's default learning rate.
     if settings["algo"].get("critic_lr", 0) is None:
         settings["algo"] = {k: x for k, x in settings["algo"].items() if k != "critic_lr"}
     implied = ["model"]
@@ -143,14 +144,14 @@ def upgrade_trainer_record(record: Mapping[str, Any], model: str | None) -> Fiel
 
 
 def record_of_hyperparameters(checkpoint: Mapping[str, Any]) -> Fields:
-    """Recovers settings from the numeric hyperparameters of a checkpoint that has no settings."""
+    """Recovers settings from numeric hyperparameters, for a checkpoint without settings."""
     arguments = checkpoint.get("hyper_parameters", {})
     numbers = {name: x for name, x in arguments.items() if isinstance(x, int | float)}
     return {"settings": {"algo": with_optimizer_lr(numbers)}}
 
 
 def with_objects(node: Mapping[str, Any], key: str, implied: list[str]) -> Fields:
-    """Replaces the placeholder import paths of user objects with their saved descriptions.
+    """Replaces each user object's placeholder `_target_` with its saved description.
 
     A path without a description is left out. The keys of the objects are appended to `implied`.
     """
@@ -232,7 +233,7 @@ def without_parser_version(node: Any) -> Any:
 def upgrade_stage_record(
     metadata: Mapping[str, Any], name: str, present: Mapping[str, Any]
 ) -> Fields:
-    """Converts the metadata in a file of an old `rlzoo curate` stage to a `Record`'s fields.
+    """Converts the metadata that an old `rlzoo curate` stage saved to `Record` fields.
 
     See `upgrade_fingerprint`.
     """
@@ -265,7 +266,7 @@ def rewrote_curated_rows(conditions: Mapping[str, Any]) -> bool:
 
 
 def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """Pops an old evaluation's reward keys from `conditions`, and returns them upgraded."""
+    """Pops an old evaluation's reward settings, and returns them in today's format."""
     text = conditions.pop("judge", None)
     truncated = conditions.pop("truncated", None)
     if fingerprint := conditions.pop("reward_fingerprint", None):
@@ -279,7 +280,7 @@ def released_reward(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fie
 
 
 def released_generation(conditions: dict[str, Any], other: Mapping[str, Any]) -> Fields:
-    """Pops an old evaluation's model, engine and environment keys, and returns them upgraded.
+    """Pops an old evaluation's model, engine and environment settings, and upgrades them.
 
     It is the counterpart of `released_reward`.
     """

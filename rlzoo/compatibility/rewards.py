@@ -50,7 +50,7 @@ class Guess(NamedTuple):
 
     columns: frozenset[str] = frozenset()  # the data columns that the reward reads
     names_columns: bool = False  # whether the reward's parameters name a data column
-    reads_answer: bool = False  # whether one of the columns has the reference answer
+    reads_answer: bool = False  # whether the reward reads a reference answer column
     # Whether the reward's name suggests that it gives partial credit, or measures something other
     # than correctness.
     is_loose: bool = False
@@ -97,9 +97,9 @@ def guess_reward(
     is_about_form = bool(name & OTHER_SUBJECTS) and name.isdisjoint({*EXACT, "answer"})
     divides = any(step.argrepr == "/" for code in codes for step in dis.get_instructions(code))
     precedence = (
-        # The strongest clue is a name without words such as "length", which suggest that the reward
-        # scores the response's form. Reading the reference answer is a weaker clue, because a
-        # length reward may read it too.
+        # The strongest clue that a reward judges correctness is a name without words about form,
+        # such as "length". Reading the reference answer is a weaker clue, because a length reward
+        # may read it too.
         not is_about_form,
         reads_answer or any(map(TESTS.fullmatch, columns)),
         not is_loose,

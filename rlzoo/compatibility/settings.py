@@ -28,7 +28,7 @@ def is_old_key(key: str) -> bool:
 
 
 def accept_old_keys(overrides: Sequence[str]) -> list[str]:
-    """Rewrites the overrides of old keys so that Hydra accepts them, although the keys are gone.
+    """Rewrites command-line overrides of removed config keys so that Hydra accepts them.
 
     `update_settings` then moves their values.
     """
@@ -146,7 +146,8 @@ def merge_sampler(config: MutableMapping[str, Any]) -> list[str]:
     merged = {name: x for name, x in nodes.items() if name not in ("allocator", "callback")}
     merged |= allocator
     if merged.get("_target_", "").rpartition(".")[2] in RATE_SAMPLERS:
-        # In older releases, the samplers in `RATE_SAMPLERS` had these two defaults.
+        # In older releases, `n_max=None` and `pilots=0` were the defaults of the samplers in
+        # `RATE_SAMPLERS`.
         merged = {"n_max": None, "pilots": 0} | merged
     if is_gvm(allocator):
         merged = RELEASED_GVM | merged

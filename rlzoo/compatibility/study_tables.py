@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 from scipy.optimize import isotonic_regression
 
-# The target score is the mean of this many final validations.
+# Runs are compared by their cost to reach a target score. That score is the mean of the baseline's
+# last `LAST` validation scores.
 LAST = 3
-Curve = tuple[list[float], list[float]]  # scores and costs
+Curve = tuple[list[float], list[float]]  # (validation scores, cost at each validation)
 
 
 def markdown(rows: Sequence[Sequence[str]]) -> str:
@@ -37,7 +38,7 @@ def curves_by_variant(
 def cost_ratios(
     baseline: Mapping[str, Curve], variant: Mapping[str, Curve]
 ) -> tuple[list[float], int]:
-    """Returns the baseline's cost divided by the variant's cost, for each shared seed.
+    """Returns baseline cost / variant cost for each seed that both were run with.
 
     The cost is what a run needs to reach the baseline's final score. The second result is the
     number of the variant's runs that reach that score.

@@ -47,13 +47,13 @@ def adapt_to_rewards(cfg: DictConfig) -> None:
         if reward is not None:
             accept_missing_answers(data, reward, cfg.get("environment"))
         elif data.get("answer_column") == AUTO:
-            # The user passed the reward as an object, so the settings do not show whether it needs
-            # answers.
+            # The user passed the reward as a Python object, so the config does not show whether the
+            # reward needs reference answers.
             data.answer_column = OPTIONAL
 
 
 def accept_missing_answers(data: DictConfig, reward: DictConfig, environment: Any = None) -> None:
-    """Relaxes the requirements on the data's reference answers as far as the reward allows.
+    """Allows missing or non-text reference answers if the reward can work with them.
 
     The answer column becomes optional if the reward does not need it, or if an agent may return the
     reward. Answers may be arbitrary objects unless the math verifier reads them.

@@ -129,7 +129,7 @@ def check_agent_alone(tools: Any, environment: Any) -> None:
 
 
 def agent_choice(agent: Any) -> dict[str, Any]:
-    """Returns the settings for an agent, which is given as an object or as an import path."""
+    """Returns the settings for the user's agent program, given as an object or import path."""
     if not isinstance(agent, str):
         check_agent(agent)
         agent = local.path_of(agent, "agent")
@@ -165,7 +165,7 @@ def data_choice(data: Any) -> dict[str, Any]:
 
 
 def mixed_sources(data: Any) -> dict[str, Arguments] | None:
-    """Returns each source's arguments by name if `data=` is a mixture, and None otherwise."""
+    """Maps data set names to their arguments if `data=` is a mixture; else returns None."""
     if isinstance(data, Source):
         return named_sources([data])
     if isinstance(data, Mapping):

@@ -120,7 +120,7 @@ def own_arguments(signature: ast.arguments) -> dict[str, ast.expr | None]:
 
 
 def literal_defaults(path: str) -> dict[str, Any]:
-    """Returns those defaults of a class that are literals, such as numbers, strings and None."""
+    """Returns a class's constructor defaults that are literals (numbers, strings, None...)."""
     defaults = {}
     for name, expression in source_arguments(path).items():
         if expression is not None:

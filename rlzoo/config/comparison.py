@@ -41,8 +41,9 @@ MISSING = object()
 NUM_NAMED = 8
 # Values in messages are cut to this many characters.
 MAX_CHARS = 80
-# A resume normally refuses a changed setting only if the settings of both runs state its value (see
-# `Difference.num_stated`). For these kinds of change, it is enough that those of one run do.
+# Normally, a resume refuses a changed setting only if both runs have the value in their config (see
+# `Difference.num_stated`). For the kinds of change listed here, it refuses even if only one run has
+# the value there.
 GUARDED = (Effect.OPTIMIZER, Effect.REWARDS, Effect.SCORES)
 
 
@@ -123,8 +124,8 @@ class SettingComparison:
         for name in dict.fromkeys([*old, *new]):
             child = f"{key}.{name}" if key else name
             pair = old.get(name, MISSING), new.get(name, MISSING)
-            # Ignore a missing top-level `lr`, because the `algo` node records the rate that is
-            # used.
+            # Ignore a missing top-level `lr`, because the `algo` settings record the actual
+            # learning rate.
             if child == "lr" and MISSING in pair:
                 continue
             if key == "algo" and pair == (MISSING, RELEASED_ARGUMENTS.get(name)):
@@ -277,7 +278,7 @@ def summary(differences: Sequence[Difference]) -> str:
 def without_followers(
     differences: Sequence[Difference], written: Mapping[str, Any]
 ) -> list[Difference]:
-    """Drops the differences in settings that only copy another changed setting via `${...}`.
+    """Drops each difference that only mirrors another changed setting through `${...}`.
 
     Args:
         written: the unresolved settings, which still have their `${...}` references.

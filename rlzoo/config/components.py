@@ -1,4 +1,4 @@
-"""Composes the settings of the data, reward, engine, tools and sampler of a data module.
+"""Composes the config of a data module's components: data, reward, engine and so on.
 
 A name such as "gsm8k" or "vllm" selects a file in conf/, and a setting such as `num_train` is a key
 of that file. Components that the user passes as objects are used unchanged.
@@ -39,11 +39,11 @@ GROUPS = ("data", "reward", "engine", "environment", "sampler")
 ALGORITHM = "Pass it to the algorithm: GRPO(..., {name}=...)."
 LOADING = "Pass it with the algorithm's model: GRPO(partial(load_policy, MODEL, {name}=...))."
 RUN = "It is a setting of rlzoo.train and rlzoo run."
-# These groups of `rlzoo run` have no keys until one of their options is chosen.
+# These config groups of `rlzoo run` stay empty until the user selects an option, as in `eval=NAME`.
 RUN_GROUPS = ("eval", "experiment")
-# Maps `rlzoo run` keys and groups that the data module rejects to advice on where to pass them in a
-# program with its own Trainer. Sampler settings are rejected only if the data module does not build
-# the sampler.
+# The data module rejects these `rlzoo run` keys and config groups. Each value tells a user with
+# their own Trainer where to pass the setting instead. Sampler settings are rejected only if the
+# data module does not build the sampler.
 OWNERS = {
     "lr": ALGORITHM,
     "critic_lr": "Pass it to the algorithm: PPO(..., critic_lr=...).",
@@ -70,7 +70,7 @@ OWNERS = {
 
 
 class Choices(NamedTuple):
-    """The arguments of `RolloutDataModule` that give its components, as names or as objects."""
+    """The `RolloutDataModule` arguments that select its components, by name or as objects."""
 
     data: Any
     reward: Any
@@ -146,7 +146,8 @@ def check_component_settings(choices: Choices, settings: Mapping[str, Any]) -> d
         raise built_error("tools", choices.tools, "environment")
     if choices.agent is not None:
         check_agent_alone(choices.tools, choices.environment)
-    # Avoid composing a config here, because `setup` may have nothing to build.
+    # Return without composing a Hydra config, because the data module's `setup` may have nothing to
+    # build.
     if not settings and "data" in built:
         return {}
     for name, value in settings.items():
@@ -225,8 +226,8 @@ def component_config(
     for group in choices.built():
         cfg[group] = None
     if cfg.data is not None and is_rows(choices.data):
-        # With an `environment.target`, identical data rows count as separate prompts, because the
-        # environment's `reset` can make each one different.
+        # If `environment.target` names an environment, identical data rows count as separate
+        # prompts. The environment's `reset` can turn each row into a different prompt.
         may_repeat = cfg.data.get("environment") is not None
         cfg.data.path = str(save_rows(choices.data, folder, may_repeat))
     expand_sources(cfg, mixed_sources(choices.data), folder)

@@ -124,7 +124,7 @@ def escape_file_texts(cfg: DictConfig) -> None:
 
 @cache
 def setting_groups() -> frozenset[str]:
-    """Returns the top-level names that the key of a run's setting can start with."""
+    """Returns the valid first components of a setting's dotted key, such as "algo"."""
     keys = yaml.safe_load((conf_dir() / "train.yaml").read_text("utf-8"))
     folders = (path.name for path in conf_dir().iterdir() if path.is_dir())
     return frozenset({*keys, *folders, *OPTIONAL_KEYS, "sizes"})
@@ -133,8 +133,9 @@ def setting_groups() -> frozenset[str]:
 IMPORT_PATH = r"\w+(?:\.\w+)+"
 # Matches the path of a file or folder, or a name on the Hugging Face hub.
 PATH = r"[^,={}\[\]()]*[/.][^,={}\[\]()]*"
-# Shorthands such as `algo=my.Class`, whose value is not a file of the config group. Each entry has
-# the group, a regex for the value, and the overrides that replace the shorthand.
+# Command-line shorthands such as `algo=my.Class`, where the value does not name a YAML file of the
+# config group. Each entry is (config group, regex for the value, overrides that replace the
+# shorthand).
 CHOICES = (
     ("algo", IMPORT_PATH, ("algo={file}", "algo._target_={value}")),
     ("sampler", IMPORT_PATH, ("~sampler", "+sampler={{_target_: {value}}}")),
@@ -198,7 +199,10 @@ def as_choice(override: str) -> str:
 
 
 def algorithm_file(algorithm: str | type) -> str:
-    """Returns the conf/algo file of a class or import path, or that of its nearest ancestor."""
+    """Returns the conf/algo file for an algorithm class, or else for its nearest ancestor.
+
+    The class may be given as an import path.
+    """
     return algorithm_nodes.class_files()[algorithm_nodes.nearest_class(algorithm)]
 
 
@@ -233,7 +237,7 @@ def no_flag(flag: str, arguments: Sequence[str]) -> UserError:
 
 
 def constant_keys(arguments: Sequence[str]) -> list[str]:
-    """Returns the overridden keys that a sweep does not vary. Job folder names omit them."""
+    """Returns the overridden keys that are constant in a sweep. Job folder names omit them."""
     overrides = [argument for argument in arguments if not argument.startswith("-")]
     try:
         parsed = OverridesParser.create().parse_overrides(overrides)
@@ -284,9 +288,9 @@ def hydra_config(
 
 def compose_with_short_names(config_name: str, overrides: Sequence[str]) -> DictConfig:
     """Works like Hydra's `compose`, but also accepts short key names such as `kl_coef=0.1`."""
-    # First try the overrides without expanding short names. Skip this attempt if any override
-    # starts with `++`, as many from a settings file do: Hydra would add a short name as a new key
-    # instead of failing.
+    # First try the overrides without expanding short names. Skip this attempt if an override starts
+    # with `++`, which is common for those from a settings file. With `++`, Hydra would add a short
+    # name as a new key instead of failing.
     if not any(text.startswith("++") for text in overrides):
         with suppress(ConfigCompositionException):
             return compose(config_name, [*overrides], return_hydra_config=True)
@@ -349,8 +353,8 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
             # Hydra.
             text = f"+{text}"
         elif name.startswith(new_nodes) and name not in keys and text[0] not in "+~":
-            # Use `++` to add the key without Hydra's check. The key is checked later against the
-            # signature of the component that it belongs to.
+            # Use `++` to add the key without Hydra's check. The key is checked later against its
+            # component's signature.
             text = f"++{text}"
         elif not (is_choice(override) or is_old_key(name) or override.is_add()):
             key = name if override.is_delete() else full_name(cfg, name)
@@ -363,8 +367,8 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
                     unknown[text] += f" To add a new key, write +{text}."
             text = as_choice("++" * is_new + text.replace(name, key or name, 1))
         complete.append(text)
-    # Raise for unknown keys only outside a sweep. The config files that a sweep selects may still
-    # define these keys.
+    # Raise an error for unknown keys only if this is not a Hydra sweep. In a sweep, the swept
+    # config files may still define these keys.
     if unknown and len(single) == len(parsed):
         raise UnknownKeys(unknown, keys if config_name == "train" else ())
     return complete
@@ -385,11 +389,11 @@ def reads_any_key(cfg: DictConfig, key: str) -> bool:
 
 
 def complete_arguments(arguments: Sequence[str]) -> list[str]:
-    """Expands the short keys in a command line that has flags, and which Hydra parses itself."""
+    """Expands short keys in a command line with flags, before Hydra parses it."""
     overrides: list[str] = get_args_parser().parse_intermixed_args(arguments).overrides
     flags = arguments[: len(arguments) - len(overrides)]
     with initialize_config_dir(version_base="1.3", config_dir=str(conf_dir()), job_name="run"):
-        # Hydra reports the error when it parses the unchanged arguments.
+        # On an error, return the arguments unchanged. Hydra reports the error when it parses them.
         with suppress(HydraException):
             return [*flags, *complete_keys(overrides, "train")]
     return [*arguments]
@@ -407,7 +411,7 @@ def compose_config(overrides: Sequence[str], config_name: str) -> DictConfig:
 
 
 def compose_node(group: str, name: str, overrides: Sequence[str] = ()) -> DictConfig:
-    """Returns the config node that `GROUP=NAME` selects, for components that Python code names."""
+    """Returns the config node that `GROUP=NAME` selects, for use from Python code."""
     config = compose_in_program([f"{group}={name}", "run_dir=unused", *overrides], "train")
     return config[group]  # type: ignore[no-any-return]
 
@@ -429,7 +433,7 @@ def compose_in_program(overrides: Sequence[str], config_name: str) -> DictConfig
 
 @contextmanager
 def search_path_of(overrides: Sequence[str]) -> Iterator[None]:
-    """Makes `compose_in_program` use the `hydra.searchpath` in `overrides` within the block.
+    """Within the block, `compose_in_program` uses the `hydra.searchpath` from `overrides`.
 
     This is for a run whose configuration is not composed yet.
     """
@@ -466,7 +470,7 @@ def syntax_message(override: str) -> str:
 def composition_message(
     error: HydraException | ValueError, config_name: str, overrides: Sequence[str]
 ) -> str:
-    """Returns the error message for overrides with which the configuration cannot be composed."""
+    """Returns the error message for overrides that make Hydra's config composition fail."""
     if isinstance(cause := error.__cause__ or error.__context__, GrammarParseError):
         return reference_message(cause)
     parser = OverridesParser.create()
@@ -501,7 +505,7 @@ def missing_option_message(error: MissingConfigException, parsed: Sequence[Overr
     # Hydra's error lists no options if the value was a list, so they are read from conf/.
     names = error.options or [path.stem for path in (conf_dir() / group).glob("*.yaml")]
     options = [name for name in names if name not in PARTS and not name.startswith("rlzoo.")]
-    # The missing file is named by a defaults list, not by an override.
+    # The name of the missing config file comes from a YAML `defaults` list, not from an override.
     if not overrides or not options:
         return one_line(error)
     option_names = ["math"] if option in REWARDS else near_matches(option, options)

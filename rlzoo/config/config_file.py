@@ -41,15 +41,17 @@ from rlzoo.utils.values import leaves, value_at
 
 # This private-use character replaces the `$` of `${` while a file is parsed.
 HIDDEN = "\ue000"
-# These settings in conf/ name files or folders that a run writes.
+# Settings with these names hold the paths of a run's output files or folders.
 WRITTEN = ("run_dir", "save_dir", "log_file")
 VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 # This class is used when the reward is given as the name of a model.
 CLASSIFIER = "rlzoo.rewards.classifier.Classifier"
-# A new run does not copy these settings from a saved config.yaml. `sizes` is skipped because the
-# settings that referred to it already hold its values. `doctor` is the old name of `trial`.
+# A new run does not copy these settings from a saved config.yaml. `sizes` is skipped because its
+# values were already copied into the settings that refer to it. `doctor` is the old name of
+# `trial`.
 NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "doctor", "sizes", "algo_fixed")
-# Maps a setting to the other settings that take its value, unless they are set explicitly.
+# Maps a setting to the settings that copy its value by default. For example, `algo.critic_lr`
+# copies `critic_lr`.
 FOLLOWING = {
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
@@ -57,9 +59,9 @@ FOLLOWING = {
     "val_every": ("callbacks.validation.every",),
     "replay": ("datamodule.replay",),
     "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
-    # Keep this entry after "model". Settings such as `algo.policy` count as copies of `model` only
-    # while they equal it. This entry ends that equality by turning `model.init_from` into a
-    # `${...}` reference.
+    # Keep this entry after "model", because entries are applied in order. `algo.policy`, for
+    # example, is recognized as a copy of `model` only while the two are equal. This entry makes
+    # them differ: it turns `model.init_from` into a `${...}` reference.
     "init_from": ("model.init_from",),
     "model.path": tuple(f"{engine}.path" for engine in ENGINES),
     "model.trust_remote_code": tuple(f"{engine}.trust_remote_code" for engine in ENGINES),
@@ -116,7 +118,8 @@ def chosen_groups(overrides: Iterable[str]) -> dict[str, str]:
         group = key.removeprefix("~").replace(".", "/")
         group = TEMPLATE if group == "template" else group
         is_group = re.fullmatch(r"\w[\w/]*", group) and (conf_dir() / group).is_dir()
-        # A mapping as the value sets single keys, and does not select a file.
+        # A value in braces, such as `{KEY: VALUE}`, sets individual keys and does not select a
+        # config file.
         if is_group and not value.startswith("{"):
             chosen[group] = override
     return chosen
@@ -208,7 +211,7 @@ def part_nodes(reward: str | tuple[str, dict[str, Any]], model: str) -> tuple[di
     if not isinstance(reward, str):
         return dict([reward]), ""
     if reward == "math":
-        # None keeps the node that conf/reward/math.yaml defines.
+        # None leaves the `accuracy` node from conf/reward/math.yaml unchanged.
         return {"accuracy": None}, "accuracy"
     if "/" in reward:
         return {model: {"_target_": CLASSIFIER, "model": reward}}, ""
@@ -382,7 +385,7 @@ def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
 
 
 def follow_run_dir(node: Any, run_dir: str) -> Any:
-    """Replaces the old run directory with `${run_dir}` in the settings that `WRITTEN` lists."""
+    """Replaces the old run directory with `${run_dir}` in output paths (see `WRITTEN`)."""
     if isinstance(node, list):
         return [follow_run_dir(item, run_dir) for item in node]
     if not isinstance(node, dict):

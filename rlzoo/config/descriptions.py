@@ -22,8 +22,8 @@ Target = Callable[..., Any]
 # These Hydra keys control how the target is called, and are not its arguments.
 HYDRA_OPTIONS = ("_partial_", "_recursive_", "_convert_")
 # These config groups are saved without adding constructor defaults. `algo` and `datamodule` already
-# list all their settings, and their other arguments are components, which have their own groups.
-# What `trainer` omits keeps Lightning's default.
+# list all their settings. Their remaining arguments are components, which are saved in their own
+# groups. An argument missing from `trainer` keeps Lightning's default.
 COMPLETE = ("algo", "datamodule", "trainer")
 # The default arguments of these libraries contain no secrets, so they may be recorded.
 LIBRARIES = ("rlzoo", "torch", "lightning", "transformers")
@@ -83,7 +83,7 @@ class Describer:
         }
 
     def complete(self, key: str, node: Mapping[str, Any], target: Target) -> dict[str, Any]:
-        """Returns `node` with the target's defaults added for the arguments that it omits."""
+        """Returns a config node with omitted arguments filled in from its target's defaults."""
         for name, effect in declared_effects(target, is_reward_key(key)).items():
             self.effects.setdefault(f"{key}.{name}", effect)
         defaults = {} if key in COMPLETE else default_arguments(target)
@@ -116,7 +116,7 @@ def find_target(node: Mapping[str, Any]) -> Target | None:
 
 
 def node_of(thing: Any) -> dict[str, Any]:
-    """Describes a Python object, such as a reward, sampler, environment or agent, as a node.
+    """Converts an object (reward, sampler, environment, agent program...) to a config node.
 
     The node has the class or function, the keywords of a `partial`, and the constructor arguments
     that the object has stored. Dataclasses and subclasses of rlzoo's components store all of them.
@@ -129,7 +129,7 @@ def node_of(thing: Any) -> dict[str, Any]:
     arguments = {
         name: functions_in(getattr(thing, name, None), value) if is_described(value) else value
         for name, value in constructor_arguments(thing).items()
-        # The policy is recorded in the `model` group.
+        # The `policy` argument is saved in the `model` config group instead.
         if name != "policy"
     }
     node = {"_target_": type(thing)} | recorded_arguments(type(thing), arguments)

@@ -34,7 +34,7 @@ SOURCE_KEY = re.compile(r"data\.sources\.[^.]+\.(choices\.)?data")
 FOLDER_KEY = re.compile(
     r"(.*\.)?(path|model|teacher(\.[^.]+)?|tokenizer|init_from|replay|rollouts)"
 )
-# The extensions of the files that are hashed in a folder with a model or with rollouts.
+# In a model folder or a rollout folder, files with these extensions are hashed.
 FOLDER_FILES = (*WEIGHT_FILES, ".json", ".jinja", ".model", ".parquet")
 
 
@@ -60,7 +60,7 @@ def model_digests(path: str, weights: str | None) -> dict[str, Any]:
 
 
 def weights_key(setting: str) -> str:
-    """Takes a setting that names model weights, and returns the key for their saved hashes."""
+    """Returns the key for a weight setting's hashes: "model.path" gives "model.weights"."""
     owner = {"model.path": "model", "model.init_from": "init_from"}.get(setting, setting)
     return f"{owner}.weights"
 
@@ -136,7 +136,7 @@ def short_digest(content: bytes) -> str:
 
 
 def file_digest(file: Path) -> str:
-    """Returns a digest of a file's content, or of the weights in a file or checkpoint folder.
+    """Hashes a file's content, or the model weights in a weight file or checkpoint folder.
 
     A digest of weights has three parts. The first two are the forms that earlier rlzoo versions
     stored, which ignore tensor names.

@@ -1,4 +1,4 @@
-"""Classifies what changing each setting affects, and when such a change is allowed.
+"""Classifies the effect of changing each setting, and says when a change is allowed.
 
 Resumes, studies and evaluations allow, warn of or refuse a change according to its effect.
 
@@ -18,8 +18,8 @@ from rlzoo.compatibility.records import listed_effects
 from rlzoo.declarations import Effect
 from rlzoo.utils.introspection import declared_by
 
-# Maps each kind of effect to the patterns of the settings whose change has that effect. A pattern
-# also applies to all keys nested below it.
+# Groups the settings, given as key patterns, by the effect of changing them. A pattern also applies
+# to all keys nested below it.
 TABLE = {
     Effect.NOTHING: ("*run_dir", "debug", "report", "reporter", "logger", "strategy.timeout"),
     Effect.EXECUTION: (
@@ -36,8 +36,8 @@ TABLE = {
     Effect.TRAINING: (
         *("trainer.accelerator", "trainer.precision", "trainer.gradient_clip_*"),
         *("sizes.max_response_tokens", "sizes.max_solution_tokens"),
-        # These arguments of transformers' schedules affect training after a resume, because a
-        # checkpoint's scheduler state does not store them.
+        # These arguments of transformers' LR schedulers, such as `num_warmup_steps`, are not stored
+        # in a checkpoint's scheduler state. So changing them on resume affects training.
         "algo.scheduler.num_*",
     ),
     Effect.SCORES: (
@@ -63,8 +63,8 @@ class Caller(IntEnum):
 
     EXACT = 0  # a resume with resume=exact
     WEIGHTS = 1  # a resume with resume=weights
-    # A resume in a user's Trainer, or with resume=exact from a checkpoint that such a Trainer
-    # wrote.
+    # A resume in a user's own Trainer. Also used for resume=exact if a user's Trainer wrote the
+    # checkpoint.
     TRAINER = 2
     # An evaluation that adds more responses to those that an earlier evaluation saved.
     EVALUATION = 3
@@ -121,7 +121,7 @@ def listed_effect(key: str) -> Effect | None:
 
 
 def declared_effects(target: Callable[..., Any], is_reward: bool = False) -> dict[str, Effect]:
-    """Maps the arguments of a function or class to the declared `Effect` of changing them.
+    """Returns the declared `Effect` of changing each argument of a function or class.
 
     For a class, the declarations of its ancestors are included.
 
@@ -167,7 +167,7 @@ def deciding_names(node: Mapping[str, Any]) -> list[str]:
 
 
 def parts_without_verdict(node: Mapping[str, Any], key: str = "") -> Iterator[str]:
-    """Yields the dotted keys of the summed rewards under `node` that do not judge correctness."""
+    """Yields the dotted keys of the reward terms that do not judge correctness."""
     if is_sum(key, node):
         deciding = deciding_names(node)
         yield from (f"{key}.parts.{name}" for name in node["parts"] if name not in deciding)

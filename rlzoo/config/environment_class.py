@@ -1,4 +1,4 @@
-"""Imports `environment.target`, and checks that it is an environment class or an agent."""
+"""Imports and checks `environment.target`: an environment class or an agent function."""
 
 import inspect
 from collections.abc import Mapping
@@ -34,13 +34,13 @@ def import_path(path: str) -> Any:
 
 
 def tool_name(tool: Any) -> str:
-    """Returns the tool name under which the policy calls a function, `partial` or callable."""
+    """Returns the name by which the policy calls a tool (function, `partial` or callable)."""
     default = tool_name(tool.func) if isinstance(tool, partial) else type(tool).__name__
     return str(getattr(tool, "__name__", default))
 
 
 def check_environment_class(target: Any) -> None:
-    """Raises a UserError that explains the interface if `target` cannot create an environment."""
+    """Raises a UserError with usage advice if `target` cannot create an environment."""
     if isinstance(target, Mapping):
         raise UserError(
             "environment is a dictionary of several environments, which is not supported. Pass one"
@@ -54,7 +54,7 @@ def check_environment_class(target: Any) -> None:
 
 
 def check_agent(target: Any) -> None:
-    """Raises a UserError if `target` is not a valid agent, or a required package is missing."""
+    """Raises a UserError if the user's agent function is invalid, or a package is missing."""
     if missing := [name for name in AGENT_PACKAGES if find_spec(name) is None]:
         raise UserError(
             f"agent= needs the package {missing[0]}. Install it: {install_command('agents')}"
@@ -79,7 +79,7 @@ def check_target(environment: Mapping[str, Any]) -> None:
 
 
 def is_agent_node(environment: Mapping[str, Any] | None) -> bool:
-    """Returns whether the `environment` settings describe an agent."""
+    """Returns whether the `environment` settings run the user's own agent program."""
     if environment is None:
         return False
     return present_name(str(environment.get("_target_"))) == "rlzoo.environments.agents.Agent"
@@ -92,7 +92,7 @@ def has_reward(environment: Any) -> bool:
 
 
 def is_for_gymnasium(target: Any) -> bool:
-    """Returns whether a class has Gymnasium's interface, and not rlzoo's interface with tools.
+    """Returns whether a class is a Gymnasium-style environment rather than a set of tools.
 
     It must have `reset` and `step`. Unless it derives from Gymnasium's base class, either `reset`
     must not accept a data row, or `step` must not be a valid tool.

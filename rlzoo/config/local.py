@@ -21,7 +21,7 @@ from rlzoo.utils.targets import is_routine
 
 @dataclass(frozen=True, eq=False)
 class Entry:
-    """An object that has been given an import path in this module.
+    """A user's object that was registered under an import path in `rlzoo.config.local`.
 
     Attributes:
         is_instance: whether the path resolves to a function that returns the object, instead of to
@@ -43,7 +43,7 @@ class Entry:
         return build
 
     def weak_reference(self) -> Callable[[], "Entry | None"]:
-        """Returns a weak reference: calling it gives an equal entry, or None once it is freed.
+        """Returns a callable that gives an equal entry, or None after the object is freed.
 
         A function without a closure holds almost no memory, so it is kept alive for `rlzoo.load`.
         """
@@ -68,9 +68,9 @@ class Entry:
 # Maps the import path of an object to its entry.
 Entries = dict[str, Entry]
 
-# Holds the user's objects that got an import path in the active `owned_by` block. Their dict is
-# wrapped in a list, which the block empties on exit. Otherwise, an event loop started in the block
-# would keep the objects alive through its copy of the context.
+# Holds the user's objects that got an import path in the active `owned_by` block. The dict of
+# objects is wrapped in a list, which the block empties on exit. Otherwise, an event loop started in
+# the block would keep the objects alive, because the loop copies the context.
 _owner: ContextVar[Sequence[Entries]] = ContextVar("rlzoo_local_objects", default=())
 # Maps each import path to a weak reference to the object that was last registered under it.
 _latest: dict[str, Callable[[], Entry | None]] = {}
@@ -157,7 +157,7 @@ def path_of(thing: Any, name: str = "") -> str:
 
 
 def name_in_program(path: str) -> str | None:
-    """Returns the name of the object at `path` if only this program can import it, else None."""
+    """Returns an object's name if its import path works only in this program, else None."""
     if not is_local(path):
         return path.removeprefix("__main__.") if path.startswith("__main__.") else None
     thing = object_at(path)

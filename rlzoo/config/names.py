@@ -21,14 +21,14 @@ OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")
 # The keys that every reward in a weighted sum accepts, with their types. See
 # rlzoo.rewards.calling.Part.
 PART = {"weight": float, "seconds": Positive, "by_group": bool}
-# Maps algorithm arguments to their keys in conf/, which are outside `algo`.
+# These algorithm arguments are configured outside `algo`. Each maps to its actual key in conf/.
 ALGORITHM_KEYS = {
     "algo.lr": "lr",
     "algo.lora": "model.lora",
     "algo.quantization": "model.quantization",
 }
-# Maps ambiguous short names to full keys. Each name always means this training setting, even if a
-# benchmark or a reward has a key of the same name.
+# Maps ambiguous short names to the full keys of training settings. The training setting always
+# wins, even if a benchmark or a reward has a key of the same name.
 MAIN_KEYS = {
     "responses_per_step": "datamodule.responses_per_step",
     "max_response_tokens": "datamodule.max_response_tokens",
@@ -55,7 +55,8 @@ MISSPELT = 0.88
 ENGINES = ("engine", "engine.vllm", "engine.transformers")
 PADDING = "It is that of the tokenizer, which tokenizer=DIRECTORY replaces."
 END_TOKENS = "They are those of the model. Use stop=TEXT to end responses earlier."
-# Constructor arguments that the run supplies itself, each with advice on what to set instead.
+# rlzoo passes these constructor arguments itself. Each maps to advice on what the user should set
+# instead.
 PASSED_BY_RUN = {
     "datamodule.data": "Use data=NAME or data=FILE.",
     "datamodule.source": "Use data=NAME or data=FILE.",
@@ -174,14 +175,14 @@ def passed_by_run(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {
         key: value
         for key, value in values.items()
-        # A Trainer flag that is False does not count, because the files in conf/ set such flags to
-        # False.
+        # Ignore a Trainer flag that is False, because the files in conf/ themselves set such flags
+        # to False.
         if value is not None and not (key.startswith("trainer.") and value is False)
     }
 
 
 def refuse_passed_by_run(cfg: DictConfig) -> None:
-    """Raises a UserError if the settings set an argument that the run supplies itself."""
+    """Raises a UserError if the config sets an argument that rlzoo passes itself."""
     lines = [
         f"{key}={value_text(value)} is no setting: the run passes it. {PASSED_BY_RUN[key]}"
         for key, value in passed_by_run(to_container(cfg, resolve=False)).items()

@@ -15,7 +15,7 @@ import yaml
 from rlzoo.config.composition import UnknownKeys
 from rlzoo.config.names import OPTIONAL_KEYS
 
-# Prefixes of verl's keys, which no rlzoo key starts with.
+# These prefixes identify verl's config keys. No rlzoo key starts with one of them.
 VERL = (
     "actor_rollout_ref.",
     "algorithm.",
@@ -55,8 +55,8 @@ def names() -> dict[str, dict[str, Any]]:
 
 def explain(error: UnknownKeys) -> str:
     """Returns the message for unknown keys, with rlzoo's equivalents for TRL and verl settings."""
-    # Only the `train` config and Python calls fill `error.keys`. For other configs, skip the
-    # translation of TRL's and verl's names.
+    # `error.keys`, the list of valid keys, is filled only for the `train` config and for Python
+    # calls. For other configs, do not translate TRL's and verl's names.
     if not error.keys:
         return str(error)
     lines = []
@@ -99,7 +99,7 @@ def translate(key: str, value: str, keys: Collection[str], or_similar: bool = Fa
 
 
 def translated(row: dict[str, Any], value: str) -> str | None:
-    """Returns the rlzoo overrides equivalent to `value`, or None if there is no sure equivalent."""
+    """Translates a TRL or verl setting's value to rlzoo overrides; returns None if unsure."""
     chosen = row.get("values", {}).get(value.strip("'\"").lower())
     if chosen is not None:
         return str(chosen) if "=" in str(chosen) else f"{row['to'].partition('=')[0]}={chosen}"
@@ -117,7 +117,7 @@ def full_key(key: str, keys: Collection[str]) -> str:
 
 
 def equivalents(row: dict[str, Any]) -> str:
-    """Lists a setting's values that have different names in rlzoo than in TRL or verl."""
+    """Lists the values of a setting that rlzoo names differently from TRL or verl."""
     pairs = row.get("values", {}).items()
     return ", ".join(f"`{here}` for `{there}`" for there, here in pairs if str(here) != there)
 
@@ -146,7 +146,7 @@ def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
 
 
 def python_setting(key: str) -> str | None:
-    """Returns the Python argument for an `algo` or `datamodule` key, and None for other keys."""
+    """Returns how to pass an `algo` or `datamodule` key in Python; None for other keys."""
     match key.split("."):
         case ["algo", name, *_]:
             return f"{name}="

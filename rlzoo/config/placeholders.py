@@ -75,8 +75,8 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
     step = number("datamodule.responses_per_step")
     k = number("datamodule.val_responses")
     if step is None or k is None:
-        # Return the unreduced number. The batch sizes are missing either because training is
-        # supervised, or because a value is invalid, which is reported later.
+        # Return the maximum number of validation prompts. The batch sizes are missing if training
+        # is supervised, or if a value is invalid. An invalid value is reported later.
         return most
     seconds = OmegaConf.select(_root_, "limits.max_seconds")
     if isinstance(seconds, int | float):
@@ -197,7 +197,7 @@ def default_sizes(node: DictConfig) -> list[str]:
 
 
 def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> Any:
-    """Resolves `${declared:NAME}` to the default that the model declares for the setting NAME.
+    """Resolves `${declared:NAME}` to the model's own default for the setting NAME.
 
     The model is the one at `model.path`. If it declares no value, the default in `ModelDefaults` is
     used, or `fallback` if that is None.
@@ -207,13 +207,13 @@ def declared_value(name: str, fallback: Any = None, *, _root_: DictConfig) -> An
 
 
 def model_path(cfg: DictConfig) -> str | None:
-    """Returns `model.path`, or None if it is missing or invalid, which validation reports later."""
+    """Returns `model.path`, or None if it is missing or invalid (an error reported later)."""
     path = OmegaConf.select(cfg, "model.path")
     return path if isinstance(path, str) else None
 
 
 def declared_lr(cfg: DictConfig, declared: Mapping[str, Any]) -> LearningRate | None:
-    """Returns RATE from `lr: ${default_lr:RATE}`, or else the rate that the model declares.
+    """Returns RATE from `lr: ${default_lr:RATE}`, or else the model's own default LR.
 
     Returns None if there is neither.
     """

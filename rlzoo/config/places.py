@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from rlzoo.config.environment_class import is_for_gymnasium
 from rlzoo.utils.targets import ancestors, is_routine
 
-# A function counts as a reward if it has all the parameters of one of these sets.
+# A function counts as a reward if its parameters include every name in one of these sets.
 REWARD_PARAMETERS = (
     {"prompts", "texts"},
     # TRL's reward functions
@@ -48,7 +48,7 @@ def is_within(module: str, packages: tuple[str, ...]) -> bool:
 
 
 def is_reward(target: Any) -> bool:
-    """Guesses from parameter names whether a function or class is a reward or creates one."""
+    """Guesses from parameter names whether a callable is a reward or a reward factory."""
     if "WeightedReward" in ancestors(target):
         return True
     function = target if is_routine(target) else target.__call__
@@ -138,8 +138,8 @@ def place_of(key: str) -> Place:
     """
     if key == "environment":
         return ENVIRONMENT
-    # Check for a reward before the other kinds, because a reward in a sum may have any name,
-    # including "data".
+    # Check for a reward key first. A term of a reward sum may have any name, such as "data", so its
+    # key could look like that of another component.
     if key.startswith("reward"):
         return REWARD
     return {"template": TEMPLATE, "data": SOURCE}.get(key.rpartition(".")[2], REWARD)

@@ -83,12 +83,14 @@ def names_given() -> list[str]:
 
 
 def keywords_given() -> list[str]:
-    """Returns the keyword names passed to `rlzoo.train`, except config group choices."""
+    """Returns the names of `rlzoo.train`'s keywords, except those that pick a config file."""
     return [*_keywords[-1]] if _keywords else []
 
 
 def without_prefixes(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Strips a leading `+` from setting names. Only the command line needs it to add a key.
+    """Strips a leading `+` from setting names.
+
+    The `+` is needed only on the command line, where it adds a key.
 
     Raises:
         UserError: a name begins with `~`, which removes a key on the command line.
@@ -103,7 +105,10 @@ def without_prefixes(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, Any]]:
-    """Splits settings into overrides that select config files, and other values by dotted name."""
+    """Splits settings into config file choices and plain values.
+
+    The choices are returned as Hydra overrides, and the values as a dict by dotted key.
+    """
     values = dict(leaves(settings, whole="_target_")) if settings else {}
     if "template" in values:
         values["data.template"] = values.pop("template")
@@ -175,7 +180,7 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
 
 
 def parent_node(name: str) -> str:
-    """Returns the node that must already exist before the key `name` can be added.
+    """Returns the key of the config node that must exist before `name` can be added.
 
     An engine's `options` accept mappings of any depth.
     """

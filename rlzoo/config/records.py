@@ -26,7 +26,9 @@ from rlzoo.utils.values import leaves
 
 @dataclass(frozen=True)
 class Record:
-    """What a result depends on, as plain values that a checkpoint or a JSON file can store.
+    """A snapshot of the inputs that a result depends on.
+
+    It holds plain values, so a checkpoint or a JSON file can store it.
 
     Attributes:
         settings: the nested settings, under the same keys as on the command line. Most nodes also
@@ -84,8 +86,9 @@ def make_record(
     describer = Describer()
     described = describer.describe("", without_policy(settings, settings.get("model")))
     effects = describer.effects
-    # `load_policy` declares the effect of changing each `model.*` setting. Use its declarations
-    # even if a user's function builds the policy, because that function gets the same keys.
+    # `load_policy` declares what a change of each `model.*` setting affects. These declarations
+    # also apply if a user's function builds the policy, because that function receives the same
+    # settings.
     if "model" in described:
         effects = {
             f"model.{name}": x for name, x in declared_effects(load_policy).items()

@@ -68,7 +68,8 @@ GPU_NAMES = (
     "rtx5090",
     "rtx_pro_6000",
 )
-# The types of the top-level keys of train.yaml, and of those that model= adds.
+# The type of each top-level setting: the keys of train.yaml, and the keys that choosing a `model=`
+# adds.
 TOP: dict[str, Any] = {
     "run_dir": PathText,
     "seed": Seed,
@@ -103,8 +104,8 @@ ONE = (
     "reporter",
 )
 NAMED = ("callbacks", "logger")
-# Types with value ranges for the arguments of optimizers and schedulers, whose own annotations give
-# no ranges.
+# The allowed types and ranges of optimizer and scheduler arguments. The optimizers' and schedulers'
+# own annotations give no ranges.
 FACTORIES = {
     **{f"algo.{name}": arguments for name, arguments in FACTORY_ARGUMENTS.items()},
 }
@@ -118,8 +119,8 @@ NOT_NULL = {
     "datamodule.on_too_long",
     "datamodule.seed",
 }
-# Maps a base class to the config group that it belongs in, and to the advice shown if it is used in
-# another group.
+# Maps a base class's name to (its config group, advice). The advice is shown if such a class is set
+# in another group.
 KINDS = {
     "PolicyModule": ("algo", "an algorithm. Write algo="),
     "Sampler": ("sampler", "a sampler. Write sampler="),
@@ -135,7 +136,8 @@ MAX_PROBLEMS = 6
 class Value(NamedTuple):
     """A resolved config value, and the key that it comes from."""
 
-    # The key where the value is defined, found by following `${...}` references to their end.
+    # The key that defines the value. For a `${...}` reference, this is the last key in the chain of
+    # references.
     key: str
     value: Any  # All `${...}` references in the value are resolved.
     # Whether the value is defined at the requested key itself, and not through `${...}`.
@@ -175,7 +177,10 @@ def check_settings(cfg: DictConfig) -> None:
 
 
 def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
-    """Works like `check_settings` for some groups only. Each must be a node with a `_target_`."""
+    """Validates the given config groups, as `check_settings` does for all settings.
+
+    Each group must be a node with a `_target_`.
+    """
     omit_unknown_discount(cfg)
     problems: dict[str, str] = {}
     for group in groups:
@@ -335,7 +340,10 @@ def node_types(cfg: DictConfig, key: str, problems: dict[str, str]) -> Iterator[
 
 
 def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature | None:
-    """Returns the arguments that a node accepts, or adds a problem and returns None if invalid."""
+    """Returns the arguments that a config node's `_target_` accepts.
+
+    If the node is invalid, the error is added to `problems` and None is returned.
+    """
     if not is_node(node):
         problems[key] = f"must be a mapping with a _target_, got {value_text(node)}."
         return None
@@ -363,7 +371,10 @@ def node_signature(key: str, node: Any, problems: dict[str, str]) -> Signature |
 
 
 def wrong_kind(key: str, path: str) -> str | None:
-    """Returns an error text if the class or function at `path` belongs under another setting."""
+    """Returns an error text if a class or function is set in the wrong config group.
+
+    An example is a sampler that is given as `algo`.
+    """
     kinds = [KINDS[name] for name in ancestors(path) if name in KINDS]
     if not RESPONSES.isdisjoint(called_arguments(target_of({"_target_": path}))):
         kinds.append(REWARD)
@@ -396,7 +407,7 @@ def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:
 
 
 def check_node(cfg: DictConfig, key: str, node: DictConfig, signature: Signature) -> dict[str, str]:
-    """Returns the problems with the keys `_partial_`, `_recursive_` and `run_dir` of a node."""
+    """Checks a config node's `_partial_`, `_recursive_` and `run_dir`; returns the errors."""
     problems = {}
     if key in ONE or key.rpartition(".")[0] in NAMED:
         if key != "model" and node.get("_partial_"):
@@ -417,7 +428,9 @@ def check_node(cfg: DictConfig, key: str, node: DictConfig, signature: Signature
 def value_at(
     cfg: DictConfig, key: str, problems: dict[str, str], absent: object = ...
 ) -> Value | None:
-    """Returns the value at a key, or adds a problem and returns None if that fails.
+    """Returns the config value at a dotted key.
+
+    If reading it fails, the error is added to `problems` and None is returned.
 
     It fails if the value is missing or cannot be resolved.
 
@@ -449,7 +462,8 @@ def value_at(
             value = OmegaConf.to_container(value, resolve=True, throw_on_missing=False)
     except OmegaConfBaseException as error:
         reason = f"cannot be resolved: {first_line(error)}{environment_hint(raw)}"
-        # A missing mandatory value is reported at its own key, not at the keys that refer to it.
+        # A required value that is unset (`???`) is reported once, at its own key. Keys that refer
+        # to it get no error.
         is_missing = "Missing mandatory value" in reason
         if not is_missing and not any(reason in problem for problem in problems.values()):
             problems[key] = f"={raw._value()} {reason}"

@@ -33,7 +33,7 @@ def is_known(path: str) -> bool:
 
 
 def is_listed(path: str) -> bool:
-    """Returns whether the target at an import path is treated as described in conf/.
+    """Returns whether an import path counts as a built-in component, described in conf/.
 
     Every path in `KNOWN_PACKAGES` counts, with two exceptions: objects registered in
     `rlzoo.config.local`, and classes in the rlzoo package that no file of conf/ names.
@@ -55,7 +55,9 @@ def class_path(cls: type) -> str:
 
 
 def signature_of(node: Mapping[str, Any]) -> Signature:
-    """Returns the arguments of a node's `_target_`, including those it forwards as `**shared`.
+    """Returns the arguments that a config node's `_target_` accepts.
+
+    They include the arguments that a class passes on to its parent as `**shared`.
 
     Raises:
         UserError: the target does not exist.

@@ -11,16 +11,18 @@ from rlzoo.config.texts import text
 from rlzoo.types.sources import Arguments, arguments_of, named_sources, source_keys
 from rlzoo.utils.values import ESCAPED, leaves
 
-# The key under which each data set of a mixture stores its choices `data=NAME`, `reward=NAME` and
-# `template=NAME`. They need a separate key, because a setting such as `reward.truncated=drop` would
-# overwrite a name stored directly under `reward`.
+# The key under which a mixture's data set stores the names chosen with `data=NAME`, `reward=NAME`
+# and `template=NAME`. If the reward's name were stored directly under `reward`, a setting such as
+# `reward.truncated=drop` would overwrite it.
 CHOICES = "choices"
 SOURCES = re.compile(r"(data(?==[\[{])|\+*data\.sources(\.(?P<key>[\w-]+))?)=.*", re.DOTALL)
 SETTING = re.compile(r"\+*(data\.sources\.[\w-]+)\.([\w.-]+)=(.*)", re.DOTALL)
 
 
 def expand_source_overrides(overrides: Sequence[str]) -> list[str]:
-    """Rewrites `data=[A,B]` and `data.sources.NAME.KEY=VALUE` as new keys of `data=mixture`.
+    """Rewrites `data=[A,B]` and `data.sources.NAME.KEY=VALUE` as overrides for Hydra.
+
+    The new overrides add keys to the config of `data=mixture`.
 
     `rlzoo.config.sources` later turns these keys into nodes.
     """
@@ -66,7 +68,7 @@ def parsed_value(override: str) -> Any:
 
 
 def are_sources(data: Any) -> bool:
-    """Returns whether the value of `data` lists several data sets, not the settings of one."""
+    """Returns whether the `data` setting describes a mixture rather than a single data set."""
     if not isinstance(data, Mapping):
         return isinstance(data, list)
     return bool(data) and all(
@@ -87,7 +89,10 @@ def as_new_key(override: str) -> str:
 
 
 def with_sources_listed(settings: dict[str, Any]) -> dict[str, Any]:
-    """Converts a YAML file's mapping of data sets to a list, so that names can be any string."""
+    """Converts the data sets in a YAML file from a name-keyed mapping to a list.
+
+    In a list, a data set's name can be any string.
+    """
     data: Any = settings.get("data")
     others = dict(settings)
     if isinstance(data, Mapping) and isinstance(data.get("sources"), Mapping | list):

@@ -34,8 +34,8 @@ from rlzoo.types.sources import (
 from rlzoo.utils.values import ESCAPED, leaves, unescape
 
 SOURCE = "rlzoo.types.sources.Source"
-# `data.shared` holds the settings for all data sets of a mixture. A key with this value is not
-# shared, so each data set keeps its own setting.
+# In `data.shared`, this value marks a setting as not shared: each data set of the mixture keeps its
+# own value. The other settings in `data.shared` apply to all data sets.
 UNSET = "own"
 # These keys of `data.shared` take a list with one value for each data set of the mixture.
 ONE_EACH = ("val_path", "test_path")
@@ -268,7 +268,8 @@ def split_choices(source: Arguments) -> tuple[dict[str, Any], dict[str, Any]]:
         if group in settings and not isinstance(settings[group], dict)
     }
     choices |= settings.pop(CHOICES, {})
-    # A new choice of data replaces the data node from a saved config.
+    # If the user chooses data with `data=NAME`, discard the `data` node that came from a saved
+    # config.
     if "data" in choices and "_target_" in settings.get("data", ()):
         del settings["data"]
     if "template" in settings:
@@ -318,9 +319,9 @@ def source_data(key: str, data: Any, folder: Path, may_repeat: bool) -> dict[str
         # Imported lazily: this module loads pyarrow.
         from rlzoo.data.saved_rows import is_repeated, save_rows, to_table
 
-        # Turn off `may_repeat` if the data consists of a few repeated rows. `save_rows` already
-        # numbers such rows in an extra column. With `may_repeat`, that column would get a different
-        # name, which would change the data of a resumed run.
+        # `may_repeat` counts identical rows as separate prompts. Turn it off if the data is just a
+        # few rows repeated, because `save_rows` already numbers such rows in an extra column.
+        # `may_repeat` would rename that column, and so change the data of a resumed run.
         may_repeat = may_repeat and not is_repeated(to_table(data))
         return {"data": "file", "data.path": str(save_rows(data, folder, may_repeat))}
     chosen = data_choice(data)

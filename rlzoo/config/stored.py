@@ -89,7 +89,7 @@ class StoredRun:
 
     @cached_property
     def trust_remote_code(self) -> bool:
-        """Whether the model may run its own Python code. If so, a warning is logged first."""
+        """Whether the model may run its own Python code. Logs a warning before returning True."""
         if self.untrusted or self.value("model.trust_remote_code") is not True:
             return False
         log.warning(
@@ -176,8 +176,8 @@ def names_in(key: str, node: Mapping[str, Any]) -> Iterator[tuple[str, Any, Plac
     if target is not None and not is_node(target):
         yield f"{key}.target", target, AGENT if is_agent_node(node) else ENVIRONMENT_CLASS
     tools = node.get("tools") or []
-    # If `tools` is not a list, it is yielded inside a list. `check_name` then rejects it, since a
-    # list is not an import path.
+    # If `tools` is not a list, yield `[tools]` as the import path. `check_name` then rejects that
+    # value, because it is a list.
     for tool in tools if isinstance(tools, list) else [[tools]]:
         if not is_node(tool):
             yield f"{key}.tools", tool, TOOL
@@ -227,7 +227,7 @@ def is_users_module(name: str) -> bool:
 
 
 def resumed_settings(content: Any, checkpoint: Path) -> dict[str, Any]:
-    """Returns a checkpoint's settings, from which a resume restores automatic values.
+    """Returns a checkpoint's settings, so that a resume can restore auto-chosen values.
 
     Examples are the sizes that were fitted to the data, and defaults that have changed since the
     run started.

@@ -30,9 +30,8 @@ from rlzoo.utils.targets import target_of
 
 # The run always passes these arguments to an algorithm that accepts them.
 RUN_VALUES = ("temperature", "max_response_tokens", "seed")
-# These two arguments are linked: an algorithm that is given an optimizer does not use its default
-# scheduler. So a user's class keeps its default scheduler only if it also keeps its default
-# optimizer.
+# An algorithm that is passed an optimizer does not use its own default scheduler. So a user's class
+# keeps its default scheduler only if it also keeps its default optimizer.
 OPTIMIZATION = ("optimizer", "scheduler")
 
 
@@ -121,7 +120,7 @@ def pass_lr(cfg: DictConfig, parameter: inspect.Parameter | None, has_lr: bool) 
 
 
 def class_with_defaults(node: Any) -> type | None:
-    """Returns the class that the `algo` config names, if it is a user's class with new defaults.
+    """Returns the algorithm class if it is a user's subclass with its own defaults.
 
     Such a class defines a constructor, a `default_optimizer` or a `default_scheduler`.
 
@@ -186,7 +185,10 @@ def omit_unknown_discount(cfg: DictConfig) -> None:
 
 
 def unset_sampler_keys(cfg: DictConfig, preset: str) -> set[str]:
-    """Returns the sampler keys that are not overridden and match the preset in conf/sampler."""
+    """Returns the sampler settings that the user left at the default of `sampler=<preset>`.
+
+    A setting that the user passed explicitly is excluded, even if it equals the default.
+    """
     defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
     given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
     return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given

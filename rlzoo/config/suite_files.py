@@ -7,7 +7,7 @@ from pathlib import Path
 from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 
-# Matches one item of a list, or the whole value if it is not a list.
+# Matches each item in a value such as `[a,b]`. A value that is not a list matches as a whole.
 ITEM = re.compile(r"""'[^']*'|"[^"]*"|[^,\[\]\s][^,\[\]]*""")
 
 
@@ -38,7 +38,7 @@ def is_path(item: str) -> bool:
 
 
 def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
-    """Yields the Hydra overrides that add `files` as benchmarks, next to the built-in `suites`."""
+    """Yields Hydra overrides that select the built-in benchmarks `suites` and add `files`."""
     names = [suite_name(file) for file in files]
     yield f"eval=[{','.join(suites)}]"
     for name, file in zip(names, files, strict=True):

@@ -14,7 +14,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.utils.values import ESCAPED, leaves
 
-# The settings that hold prompt texts, by the last component of their keys.
+# A setting holds prompt text if its dotted key ends in one of these names.
 TEXT_KEYS = ("system", "user_prefix", "user_suffix", "stop")
 OPENING = re.compile(r"\\\$\{|\$\{(?:(?P<resolver>[\w.]+):|\.*(?P<key>\w+)[\w.]*\})?")
 
@@ -42,7 +42,7 @@ def escape(key: str, value: Any, roots: Collection[str]) -> Any:
 
 
 def escape_config(cfg: DictConfig, roots: Collection[str]) -> None:
-    """Applies `escape` to the texts that come from the files of config groups."""
+    """Escapes the literal `${` in prompt texts that were loaded from config group files."""
     for key, value in leaves(OmegaConf.to_container(cfg, resolve=False)):
         escaped = escape(key, value, roots)
         if escaped != value and key.rpartition(".")[2] in TEXT_KEYS:

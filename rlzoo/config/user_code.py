@@ -72,7 +72,7 @@ class ModuleCode:
             self.unused.setdefault(name, []).append(index)
 
     def use(self, name: str) -> Iterator[ast.stmt]:
-        """Marks the statements that `name` depends on, and yields each newly marked statement."""
+        """Marks the statements that `name` depends on as used; yields those not marked before."""
         pending = [None, name]
         while pending:
             needed = pending.pop()
@@ -92,7 +92,10 @@ class ModuleCode:
 
 @lru_cache(maxsize=64)
 def parse(source: bytes) -> list[ast.stmt] | None:
-    """Returns a module's statements, or None for a syntax error, which importing it reports."""
+    """Returns a module's statements, or None if it has a syntax error.
+
+    The error is reported when the module is imported.
+    """
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):
@@ -156,7 +159,10 @@ def find_top_module(name: str) -> Path | None:
 
 
 def split_statement(statement: ast.stmt) -> list[ast.stmt]:
-    """Splits an import into one per name; drops module docstrings and `__main__` blocks."""
+    """Splits `import a, b` into one statement per name.
+
+    Module docstrings and `if __name__ == "__main__"` blocks are dropped.
+    """
     match statement:
         case ast.Import():
             return [ast.Import([alias]) for alias in statement.names]

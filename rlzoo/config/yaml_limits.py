@@ -22,22 +22,29 @@ def read_yaml_bytes(file: Path) -> bytes:
 
 
 def valid_events(content: str | bytes) -> Iterator[yaml.Event]:
-    """Yields the YAML parser's events up to the first syntax error, which the loader reports."""
+    """Yields the YAML parser's events, and stops silently at the first syntax error.
+
+    The YAML loader reports that error.
+    """
     with suppress(yaml.YAMLError):
         yield from yaml.parse(content, yaml.SafeLoader)
 
 
 def check_yaml(content: str | bytes, file: Path) -> None:
-    """Raises a UserError if YAML exceeds the limits, counting each alias as its expanded content.
+    """Raises a UserError if a YAML text is too large or too deeply nested.
+
+    Each alias counts as its expanded content.
 
     It works on the parser's events, so it needs no recursion and never expands an alias.
     """
-    # For each anchor: its levels of nesting, its number of values and its size.
+    # Maps each YAML anchor (`&name`) to its content's (nesting depth, number of values,
+    # characters).
     anchors: dict[str | None, tuple[int, int, int]] = {}
-    # A stack of the YAML lists and mappings that are still open. Each entry is (anchor,
-    # `num_values`, `size`), as they were when that list or mapping began.
+    # A stack of the YAML lists and mappings whose end has not been parsed yet. Each entry holds the
+    # anchor, and the counters `num_values` and `size` at the start of that list or mapping.
     opened: list[tuple[str | None, int, int]] = []
-    # The greatest depth so far, in the whole document and in each open list or mapping.
+    # The greatest nesting depth so far: one entry for the whole document, then one for each
+    # unfinished list or mapping.
     deepest = [0]
     num_values = 0
     size = 0

@@ -150,7 +150,7 @@ def number_text(value: Any) -> str:
 
 
 def decimal_text(number: Decimal) -> str:
-    """Formats a number without an exponent and without an all-zero fractional part.
+    """Formats a number as plain digits, with no exponent and no trailing ".0" or ".00".
 
     1.5e-05 becomes 0.000015, 27.0 becomes 27, and -0.0 becomes 0. 1.50 stays as it is.
     """
@@ -298,7 +298,10 @@ def first_accepted(value: Any) -> str:
 
 
 def all_elements(value: Any) -> str:
-    """Joins a list into one answer such as `1, 3`. A correct response must give every element."""
+    """Joins a list of required answers into one answer, such as `1, 3`.
+
+    A correct response must give every element.
+    """
     return ", ".join(map(plain, to_list(value)))
 
 
@@ -322,15 +325,18 @@ ANSWER_FORMATS: dict[str, Callable[[Any], str]] = {
     "sentence": sentence,
     "first": first,
     "all": all_elements,
-    # For a list of alternative answers, this parser returns the first. `Prompt.accepted_answers`
-    # holds all of them.
+    # For a list of alternative answers, this parser returns the first answer.
+    # `Prompt.accepted_answers` holds the whole list.
     ANY_OF: first_accepted,
     ANY: any_text,
 }
 
 
 def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], str]:
-    """Returns the function that extracts the answer from a cell, for a key of ANSWER_FORMATS."""
+    """Returns the function that extracts answers of a given format, such as "boxed".
+
+    The format is a key of ANSWER_FORMATS.
+    """
     if answer_format == "sentence" and parser_version == 1:
         return partial(sentence, pattern=_FIRST_SENTENCE)
     parse = ANSWER_FORMATS[answer_format]
@@ -407,7 +413,9 @@ def has_work(value: Any, parser_version: int) -> bool:
 
 
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
-    """Detects the answer format of a column. With `accepts_any`, it may fall back to `any`.
+    """Detects how a column writes its answers, such as "boxed" or "plain".
+
+    With `accepts_any`, it may fall back to the format `any`, which accepts any answer as text.
 
     The fallback applies if `detect_answer_format` fails, if no value can be parsed in the detected
     format, or if the values are lists that a reward function may interpret in its own way.
@@ -563,12 +571,14 @@ def read_arguments(value: Any) -> dict[str, Any]:
 
 
 def is_chat(value: Any) -> bool:
-    """Returns whether a cell is any list, or a list of messages serialized as a string."""
+    """Returns whether a cell is a chat: a list of any kind, or serialized messages."""
     return isinstance(value, list) or (isinstance(value, str) and bool(_CHAT.match(value)))
 
 
 def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
-    """Reads a question cell, and returns its chat messages (None for plain text) and its text.
+    """Reads a question cell; returns (chat messages, question text).
+
+    The messages are None if the cell is plain text.
 
     A chat must not end with an assistant message. If it does not begin with a system message,
     `system` is inserted as one.
@@ -584,8 +594,8 @@ def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
         turns.insert(0, {"role": "system", "content": to_text(system)})
     texts = [(turn["role"], message_text(turn)) for turn in turns]
     for role, text in texts:
-        # Tool results may be empty. So may a system message, which then replaces the template's
-        # default.
+        # Tool results and system messages may be empty. An empty system message replaces the chat
+        # template's default system prompt.
         if not text and role not in ("system", "tool"):
             raise InvalidRow(f"has an empty message of {role}")
     if role == "assistant":

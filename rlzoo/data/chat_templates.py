@@ -51,7 +51,7 @@ def template_variables(source: str) -> set[str]:
 
 
 def with_date(source: str, date: datetime.datetime) -> str:
-    """Fixes the date in a chat template, so that its `strftime_now` always formats `date`.
+    """Pins the date in a chat template, so that its `strftime_now` always formats `date`.
 
     The replacement is a Jinja macro, since transformers 5.27 passes no functions to a template.
     """
@@ -61,7 +61,7 @@ def with_date(source: str, date: datetime.datetime) -> str:
 
 
 def read_switch(name: str, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]) -> Any:
-    """Returns the value of a template argument, converting words such as `off` or 0 to a bool.
+    """Returns a chat template argument's value, converting `off`, 0 and similar to a bool.
 
     The value stays unchanged if the chat template itself recognizes it.
     """

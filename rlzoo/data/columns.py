@@ -18,16 +18,17 @@ AUTO = "auto"
 # With `answer_column=optional`, the answer column is detected, but data without answers is accepted
 # too.
 OPTIONAL = "optional"
-# With `solution_column=required` (for SFT), the solution column is detected. If there is none, the
-# answer column is used. It is an error if that is missing too, or holds multiple-choice answers.
+# With `solution_column=required` (for SFT), the solution column is detected, with the answer column
+# as the fallback. The fallback raises an error if the answer column is missing or holds
+# multiple-choice answers.
 REQUIRED = "required"
 # The usual names of a column with worked solutions. Names other than "solution" are used only if
 # the run requires solutions.
 SOLUTIONS = ("solution", "completion", "response", "output")
 CONTEXTS = ("body", "context", "passage", "article", "premise", "story", "paragraph")
-# When the question column is detected, columns with these names can be joined to it (see
-# `join_parts`). They may be empty in a row. Those in `CONTEXTS` go before the question;
-# `starter_code` and Alpaca's `input` go after it.
+# Names of columns with optional question text, which may be empty in a row. `join_parts` can join
+# them to a detected question column: `CONTEXTS` go before the question, `starter_code` and Alpaca's
+# `input` after it.
 PARTS = (*CONTEXTS, "starter_code", "input")
 # The columns `tools` and `chat_template_kwargs` are passed to the chat template. TRL uses the same
 # names.
@@ -46,11 +47,14 @@ class Columns(NamedTuple):
     Dots in a name index into nested dicts and lists, as in `messages.0.content`.
     """
 
-    # The columns whose texts are joined to form the question. Optional ones (see `PARTS`) may be
-    # empty in a row. The tuple is empty if an environment supplies the question.
+    # The columns whose texts are joined to form the question. The optional columns, such as a
+    # reading passage, may be empty in a row (see `PARTS`). The tuple is empty if an environment
+    # supplies the question.
     question: tuple[str, ...]
     answer: str | None  # None if the data has no reference answers
-    answer_format: str  # a key of ANSWER_FORMATS or one of CHOICE_FORMATS
+    # How the answer cells are written, such as "boxed": a key of ANSWER_FORMATS or one of
+    # CHOICE_FORMATS.
+    answer_format: str
     solution: str | None
     id: str | None
     tolerance: str | None = None
@@ -64,15 +68,18 @@ class Columns(NamedTuple):
     template_arguments: str | None = None
     # The image columns. Each cell holds an image or a list of images.
     image: str | tuple[str, ...] | None = None
-    # Set only for files written by `rlzoo curate`, where each row stores its column names as a JSON
-    # string (in the column `RECORDED`). This `Columns` then applies only to the rows that store
+    # The JSON string of column names that `rlzoo curate` saved with each row, in the column
+    # `RECORDED`; None for other files. If it is set, this `Columns` applies only to rows with
     # exactly this string.
     record: str | None = None
     parser_version: int = PARSER_VERSION
 
     @property
     def chat(self) -> str:
-        """The last question column, the only one that may hold a chat; "" if there is none."""
+        """The name of the column that may hold a chat: the last question column.
+
+        It is "" if there are no question columns.
+        """
         return self.question[-1] if self.question else ""
 
     @property
@@ -97,7 +104,10 @@ class Columns(NamedTuple):
             yield from ((field, name) for name in ((value,) if isinstance(value, str) else value))
 
     def fit(self, row: Row) -> bool:
-        """Returns whether a row has its question, options and answer in these columns."""
+        """Returns whether these columns match a row: it has a question, options and an answer.
+
+        Options and an answer are required only if their columns are set.
+        """
         if self.record is not None:
             return bool(row.get(RECORDED) == self.record)
         names = [name for name in self.question if not self.is_part(name)]

@@ -31,7 +31,8 @@ def derive_prompt(parent: Prompt, name: object, changes: Mapping[str, Any]) -> P
         prompt = replace(prompt, completion=None)
     if changes.keys() & {"question", "turns", "template_arguments"}:
         prompt = replace(prompt, token_ids=())
-    # The parent was plain text, so reward functions should still get strings and not messages.
+    # The original prompt was plain text, so reward functions should still get strings and not
+    # messages.
     if others.get("turns") and parent.turns is None:
         prompt = replace(prompt, is_text=True)
     return replace(prompt, **others)
@@ -78,7 +79,10 @@ def with_answer(prompt: Prompt, answer: str) -> Prompt:
 def replace_cells(
     row: Mapping[str, Any], names: tuple[str, ...], old: str, new: str
 ) -> dict[str, Any]:
-    """Copies a row, and writes `new` into the columns `names` and into cells that equal `old`."""
+    """Copies a row, replacing certain cells with `new`.
+
+    A cell is replaced if its column is in `names` or its text equals `old`.
+    """
     cells = dict(row)
     for name, cell in row.items():
         if name in names or (old and isinstance(cell, str) and cell == old):

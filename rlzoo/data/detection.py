@@ -165,7 +165,7 @@ def has_questions(table: Table, rows: Sequence[Row]) -> bool:
 
 
 def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Proposal]:
-    """Detects a table's columns. Groups of rows that use different columns get a result each."""
+    """Detects a table's columns; returns one result per group of rows with its own columns."""
     proposals = [Proposal(columns) for columns in recorded_columns(table, settings)]
     ends = [*(file.start for file in table.files[1:]), len(table)]
     for file, end in zip(table.files, ends, strict=False):
@@ -186,7 +186,8 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         num_first = len(rows)
         rows += later_questions(table, LATER, chosen, rows, sampled)
         if chosen.answer == AUTO and not filled_columns([*CHOICE_ANSWERS, "solution"], rows):
-            # The first rows have no answers, but later rows from another task may have some.
+            # The first rows have no answers. Later rows may have some, if the table mixes several
+            # tasks.
             rows += later_questions(table, ANSWERS, chosen, rows, sampled)
         columns = resolve_columns(chosen, rows, name, file_rows)
         proposals.append(Proposal(columns, name, chosen, rows, num_first))
@@ -208,7 +209,9 @@ def inspect_rows(proposal: Proposal) -> None:
 
 
 def recorded_columns(table: Table, settings: Columns) -> list[Columns]:
-    """Returns the columns that `rlzoo curate` recorded in a table, which replace detection.
+    """Returns the column choices that `rlzoo curate` saved in a table.
+
+    They are used instead of column detection.
 
     Detection could reach a different result on the rows that curation kept, and does not know the
     curation's settings. A record is ignored if the settings name a different question or answer
@@ -279,7 +282,9 @@ def later_questions(
 
 
 def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) -> Columns:
-    """Updates the answer format in `columns` if a later file writes its answers differently.
+    """Adapts the answer format in `columns` to a further file of the same table.
+
+    The format changes if that file writes its answers differently.
 
     `rows` are rows of the later file.
     """
@@ -301,7 +306,7 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
 def columns_of_other_rows(
     columns: Columns, settings: Columns, rows: Sequence[Row], name: str
 ) -> Iterator[Columns]:
-    """Repeats column detection for rows whose multiple-choice options are not in `columns`.
+    """Repeats column detection for rows that keep their answer options in other columns.
 
     Yields each further set of columns.
 
@@ -367,7 +372,7 @@ def resolve_columns(
 
 
 def check_columns(columns: Columns, settings: Columns, rows: Sequence[Row], name: str) -> None:
-    """Raises a UserError if the rows lack one of the columns."""
+    """Raises a UserError if a required column in `columns` appears in none of the rows."""
     for field, column in columns.names():
         # Detected option columns may have a gap, such as A, B and D without C.
         is_optional = field == "options" and AUTO in settings.options
@@ -378,7 +383,10 @@ def check_columns(columns: Columns, settings: Columns, rows: Sequence[Row], name
 
 
 def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """Detects the question columns. In a chat, a final assistant message may be the solution."""
+    """Detects the question columns.
+
+    If a chat ends with an assistant message, that message may be used as the solution.
+    """
     if settings.question != (AUTO,):
         return settings
     chat = None if filled_columns(QUESTIONS, rows) else detect_chat(rows)
@@ -395,7 +403,7 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
 
 
 def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """Detects the answer and option columns, and the answer format of multiple choice."""
+    """Detects the answer column and, for multiple choice, the option columns and format."""
     answer = settings.answer
     answer_format = settings.answer_format
     options = settings.options
@@ -426,7 +434,10 @@ NO_COLUMNS = Columns(("question",), "answer", "plain", None, None)
 
 
 def available_columns(settings: Columns, rows: Sequence[Row], name: str) -> Columns:
-    """Returns the configured columns, with those that the rows lack reset to `auto` or None."""
+    """Returns the column settings, resetting each missing column to `auto` or None.
+
+    A column is missing if none of `rows` has it.
+    """
     defaults: dict[str, Any] = {"question": (AUTO,), "answer": AUTO, "options": (AUTO,)}
     missing: dict[str, Any] = {
         field: defaults.get(field)
@@ -452,7 +463,7 @@ def undetected_format(settings: Columns) -> str:
 
 
 def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
-    """Finds the first filled row of each column, and returns the indices of 200 rows from there.
+    """Returns row indices to sample: 200 rows, starting at each column's first filled cell.
 
     Only columns whose names match `patterns` are considered.
 
@@ -564,7 +575,7 @@ def detect_system(columns: Columns, rows: Sequence[Row]) -> str | None:
 
 
 def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
-    """Detects the column with tool schemas, for chats that do not already contain the schemas."""
+    """Detects the column with tool schemas, unless the chats already contain the schemas."""
     if not any(is_chat(get_cell(row, columns.chat)) for row in rows):
         return None
     for name in filled_columns([TOOLS], rows):

@@ -12,13 +12,13 @@ from rlzoo.models.loading import limits_of
 from rlzoo.types import Episode, Prompt, Rollouts
 from rlzoo.utils.targets import build
 
-# The context limit of an agent's requests leaves room for this many prompt tokens, unless the run
-# sets a prompt limit.
+# The default prompt length in tokens, for computing the context limit of an agent program's
+# requests. It applies if the run sets no prompt limit.
 PROMPT_TOKENS = 1024
 # The messages that follow the prompt, paired with the environment object of that episode.
 Conversation = tuple[list[dict[str, Any]], Any]
-# This callback gets the request's index, the response's index within that request, the response and
-# its conversation.
+# A callback for a response. Its arguments are the request's index, the response's index within that
+# request, the response and the conversation.
 OnResponse = Callable[[int, int, Response, Conversation], None]
 
 
@@ -45,8 +45,8 @@ class Environment(Protocol):
     # the environment consists only of tool functions.
     target: Any
     tools: Mapping[str, Any]  # tool name -> tool
-    # The limit on prompt plus response tokens in one request of an agent. It is set by the run.
-    # Environments other than agents ignore it.
+    # The limit on prompt plus response tokens in one request from the user's agent program. The run
+    # sets it. Other kinds of environment ignore it.
     max_context_tokens: int
     # The context limit during validation, which applies if it exceeds `max_context_tokens`.
     val_context_tokens: int
@@ -62,7 +62,7 @@ class Environment(Protocol):
         on_response: OnResponse,
         notify: Callable[[], None] | None = None,
     ) -> AbstractContextManager[Episodes]:
-        """Starts the episodes of `requests`. Episodes that were started earlier have priority.
+        """Starts the episodes of `requests`, with lower priority than those started earlier.
 
         Args:
             notify: a callback for a caller that never blocks to wait for follow-up requests. It is

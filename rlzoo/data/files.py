@@ -1,4 +1,4 @@
-"""Resolves data paths to files, on disk or on the Hugging Face hub, and caches scan results."""
+"""Finds data files on disk or on the Hugging Face hub, and caches scans of their rows."""
 
 import difflib
 import glob
@@ -31,7 +31,8 @@ SAVED = ("state.json", "dataset_dict.json")
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")  # OWNER/NAME
 # Maps rlzoo's split names to the usual names on the hub.
 SPLIT_NAMES = {"train": "train", "val": "validation", "test": "test"}
-# The result of a scan is cached on disk if the scan covers at least this many rows.
+# `cached_arrays` caches the result of scanning a table on disk if the scan covers at least this
+# many rows.
 LARGE = 50_000
 # The in-memory cache of `cached_arrays`, for scans of fewer than LARGE rows.
 _arrays: dict[str, dict[str, Array]] = {}
@@ -67,7 +68,9 @@ def find_files(
     split: str | None = None,
     revision: str | None = None,
 ) -> list[Path]:
-    """Returns the files that a path names; for a folder or hub data set, those of one split.
+    """Returns the data files at a path.
+
+    For a folder or a hub data set, it returns the files of one split.
 
     Args:
         path: a file, a glob pattern, a folder, OWNER/NAME on the hub, or a tuple of these.
@@ -141,7 +144,7 @@ def download_data_set(name: str, setting: str, revision: str | None) -> Path:
 
 
 def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, list[Path]]:
-    """Returns the files of each split in a folder, going by their names or by its README."""
+    """Returns a folder's data files by split, based on the file names or the README."""
     if subset is None and (splits := image_folder_splits(folder)):
         return splits
     # Imported lazily: the import takes two seconds, and not all runs read folders.
@@ -174,8 +177,9 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     }
     visible = [file for file in folder.rglob("*") if not is_metadata(file.relative_to(folder))]
     tables = sorted(filter(file_format, visible))
-    # In a folder of images, `datasets` may treat each image file as a row, or miss the tables that
-    # are not named after a split. In those cases rlzoo assigns the table files to splits itself.
+    # In a folder of images, `datasets` may treat each image file as a row. It may also miss table
+    # files (such as CSV) whose names contain no split. In those cases rlzoo assigns the table files
+    # to splits itself.
     lacks_train = "train" not in splits and not (folder / "README.md").exists()
     has_images = any(re.fullmatch(IMAGE_ENDINGS, file.suffix[1:].lower()) for file in visible)
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)
@@ -192,7 +196,10 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
 
 
 def splits_by_name(folder: Path, tables: Sequence[Path], setting: str) -> dict[str, list[Path]]:
-    """Groups the tables of an image folder by the split named in their path (default: `train`)."""
+    """Groups an image folder's table files, such as CSV, by the split name in their path.
+
+    The default split is `train`.
+    """
     if not tables:
         raise UserError(
             f"{setting}: the folder has images, but no table. Add a CSV or JSON lines file with the"
@@ -216,7 +223,10 @@ def is_metadata(file: Path) -> bool:
 
 
 def image_folder_splits(folder: Path) -> dict[str, list[Path]]:
-    """Returns, by split, the metadata tables that list a folder's images under `file_name`."""
+    """Finds an image folder's metadata.jsonl or metadata.csv files, grouped by split.
+
+    Such a file lists the images in its column `file_name`.
+    """
     splits: dict[str, list[Path]] = {}
     for parent in (folder, *(folder / name for name in (*SPLIT_NAMES, "validation"))):
         for table in filter(Path.is_file, (parent / "metadata.jsonl", parent / "metadata.csv")):
@@ -277,7 +287,7 @@ def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:
 
 
 def cached_arrays(key: object, size: int, make: Callable[[], dict[str, Array]]) -> dict[str, Array]:
-    """Calls `make`, which scans `size` rows of a table, and caches the result.
+    """Returns the arrays that `make` computes from `size` table rows, and caches them.
 
     The cache is on disk for at least LARGE rows, and otherwise in memory. It is needed because a
     run reads its data several times: to check it, to choose default sizes, and to train.

@@ -48,7 +48,8 @@ NO_TABLES = {
     ),
     rb".{257}ustar": "a tar archive. Unpack it with tar xf",
 }
-# Arrow reads a CSV file in blocks of this many bytes, and cannot read a longer row.
+# Arrow reads a CSV file in blocks of this many bytes. It cannot read a row that is longer than a
+# block.
 CSV_BLOCK = 2**24
 # The header line of a CSV file may have at most this many characters of column names.
 MAX_HEADER = 2**20
@@ -58,8 +59,8 @@ BATCH_ROWS = 4096
 BATCH_BYTES = 2**25
 # JSON and text files are read in blocks of this many characters.
 BLOCK = 2**22
-# Increase this when a parser fix changes prompts, since a resumed run compares its prompts with the
-# checkpoint's.
+# Increase this version when a parser fix changes the prompts, because a resumed run compares its
+# prompts with those in the checkpoint.
 PARSER_VERSION: Final = 3
 # A text file is read into a table with a single column of this name, with one prompt per line.
 PROMPT = "prompt"
@@ -262,7 +263,7 @@ def json_lines(texts: Iterator[str]) -> Iterator[bytes]:
 
 
 def has_object_lines(blocks: Sequence[bytes]) -> bool:
-    """Returns whether a file's first line is a JSON object and more lines follow it."""
+    """Returns whether a file has several lines and the first line is a JSON object."""
     first = FILLED.search(blocks[0]) if blocks else None
     if first is None or first[0] != b"{":
         return False
@@ -321,7 +322,8 @@ def table_lines(text: str) -> list[str]:
     The result is empty if the object is not a table, or is nested too deeply to parse.
     """
     try:
-        # Check first with a parse that skips the conversion of numbers, which is faster.
+        # First check whether the JSON holds a table at all. This parse is faster, because it does
+        # not convert numbers.
         if not table_rows(json.loads(text, parse_int=len, parse_float=len)):
             return []
         texts = [*map(json.dumps, table_rows(MARKING.decode(text)))]
@@ -371,10 +373,11 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
 _THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"
 # Matches a number with an optional decimal comma, such as 1.209.600,50.
 _COMMA_NUMBER = rf"^[+-]?([0-9]{{1,3}}({_THOUSANDS}[0-9]{{3}})+|[0-9]+)(,[0-9]+)?$"
-# Matches a number that shows that its column uses decimal commas, such as 1,5 or 1.209.600. It does
-# not match 1,209, where the comma could be a thousands separator.
+# Matches a number such as 1,5 or 1.209.600, which shows that its column uses decimal commas. It
+# does not match 1,209, whose comma could be a thousands separator.
 _DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"
-# Matches a comma that must be decimal because of the digits before it: 0,125; 1209,500; 1 209,500.
+# Matches numbers such as "0,125", "1209,500" and "1 209,500". The digits before the comma show that
+# it is a decimal comma, not a thousands separator.
 _NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"
 
 

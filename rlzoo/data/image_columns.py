@@ -44,7 +44,7 @@ LIST = re.compile(r"\s*\[.*\]\s*", re.DOTALL)
 # Matches a placeholder in a prompt that may refer to a column, such as <image 1> for `image_1`.
 MARK = re.compile(r"<\|?([^<>|\n]{1,64})\|?>")
 MAX_PATH_CHARS = 4096
-# Only this many leading elements of a list are checked to see whether it holds images.
+# To detect whether a list holds images, only this many of its first elements are checked.
 NUM_ELEMENTS = 4
 
 
@@ -108,12 +108,15 @@ def is_image_name(value: Any) -> bool:
 
 
 def is_at_hand(value: Any, folders: Sequence[str]) -> bool:
-    """Returns whether a value is an embedded image or a local image file, so needs no download."""
+    """Returns whether an image needs no download: it is embedded data or a local file."""
     return is_embedded(value) or is_image_file(value, folders)
 
 
 def column_values(name: str, rows: Iterable[Row]) -> list[Any]:
-    """Returns the possible images in a column: the first few elements of each cell, unwrapped."""
+    """Collects the values in a column that may be images.
+
+    It takes the first few elements of each cell, and unwraps images that are stored in dicts.
+    """
     values: list[Any] = []
     for row in rows:
         cell = get_cell(row, name)
@@ -137,7 +140,7 @@ def mark_key(name: str) -> str:
 
 
 def marked_columns(text: str, names: Iterable[str]) -> list[str]:
-    """Finds placeholders such as `<image 1>` in a text, and returns the column of each.
+    """Returns the column that each placeholder in a text, such as `<image 1>`, refers to.
 
     If the text has only plain `<image>` placeholders, the result is empty: each of them stands for
     the next image, not for a column.
@@ -160,7 +163,7 @@ def prompt_text(row: Row, names: Iterable[str]) -> str:
 
 
 def usual_image_column(rows: Sequence[Row]) -> str | None:
-    """Returns the first column with a usual name (IMAGES) that really holds images, or None.
+    """Returns the first column that has a name in `IMAGES` and holds images, or None.
 
     The name alone is not enough, since a column `image` may also name container images.
     """
@@ -199,7 +202,9 @@ def image_columns(
 def choose_images(
     table: Table, variants: Sequence[Columns], rows: Sequence[Row], folders: Sequence[str]
 ) -> tuple[list[Columns], list[Row]]:
-    """Searches a table's unused columns for images, and adds the result to each of `variants`.
+    """Searches a table's unused columns for images, and sets the image column.
+
+    It is set in each of `variants`, the column choices for different groups of rows.
 
     A variant that already has an image column keeps it.
 
@@ -234,8 +239,8 @@ def pick_images(
     """
     if marked := {name for text in prompts for name in marked_columns(text, candidates)}:
         return tuple(name for name in candidates if name in marked)
-    # Prefer columns with readable images. Another column may only hold their original names or
-    # URLs.
+    # Prefer columns with embedded images or local image files. Another column may only hold the
+    # images' original names or URLs.
     at_hand = [x for x in candidates if any(is_at_hand(v, folders) for v in column_values(x, rows))]
     names = at_hand or candidates
     if len(names) > 1:
@@ -280,7 +285,7 @@ def warn_of_unused_images(layout: Layout, rows: Sequence[Row], table: str) -> No
 
 
 def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
-    """Searches the whole table for the first rows that have an image, separately for each column.
+    """Searches the whole table, and returns each image column's first rows with an image.
 
     For each column, it returns the first such row whose prompt has a placeholder for the column,
     and the first without.
@@ -289,8 +294,8 @@ def later_image_rows(table: Table, text_columns: Sequence[str]) -> list[Row]:
     """
 
     def find() -> dict[str, Any]:
-        # The index of the first row for each pair (image column, has placeholder). The flag says
-        # whether the row's prompt has a placeholder for that column.
+        # Maps (image column, whether the row's prompt has a placeholder for that column) to the
+        # index of the first such row.
         first: dict[tuple[str, bool], int] = {}
         for index, row in rows_near_images(table):
             names = [name for name in column_names([row]) if names_image(row, name)]

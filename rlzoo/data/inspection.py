@@ -1,4 +1,4 @@
-"""Warns of garbled text in a table, and of columns and keys that the prompts leave out."""
+"""Warns of garbled text in a table, and of columns and dict keys that no prompt uses."""
 
 import logging
 import re
@@ -120,7 +120,10 @@ def content_parts(cell: Any) -> Iterator[dict[str, Any]]:
 
 
 def other_keys(cell: Any, known: Sequence[str]) -> Iterator[str]:
-    """Yields a dict's unknown keys that have a value, and recurses into the `known` keys."""
+    """Yields a dict's keys that have a value and are not in `known`.
+
+    It also searches the dicts nested under the `known` keys.
+    """
     for key, value in cell.items() if isinstance(cell, dict) else ():
         if key in known:
             yield from other_keys(value, known)
@@ -148,7 +151,8 @@ IMAGE_MARKS = r"<image ?\w*>|<\|?vision_start|!\[[^\]]*\]\("
 # Maps a regex for garbled text to the warning about that text. Each warning is prefixed with a
 # count, such as "12 of the first 200 rows".
 DAMAGE = {
-    # With a single backslash, JSON reads the start of \frac, \beta, \theta and \rho as an escape.
+    # JSON parses a LaTeX command with a single backslash as an escape: \frac becomes a form feed
+    # plus "rac". The same happens to \beta, \theta and \rho.
     r"\x0c(?=rac|orall|lat)|\x08(?=ar\b|eta|egin|inom|oxed|ig|mod)|\r(?=ight|ho\b|angle)"
     r"|\t(?=heta|imes|ext|an\b|au\b|riangle|frac|ilde)|\n(?=eq\b|abla|u\b)": (
         r"have LaTeX commands without their backslash. In JSON, write \\frac"
@@ -167,7 +171,7 @@ DAMAGE = {
 
 
 def ends_of(text: str) -> str:
-    """Returns a text, or only its beginning and its end if it is long."""
+    """Shortens a long text to its beginning and its end; leaves a short text unchanged."""
     return (
         text if len(text) <= 2 * NUM_SEARCHED else f"{text[:NUM_SEARCHED]} {text[-NUM_SEARCHED:]}"
     )

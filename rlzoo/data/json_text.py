@@ -26,7 +26,7 @@ _MAY_PRECEDE_VALUE = np.array([chr(byte) in "[,: \t\r\n" for byte in range(256)]
 
 
 class Scanner:
-    """Tracks the nesting depth and the number of values of a JSON text that arrives in pieces."""
+    """Tracks the nesting depth and value count of a JSON text that arrives in chunks."""
 
     def __init__(self) -> None:
         self.depth = 0
@@ -34,11 +34,11 @@ class Scanner:
         self.num_values = 0
         self.size = 0
         self.in_string = False
-        # Whether the previous piece ended in a backslash that escapes the first byte of the next.
+        # Whether the previous chunk ended in a backslash that escapes the next chunk's first byte.
         self.is_escaped = False
 
     def scan(self, piece: bytes) -> int | None:
-        """Scans the next chunk of JSON. If a top-level value ends in it, returns the end offset.
+        """Scans the next chunk of JSON; returns the offset at which a top-level value ends.
 
         The offset is that of the first such value. Without one, the result is None.
         """

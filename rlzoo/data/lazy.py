@@ -1,4 +1,4 @@
-"""Large sequences of prompts, which are created on access and compared by their hashes."""
+"""Prompt sequences for large data sets, built on access and compared by hashes."""
 
 import hashlib
 import logging
@@ -25,10 +25,10 @@ CHUNK = 1024
 SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction")
 # Ranks compare the tokens of this many prompts per split, to detect differing tokenizers.
 NUM_COMPARED = 16
-# To detect changed tokenization on resume, a checkpoint hashes the tokens of a sample of this many
-# prompts.
+# A checkpoint stores a hash of the tokens of this many sample prompts, so that a resume can detect
+# changed tokenization.
 NUM_HASHED = 64
-# An upper bound on the tokens of any image, used until its prompt has been tokenized.
+# An upper bound on an image's token count. It is used until the image's prompt has been tokenized.
 IMAGE_TOKENS = 2**20
 DEFAULT_ID = re.compile("prompt-[0-9a-f]{16}")
 
@@ -43,8 +43,9 @@ class PromptIndex(NamedTuple):
     # [P] uint64 hashes that identify each prompt's data row (`Prompt.row_key`).
     questions: Array
     answers: Array  # [P] uint64 hashes of reference answers
-    # [P] int64, an upper bound on the token count. Before tokenization it is the size of the text
-    # in bytes (`count_bytes`), to which `encode_lazily` adds an estimate of the template's tokens.
+    # [P] int64, an upper bound on each prompt's token count. Before tokenization, the bound is the
+    # text's size in bytes (`count_bytes`). `encode_lazily` adds an estimate of the prompt
+    # template's tokens.
     max_tokens: Array
     # [P] uint64 hashes of only the question and its images (`Prompt.text_key`).
     texts: Array
@@ -57,7 +58,8 @@ class SourceIndex(NamedTuple):
     """Records which data set of a mixture each of P prompts comes from."""
 
     names: tuple[str, ...]
-    codes: Array  # [P] int16, index into names
+    # [P] int16, each prompt's data set, as an index into `names`.
+    codes: Array
 
     @classmethod
     def from_names(cls, sources: Sequence[Any]) -> "SourceIndex | None":
@@ -213,7 +215,7 @@ def uniform(hashes: Array, seed: int) -> Array:
 
 
 def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn") -> LazyPrompts:
-    """Checks for training prompts that are also in validation, and returns the ones to train on.
+    """Detects training prompts that are also validation prompts; returns the training set.
 
     The shared prompts are removed only if `on_overlap` is "drop".
 
@@ -223,7 +225,8 @@ def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn")
         UserError: a question is in both splits, and `on_overlap` is "error".
     """
     questions = train.hashes.questions
-    shared = np.isin(questions, val.hashes.questions)  # [P] bool, one per training prompt
+    # [P] bool: whether each training prompt is also a validation prompt.
+    shared = np.isin(questions, val.hashes.questions)
     if not shared.any():
         return train
     first = train[int(shared.argmax())]

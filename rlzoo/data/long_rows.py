@@ -16,12 +16,14 @@ from rlzoo.types import Prompt
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-# A text with more characters than this may be tokenized only in part.
+# If a text has more characters than this, tokenization may stop once a prefix exceeds the token
+# limit.
 MAX_COUNTED = 2**20
-# Of a huge text, only a prefix is tokenized at first. That prefix has at least this many
-# characters.
+# For a huge text, a prefix of at least this many characters is tokenized first, to see whether it
+# already exceeds the token limit.
 FIRST_PART = 2**16
-# A safety margin: cutting a text in the middle of a word adds fewer tokens than this.
+# A safety margin for counting the tokens of a text's prefix. Cutting the text in the middle of a
+# word adds fewer tokens than this.
 CUT_TOKENS = 1024
 
 
@@ -54,7 +56,10 @@ def leading_tokens(
 
 
 def at_least(token_ids: Sequence[int]) -> str:
-    """Returns "at least " if only a prefix was tokenized, for use before a count in a message."""
+    """Returns "at least " for a token count in a message, if the count is partial.
+
+    The count is partial if only a prefix of the text was tokenized.
+    """
     return "at least " if isinstance(token_ids, LeadingTokens) else ""
 
 
@@ -65,7 +70,7 @@ def apply_on_too_long(source: object, on_too_long: str | None) -> None:
 
 
 def row_prefix(source: object, prompt: Prompt | None) -> str:
-    """Returns "FILE, line N: " for a prompt, to start a message; "" if it is unknown.
+    """Returns "FILE, line N: " to start a message about a prompt; "" if its row is unknown.
 
     For files other than JSON, it says "row N".
     """

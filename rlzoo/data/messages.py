@@ -13,14 +13,15 @@ from rlzoo.utils.input_limits import load_json
 Message = dict[str, Any]
 # A function that applies a chat template, with its arguments already bound.
 Render = Callable[[list[Message]], str]
-# The message keys that OpenAI, ms-swift and slime use for loss masking. A message with the value 0
-# is excluded from the loss.
+# The message keys that OpenAI, ms-swift and slime use for loss masking. A message is excluded from
+# the loss if such a key is 0.
 LossKey = Literal["weight", "loss", "step_loss_mask"]
 
 # These keys of a message may hold its reasoning. Each chat template reads only some of them.
 THOUGHT_KEYS = ("reasoning_content", "thinking", "reasoning")
 LOSS_KEYS: tuple[LossKey, ...] = get_args(LossKey)
-# These keys of a tool result only link it to its call, so a template may ignore them.
+# In a tool result, these keys only say which tool call it answers, so a chat template may ignore
+# them.
 LINK_KEYS = ("name", "tool_call_id")
 # A unique dummy text. It replaces a piece of a message, to find out where the chat template renders
 # that piece.
@@ -42,7 +43,10 @@ def with_functions(message: Message, functions: Sequence[dict[str, Any]]) -> Mes
 
 
 def message_text(message: Mapping[str, Any]) -> str:
-    """Returns a message's text, or else its tool calls as JSON, for use in ids, logs and hints."""
+    """Returns a message's text, or its tool calls as JSON if it has no text.
+
+    The result is used in ids, logs and hints.
+    """
     text: str = message["content"].strip()
     if text or not message.get("tool_calls"):
         return text
@@ -50,7 +54,10 @@ def message_text(message: Mapping[str, Any]) -> str:
 
 
 def text_arguments(messages: Sequence[Message]) -> list[str]:
-    """Returns the tool call arguments that are JSON strings, as in OpenAI's API, and not dicts."""
+    """Returns those tool call arguments that are given as JSON strings instead of dicts.
+
+    OpenAI's API uses such strings.
+    """
     values = (f.get("arguments") for message in messages for f in called_functions(message))
     return [value for value in values if isinstance(value, str)]
 
@@ -105,8 +112,8 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
     """
     characters = cache(partial(without_spaces, text))
     position = 0  # the end of the last message found in `text`
-    # Unique markers stand in for content such as tool calls, to test whether the template renders
-    # it. This dict maps each marker to the name of that content.
+    # To test whether the chat template renders content such as tool calls, that content is replaced
+    # by unique marker strings. This dict maps each marker to a name for the content it replaces.
     names: dict[str, str] = {}
 
     def is_written(content: str) -> bool:

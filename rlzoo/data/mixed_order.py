@@ -63,7 +63,9 @@ def describe_sources(
 
 
 def interleave(shares: Array, deficits: Array, count: int) -> tuple[list[int], Array]:
-    """Picks a data set for each of the next `count` prompts: the one furthest behind its share.
+    """Picks a data set for each of the next `count` prompts.
+
+    Each pick is the data set that is furthest behind its share of the mixture.
 
     Args:
         shares: [S] the share of each source, summing to 1. A source with share 0 is never chosen.
@@ -84,7 +86,7 @@ def interleave(shares: Array, deficits: Array, count: int) -> tuple[list[int], A
 
 @dataclass(eq=False, kw_only=True)
 class SourceOrder(PromptOrder):
-    """The prompt order within one data set of a mixture, which is reshuffled on its own."""
+    """The prompt order of one data set in a mixture, shuffled separately from the others."""
 
     name: str
     # this data set's indices among all training prompts

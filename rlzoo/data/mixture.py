@@ -58,7 +58,10 @@ class Mixture:
         self.template: PromptTemplate = TemplateBySource(template or templates[names[0]], templates)
 
     def require(self, solution: bool = False, row: bool = False) -> None:
-        """Forwards `require` to each data set that supports it; see `FilePrompts.require`."""
+        """Tells the data sets that the run needs worked solutions, or all columns of each row.
+
+        Data sets without a `require` method are skipped. See `FilePrompts.require`.
+        """
         for source in self.sources.values():
             if hasattr(source, "require"):
                 source.require(solution=solution, row=row)

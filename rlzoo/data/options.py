@@ -21,11 +21,11 @@ from rlzoo.types import get_cell
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 # The ways in which multiple-choice data can identify the correct option. With `mark`, the correct
-# option has a flag. With `first_option`, it always comes first. These two formats are only
-# detected, and cannot be configured.
+# option has a flag. With `first_option`, the correct option always comes first. `mark` and
+# `first_option` can be detected but not configured.
 CHOICE_FORMATS = ("letter", "index", "index_from_1", "option", "mark", "first_option")
-# The usual names of a column that lists all multiple-choice options. The first two names also allow
-# a single string such as "A) 1 B) 2".
+# The usual names of a column that lists all multiple-choice options. A column named `choices` or
+# `options` may also hold them in one string, such as "A) 1 B) 2".
 OPTION_LISTS = (
     "choices",
     "options",
@@ -47,7 +47,8 @@ WRONG_OPTION = re.compile(
     r"(?:incorrect|wrong)[ _](?:answer|option)(?:s|[ _]?[1-9])|distractor(?:s|[ _]?[1-9])",
     re.IGNORECASE,
 )
-# If options are dicts, these patterns match the key of the text and the key of the label.
+# Two patterns for options that are stored as dicts: one matches the key of the option's text, the
+# other the key of its label.
 OBJECT_KEYS = (r"\w*text|choices?|answers?|content", r"label|letter|key|\w*id")
 # Test splits with hidden labels have one of these values as the answer.
 NO_LABEL = ("-1", "-1.0")
@@ -55,7 +56,8 @@ NO_LABEL = ("-1", "-1.0")
 MIN_MATCHES = 0.9
 
 _MARK = re.compile(r"(?:is)?_?(?:correct|right)|labels?", re.IGNORECASE)
-# Columns with these names may hold options, but may also hold spellings of the answer.
+# Columns with these names may hold multiple-choice options, or alternative spellings of the correct
+# answer.
 _ANSWERS = re.compile(r"answers|answer[ _]?[a-j0-9]", re.IGNORECASE)
 _LABEL = re.compile(r"(?:^|(?<=[\s,;]))\(?([A-J])\s?[).:]\s*", re.IGNORECASE)
 # Matches LaTeX's \text{...} or \textbf{...} around an answer letter.
@@ -70,7 +72,8 @@ class Options(NamedTuple):
     An empty option is kept as "", so that the others keep their letter and index.
     """
 
-    labels: list[str]  # the data's labels if it has any, else A, B, C
+    # The option labels given in the data, or A, B, C, ... if it gives none.
+    labels: list[str]
     texts: list[str]
 
     @property
@@ -119,8 +122,8 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
     if len(names) > 1:
         cells = [get_cell(row, name) for name in names]
         texts = option_texts(x for cell in cells for x in (cell if type(cell) is list else [cell]))
-        # Label each option with the last character of its column's name, which answers may refer
-        # to.
+        # Label each option with the last character of its column's name, such as A for `option_a`.
+        # Answers may use these labels.
         options = Options([name[-1].upper() for name in names], texts)
     else:
         options = parse_options(get_cell(row, names[0]))
@@ -226,10 +229,10 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
     key = next(iter(filled_columns(CHOICE_ANSWERS, rows)), "")
     lists = [name for name in filled if _ANSWERS.fullmatch(name)]
     pairs = ((str(get_cell(row, key)), [get_cell(row, name) for name in lists]) for row in rows)
-    # Columns such as `answers` or `answer_1` are ambiguous: they hold either multiple-choice
-    # options or other spellings of the answer. They count as options if the answer column has a
-    # name such as `label` or `answerkey`. They also count as options if every row's answer is a
-    # single letter or digit that does not appear in them.
+    # Columns such as `answers` or `answer_1` hold either multiple-choice options or other spellings
+    # of the answer. They count as options if the answer column has a name such as `label` or
+    # `answerkey`. They also count as options if every row's answer is a single letter or digit that
+    # is not one of the row's values in these columns.
     if not key or key.lower() in ANSWERS:
         if not all(re.fullmatch("[A-J0-9]", x) and repr(x) not in repr(y) for x, y in pairs):
             filled = [name for name in filled if name not in lists]
@@ -261,7 +264,7 @@ def detect_marked_options(rows: Sequence[Row]) -> tuple[str, ...]:
 
 
 def count_matches(rows: Sequence[Row], names: Sequence[str], answer: str, format_: str) -> int:
-    """Counts the rows whose answer refers to an option when it is read in `format_`."""
+    """Counts the rows whose answer identifies an option under the answer format `format_`."""
     count = 0
     for row in rows:
         with suppress(InvalidRow):
@@ -284,7 +287,9 @@ def is_first_marked(cell: Any) -> bool:
 def detect_choice_format(
     options: tuple[str, ...], answer: str, rows: Sequence[Row], table: str
 ) -> str | None:
-    """Detects how the answers refer to options; None if the columns do not hold options.
+    """Detects how answers identify an option, such as by letter or by index.
+
+    Returns None if the columns do not hold multiple-choice options.
 
     Columns named a, b and so on count as options only if the answers are letters.
     """

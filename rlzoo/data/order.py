@@ -21,7 +21,7 @@ Position = tuple[int, int]  # (pass over the data, index within that pass's shuf
 
 
 class ChosenPrompts(NamedTuple):
-    """A batch of prompts, over which the sampler distributes its budget of responses."""
+    """A batch of prompts. The sampler decides how many responses each of them gets."""
 
     # The number of this batch of prompts, counted from the start of the run. It is -1 before the
     # first batch.
@@ -62,7 +62,7 @@ class PromptOrder:
         return chosen
 
     def permutation(self, *key: int | str) -> Array:
-        """Returns the shuffled indices of the prompts that `select` keeps.
+        """Returns the shuffled indices of the prompts to train on, as filtered by `select`.
 
         The order depends on the seed and on `key`.
         """
@@ -141,7 +141,7 @@ class PromptOrder:
         return chosen
 
     def check_epoch_size(self, prompts_per_epoch: int) -> None:
-        """Raises a UserError if the data has fewer prompts than an epoch."""
+        """Raises a UserError if the data has fewer than `prompts_per_epoch` prompts."""
         available = len(self.prompts)
         if available < prompts_per_epoch:
             raise UserError(

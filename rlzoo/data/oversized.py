@@ -15,7 +15,8 @@ from rlzoo.data.formats import JSON, json_batch
 from rlzoo.data.json_text import json_excess, suspect_texts
 from rlzoo.utils.input_limits import ROW, Excess
 
-# If a row is too large, this key in its Arrow batch's metadata names the limit that was exceeded.
+# The metadata key that marks an oversized row's Arrow batch. Its value names the limit that the row
+# exceeded.
 EXCESS = b"rlzoo_excess"
 
 
@@ -50,7 +51,9 @@ def read_excess(metadata: Mapping[bytes, bytes] | None) -> Excess | None:
 
 
 def batch_excess(batch: pyarrow.RecordBatch) -> Excess | None:
-    """Checks an Arrow batch against the size and depth limits; returns an exceeded limit or None.
+    """Checks an Arrow batch against the size and depth limits; returns the one it exceeds.
+
+    Returns None if the batch is within the limits.
 
     The limit may be exceeded by one row, or by the batch as a whole. Depth is checked only in JSON
     texts, not in Arrow's own nested types.
@@ -73,7 +76,8 @@ def nested_arrays(array: pyarrow.Array) -> Iterator[pyarrow.Array]:
     elif isinstance(array, pyarrow.ExtensionArray) and not isinstance(array.type, pyarrow.JsonType):
         yield from nested_arrays(array.storage)
     elif isinstance(array, pyarrow.StringViewArray | pyarrow.BinaryViewArray):
-        # Copy the values, since the `nbytes` of a sliced view array counts all of its buffers.
+        # Copy the values. For a slice of an Arrow view array, `nbytes` would count the buffers of
+        # the whole array.
         yield array.cast(pyarrow.large_binary())
     elif len(array):
         yield array

@@ -46,7 +46,7 @@ def log_prompts(
 
 
 def writes_prompts(environment: object) -> bool:
-    """Returns whether the environment is an agent that writes the policy's prompts itself.
+    """Returns whether the environment runs an agent program that writes its own prompts.
 
     The policy then reads the agent's calls instead of the data's prompts, and the agent logs its
     own first call.

@@ -192,7 +192,7 @@ class FilePrompts:
         self.needs_row = environment is not None
         self._tables: dict[Any, tuple[Table, RowReader]] = {}  # keyed by (path, split name)
         self._scans: dict[Table, TableScan] = {}
-        # For each scanned table, the data set that each of its valid rows comes from.
+        # Maps each table that has been read to the source data set of each valid row.
         self._sources: dict[Table, SourceIndex | None] = {}
 
     def require(self, solution: bool = False, row: bool = False) -> None:
@@ -261,7 +261,7 @@ class FilePrompts:
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
     def find_sources(self, table: Table, is_first: bool) -> SourceIndex | None:
-        """Returns the data set of each valid row of a table; None if it mixes no data sets.
+        """Returns each valid row's source data set; None if the table is not a mixture.
 
         A table with only one data set still gets a result if `weights` is set, or if an earlier
         table has several.
@@ -284,7 +284,10 @@ class FilePrompts:
         return sources if has_several or self.source_weights else None
 
     def is_separate(self, split: str) -> bool:
-        """Returns whether a split has its own path or name. Otherwise it is held out of train."""
+        """Returns whether a split has its own path or split name.
+
+        Otherwise the split is held out of the training data.
+        """
         return self.paths[split] is not None or self.splits[split] is not None
 
     def split_indices(self, rows: TableScan, split: str) -> Array:
@@ -358,9 +361,9 @@ class FilePrompts:
             folders = self.image_folders(table)
             has_episodes = self.needs_row and not self.needs_solution
             layout = detect_layout(table, settings, not self._tables, folders, has_episodes)
-            # Unless `on_bad_row=skip`, rows may lack an answer if the column is optional, or with
-            # `answer_format=any`. In that format only reward functions read the answers, and each
-            # function may apply to only some rows.
+            # Rows may lack an answer if the answer column is optional, or if `answer_format=any`.
+            # With `any`, only reward functions read the answers, and each function may apply to
+            # only some rows. With `on_bad_row=skip`, an answer is required even in these two cases.
             is_optional = settings.answer == OPTIONAL or settings.answer_format == ANY
             needs_answer = not is_optional or self.on_bad_row == "skip"
             reader = RowReader(

@@ -25,7 +25,7 @@ QUESTION_KEYS = "question_keys.npy"
 
 
 def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> PromptIndex:
-    """Returns the hashes of the train split, minus the prompts that `on_overlap=drop` removes.
+    """Returns the training prompts' hashes, without those that `on_overlap=drop` removes.
 
     The result is the same before and after the splits are encoded.
     """
@@ -36,7 +36,7 @@ def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> 
 
 
 def keys_of_prompts(index: PromptIndex, reads_rows: bool = False) -> Array:
-    """Returns the hashes by which training prompts are matched against test questions.
+    """Returns the training prompts' hashes, for comparison with test questions.
 
     Args:
         reads_rows: whether an environment reads the other columns. A question that several rows
@@ -65,7 +65,7 @@ def read_row_keys(path: Path) -> set[int]:
 
 
 def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
-    """Returns a [Q] bool mask of the test questions whose hashes are in the training `keys`."""
+    """Returns a [Q] bool mask: whether each test question's hash is in the training `keys`."""
     index = index_prompts(questions)
     return np.asarray(np.isin(index.texts, keys) | np.isin(index.questions, keys))
 

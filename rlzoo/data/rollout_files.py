@@ -65,16 +65,16 @@ TEACHER = "teacher_logprobs"
 GENERATED = "generated"
 # The prefix of the columns that hold extra values from the algorithm's hook `extend_rollouts`.
 ATTACHED = "scores/"
-# Pilot responses are sampled to estimate a prompt's difficulty, and only their files have this
-# column. It says whether a response was reused for training. If so, the response is also in the
-# file of a rollout step.
+# This column says whether a pilot response (one sampled to estimate a prompt's difficulty) was
+# reused for training. Only files of pilot responses have the column. A reused response is also in
+# the file of a rollout step.
 REUSED = "reused"
-# This column holds the prompt's data row as JSON. Files of earlier versions lack it.
+# This column holds the prompt's data row as JSON. Files from earlier rlzoo versions lack it.
 ROW = "row"
-# This column names the prompt's data set, if the data has several.
+# This column names the prompt's data set, if the run mixes several data sets.
 SOURCE = "source"
 # This column holds `Prompt.media_hash`, the hash of a prompt's images. It is written only if some
-# prompt has one.
+# prompt has such a hash.
 MEDIA = "media_hash"
 # This column lists the prompt's image files as JSON. It is written only if some prompt has images.
 IMAGES = "images"
@@ -98,8 +98,8 @@ EMBEDDED_IMAGE = re.compile(f"data:image/|{BASE64_IMAGE.pattern}")
 MAX_MEDIA_BYTES = 256
 # The table of example responses for human readers has at most this many rows.
 NUM_READABLE = 32
-# To check the tokenizer, about this many responses of a file are decoded and compared with their
-# text.
+# To check that a rollout file matches the tokenizer, about this many responses are decoded and
+# compared with their stored text.
 NUM_DECODED = 16
 # `hash_file` reads this many bytes at each end of a file.
 HASHED_BYTES = 65536
@@ -112,7 +112,7 @@ class RolloutWriter:
         self._writing: Future[None] | None = None
 
     def write(self, path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
-        """Waits for the previous file to finish, and then starts writing this one."""
+        """Waits until the previous file is written, then starts writing `rollouts` to `path`."""
         self.wait()
         executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rlzoo-rollouts")
         self._writing = executor.submit(write_without_media, path, rollouts, tokenizer)
@@ -128,7 +128,7 @@ class RolloutWriter:
 
 
 def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Writes rollouts without the images and binary data that are embedded in the data's rows.
+    """Writes rollouts, omitting the images and binary data embedded in their data rows.
 
     Every response would repeat them, and a replay does not need them, since it calls no reward. A
     reward that scores the file again (`rescore=`) sees only their sizes. It still gets the prompt's
@@ -356,7 +356,7 @@ def table_rollouts(
 
 
 def read_fields(table: pyarrow.Table) -> dict[str, Any]:
-    """Reads the `Rollouts` fields for which a table has values, keyed by field name.
+    """Reads the `Rollouts` fields that a rollout file stores, as a dict by field name.
 
     Fields that are declared `temporary`, such as the advantages, are not read.
     """
@@ -506,7 +506,7 @@ def rollout_files(path: str, key: str) -> list[Path]:
 
 
 def answer_spans(mask: Tensor) -> list[tuple[int, int]]:
-    """Returns (start, stop) of each policy turn in a response with tool calls.
+    """Returns the (start, stop) range of each assistant turn in a tool-calling response.
 
     The turns are the runs of True in `mask`.
     """
@@ -530,7 +530,7 @@ def hash_file(path: Path) -> str:
 
 
 def replay_changes(before: Sequence[str] | None, now: Sequence[str] | None) -> list[str]:
-    """Describes how this run's `replay=` files differ from the checkpoint's; [] if they do not.
+    """Lists how the `replay=` files have changed since the checkpoint; [] if unchanged.
 
     Args:
         before, now: the digests of the files; None if responses are generated and not replayed.

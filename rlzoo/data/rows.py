@@ -205,7 +205,7 @@ class RowReader:
 
 @lru_cache(256)
 def text_columns(columns: Columns, with_answer: bool) -> list[str]:
-    """Lists the columns that are subject to the size limits for text.
+    """Lists the text columns whose cells must stay within the size limits.
 
     Their cells are tokenized or searched.
     """
@@ -387,7 +387,7 @@ def read_tolerance(value: Any) -> str:
     raise InvalidRow(f"is {value!r}, not a number of at least 0")
 
 
-# Code that scans a table to validate and hash all its rows
+# Validating and hashing all rows of a table
 
 
 class TableScan(NamedTuple):
@@ -413,8 +413,8 @@ def scan(
     """
     path = table.name
     key: object = ("rows", PromptIndex._fields, table.stamp, len(table), reader)
-    # A cached scan is stale if the image files have changed since. Retry with a new cache key until
-    # the scan agrees with the current files.
+    # A cached validation result is stale if the table's image files have changed since it was
+    # saved. Retry with a new cache key until the result matches the current files.
     while True:
         arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
         image_paths = arrays.pop("image_paths").tobytes()
@@ -486,7 +486,7 @@ def stamp_of_files(paths: bytes) -> str:
 
 
 def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
-    """Scans all rows of a table, and returns the results as arrays that can be cached.
+    """Validates and hashes all rows of a table, and returns arrays that can be cached.
 
     Besides the fields of a `TableScan`, the result has:
 
@@ -513,7 +513,7 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     pool = ThreadPoolExecutor(2)
     indexed = pool.map(partial(index_columns, reader), table.batches)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
-        # Release the memory-mapped pages of the previous batches.
+        # Release the memory-mapped pages of the row batches that were already read.
         table.free_memory()
         if index := next(indexed):
             valid.append(np.arange(start, start + len(batch)))
@@ -530,8 +530,8 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
                 long_rows.append(f"{table.location(i)}: {problem}")
             except InvalidRow as problem:
                 errors.append((i, str(problem)))
-                # Remember the files that caused an `InvalidImage`, so that fixing one of them
-                # invalidates the cached scan.
+                # Record the paths of invalid images, so that fixing one of these files invalidates
+                # the cached validation result.
                 image_paths += getattr(problem, "paths", ())
         has_images |= any(prompt.images for prompt in prompts.values())
         valid.append(np.array([*prompts], int))
@@ -587,7 +587,7 @@ def checked_prompt(reader: RowReader, row: RawRow, image_paths: list[str]) -> Pr
 
 
 def solution_hash(prompt: Prompt) -> int:
-    """Hashes the solution, reasoning and tool calls, which distinguish SFT examples."""
+    """Hashes an SFT example's solution, reasoning and tool calls, to tell examples apart."""
     extended = [turn for turn in prompt.turns or () if turn.keys() != {"role", "content"}]
     return text_hash(str([prompt.solution, prompt.completion, extended]))
 
@@ -609,7 +609,8 @@ def find_repeats(
     is_repeat = (same_question < np.arange(len(rows))) & (not reader.needs_row)
     is_equal = is_repeat & (index.answers == index.answers[same_question])
     others = np.flatnonzero(is_repeat & ~is_equal)
-    # A mixture may repeat a question thousands of times, so compare each distinct answer only once.
+    # A mixture of data sets may repeat a question thousands of times. Compare each distinct answer
+    # with the question's first answer only once.
     answers = index.answers[others] ^ same_question[others].astype(np.uint64)
     first = others[first_occurrences(answers)]
     distinct = np.unique(first)

@@ -24,12 +24,13 @@ log = logging.getLogger(__name__)
 
 # This added column numbers the rows, so that identical rows count as separate prompts.
 REPEAT = "rlzoo_repeat"
-# Without `may_repeat`, duplicate rows are kept as separate prompts only in tiny data sets, with at
-# most this many distinct rows. Larger data sets have enough prompts for training and validation
-# without the duplicates.
+# A tiny data set that repeats all its rows, such as `rows * 24`, keeps each copy as a separate
+# prompt. "Tiny" means at most this many distinct rows: larger data sets have enough prompts for
+# training and validation without the copies. `save_rows(may_repeat=True)` keeps the copies at any
+# size.
 MAX_REPEATED = 16
-# A column whose cells are nested deeper than this limit is stored as JSON, since Parquet readers
-# refuse deep schemas.
+# If a column's cells are nested deeper than this limit, the column is stored as JSON, since Parquet
+# readers refuse deep schemas.
 ARROW_CELL = ROW._replace(depth=30)
 
 
@@ -133,7 +134,8 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
         if excess := find_excess([cells[i]], ROW):
             raise UserError(f"data=: column {name!r} of row {i} {excess.description}. Remove it.")
     if nested and has_text_keys(cells):
-        # JSON cannot hold dates, bytes or arrays. Such cells fall through to Arrow's own types.
+        # JSON cannot hold dates, bytes or arrays. A column with such cells is stored with Arrow's
+        # own types instead.
         with suppress(TypeError):
             texts = [None if cell is None else json.dumps(cell) for cell in cells]
             if deep or not survives_arrow(name, cells, texts):
@@ -165,7 +167,7 @@ def has_text_keys(value: Any) -> bool:
 
 
 def survives_arrow(name: str, cells: list[Any], texts: list[str | None]) -> bool:
-    """Returns whether cells survive a round trip through Arrow's types, compared as JSON."""
+    """Returns whether cells have the same JSON text after conversion to Arrow and back."""
     try:
         table = pyarrow.table({name: cells})
     except (pyarrow.ArrowException, OverflowError):
@@ -189,7 +191,7 @@ def is_repeated(table: pyarrow.Table) -> bool:
 
 
 def warn_of_other_rows(path: Path) -> None:
-    """Warns if a resumed run gets rows that differ from the rows that it saved earlier.
+    """Warns if a resumed run's `data=` rows differ from the rows that the run saved.
 
     The warning names the file with the saved rows.
     """

@@ -23,8 +23,8 @@ class DataSize(NamedTuple):
     prompts: int  # the number of training prompts
     # The number of validation prompts; None if the data is too large to measure.
     validated: int | None = None
-    # The token count of the longest prompt that fits `max_prompt_tokens`; None if the prompts were
-    # only counted, as with large data.
+    # The token count of the longest prompt within `max_prompt_tokens`. It is None if lengths were
+    # not measured, as for a large data set.
     longest: int | None = None
 
 
@@ -75,7 +75,7 @@ def measure_prompts(
 
 
 def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
-    """Returns for how many rollout steps at once a sampler allocates responses to prompts.
+    """Returns how many rollout steps a sampler's allocation of responses to prompts covers.
 
     None means a whole epoch.
 

@@ -1,4 +1,4 @@
-"""Reads the column that names each row's data set (source), in a table that mixes several."""
+"""Reads the source column, which names each row's data set in a mixture of data sets."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -96,7 +96,7 @@ def scan_column(table: Table, column: str) -> dict[str, Array]:
     numbers: dict[str, int] = {}
     codes = [np.zeros(0, np.int16)]
     for batch in table.batches:
-        # Release the memory-mapped pages of the previous batch.
+        # Release the memory-mapped pages of the row batch that was already read.
         table.free_memory()
         cells = [str(cell) if is_filled(cell) else UNKNOWN for cell in read_cells(batch, column)]
         names = {cell: " ".join(cell.split()) for cell in dict.fromkeys(cells)}

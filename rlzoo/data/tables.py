@@ -1,4 +1,4 @@
-"""Converts data files to cached Arrow streams, and reads their rows on access."""
+"""Converts data files to cached Arrow IPC streams, and parses rows on access."""
 
 import json
 import lzma
@@ -31,13 +31,14 @@ from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
 MISSING = object()
-# Arrow gives all dicts in a column the same keys, and fills the missing ones with null. In these
-# columns and fields the dicts really differ, so the added nulls are removed.
+# Arrow gives all dicts in a column the same keys, and fills the missing ones with null. Dicts in a
+# column or nested field with one of these names really do have different keys, so the added nulls
+# are removed on reading.
 SPARSE = ("tools", "tool_calls")
-# Columns are detected from this many rows at the start of each file.
+# Automatic column detection looks at this many rows from the start of each file.
 NUM_SAMPLED = 200
-# Column detection sees only this many characters at each end of a huge text, and this many values
-# at each end of a huge list.
+# Automatic column detection sees only SAMPLE_CHARS characters at each end of a huge text, and
+# SAMPLE_VALUES items at each end of a huge list.
 SAMPLE_CHARS = 4096
 SAMPLE_VALUES = 8
 
@@ -118,7 +119,8 @@ class Table:
                 batches = without_totals(batches, name)
             self.batches += batches
             sizes += map(len, batches)
-        self.starts = np.cumsum(sizes)  # [batches + 1] the first row of each batch, then the total
+        # [batches + 1] the index of each batch's first row, followed by the total number of rows.
+        self.starts = np.cumsum(sizes)
 
     def __len__(self) -> int:
         return int(self.starts[-1])
@@ -169,7 +171,7 @@ def shorten_cells(row: Row) -> Row:
 
 
 def shorten(cell: Any) -> Any:
-    """Shortens each string and list in a cell to its two ends, and keeps the cell's structure."""
+    """Cuts the middle out of long strings and lists in a cell, and keeps its structure."""
     if isinstance(cell, dict):
         return {name: shorten(value) for name, value in islice(cell.items(), NUM_SAMPLED)}
     if not isinstance(cell, str | bytes | list):
@@ -267,8 +269,8 @@ def open_table(
     for file in files:
         try:
             content = detect_content(file, file_format)
-            # Only CSV reading depends on the parser version, so all versions share the cache of
-            # other files.
+            # Only the conversion of CSV files depends on `parser_version`. Other formats leave it
+            # out of the cache key, so all parser versions share their cached copy.
             if content.kind == "csv":
                 content = content._replace(parser_version=parser_version)
                 sheets.append(str(file))
@@ -317,8 +319,8 @@ def write_stream(file: Path, content: Content, path: Path) -> None:
         with pyarrow.ipc.new_stream(str(path), batches.schema) as sink:
             for part, excess in (pair for batch in batches for pair in screen(batch)):
                 num_rows += len(part)
-                # In a CSV file an oversized row is always an error and is never dropped, since the
-                # CSV reader already fails on most such rows.
+                # In a CSV file, an oversized row raises an error instead of being dropped, since
+                # the CSV reader already fails on most such rows.
                 if excess and content.kind == "csv":
                     raise OverLimit.at(f"row {num_rows}", excess)
                 sink.write_batch(part, custom_metadata=to_metadata(excess))

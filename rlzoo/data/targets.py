@@ -1,4 +1,4 @@
-"""Finds the tokens of a written solution that get a loss, in `algo=sft` (docs/sft.md) and in RL.
+"""Finds which tokens of a solution get a loss, in `algo=sft` (docs/sft.md) and in RL.
 
 These tokens are called the target. For each assistant turn, the chat up to and including that turn
 is rendered with the chat template. The target runs from the end of the generation prompt to the
@@ -86,7 +86,8 @@ class TargetEncoder:
         """
         messages = self.template.messages(prompt)
         first = len(messages)
-        # Start at the first user message: an assistant greeting before it answers nothing.
+        # With `assistant_turns=all`, train on the assistant turns after the first user message. An
+        # earlier assistant greeting answers nothing.
         if self.assistant_turns == "all":
             first = next((i for i, m in enumerate(messages) if m["role"] == "user"), first)
         messages += prompt.completion or [{"role": "assistant", "content": prompt.solution}]
@@ -104,7 +105,7 @@ class TargetEncoder:
         return [self.leading_row(sequence) or self.to_row(sequence) for sequence in sequences]
 
     def is_trained(self, prompt: Prompt, message: Message, is_candidate: bool) -> bool:
-        """Returns whether the loss includes a message; keys such as `weight` can exclude it.
+        """Returns whether a chat message gets a loss. A key such as `weight: 0` excludes it.
 
         Warns if one of these keys asks for something that has no effect.
 
@@ -140,10 +141,10 @@ class TargetEncoder:
         opens_turn = chat[-1]["role"] != "assistant"
         return self.template.render_chat(chat, prompt, self.tokenizer, self.options, opens_turn)
 
-    # Finding where the trained text of a turn begins
+    # Finding the start of an assistant turn's target (the text that gets a loss)
 
     def split(self, prompt: Prompt, chat: list[Message]) -> tuple[str, str]:
-        """Renders a chat, and splits it into the context and the last turn's trained text."""
+        """Renders a chat, and returns (context, the last turn's text that gets a loss)."""
         content = chat[-1]["content"]
         opening = self.render(prompt, chat[:-1])
         text = self.render_whole(prompt, chat, opening)
@@ -159,7 +160,7 @@ class TargetEncoder:
         return text[:start], body + (self.eos if self.end_of_turn == "eos_token" else end)
 
     def render_whole(self, prompt: Prompt, chat: list[Message], opening: str) -> str:
-        """Renders a chat with its template, or appends the answer verbatim to the prompt.
+        """Renders a chat with the chat template, or else as prompt plus verbatim answer.
 
         `opening` is the rendered prompt, and the answer is the chat's last message.
 
@@ -216,7 +217,7 @@ class TargetEncoder:
         )
         return len(text) - len(turn) + len(commonprefix([opening, turn]))
 
-    # Finding where the trained text of a turn ends
+    # Finding the end of an assistant turn's target (the text that gets a loss)
 
     def split_end(self, prompt: Prompt, chat: list[Message], turn: str) -> tuple[str, str]:
         """Splits a turn into its body and the token at which the policy should stop."""
@@ -243,7 +244,7 @@ class TargetEncoder:
         return stripped.removesuffix(token), token if self.end_of_turn == "template" else self.eos
 
     def next_header(self, prompt: Prompt, chat: list[Message], turn: str) -> re.Match[str] | None:
-        """Finds the stop token for templates that put it at the start of the next message.
+        """Finds a turn's stop token if the chat template starts the next message with it.
 
         GLM's template works this way.
 
@@ -262,7 +263,7 @@ class TargetEncoder:
     # Tokenizing a rendered chat into a training sequence
 
     def leading_row(self, sequence: TrainedText) -> BatchRow | None:
-        """Checks whether a huge sequence exceeds a limit, by tokenizing only its beginning.
+        """Tokenizes only the start of a huge sequence, to see if it exceeds a token limit.
 
         Returns a stub row that shows which limit is exceeded, or None if the sequence may fit.
         """
@@ -331,7 +332,7 @@ def loses_thoughts(opening: str, text: str, content: str) -> bool:
 
 
 def continue_prompt(opening: str, solution: str) -> str:
-    """Adapts a solution so that it continues the rendered prompt `opening`.
+    """Adapts a solution's `<think>` tags to the end of the rendered prompt, `opening`.
 
     If the prompt ends in `<think>`, the solution loses its own `<think>`, and gets a `</think>` if
     it has none.

@@ -1,4 +1,4 @@
-"""Renders questions to the tokens that the policy reads, identically in training and evaluation."""
+"""Converts questions to prompt tokens, in the same way in training and evaluation."""
 
 from __future__ import annotations
 
@@ -82,7 +82,8 @@ DEFAULT_DATE = "2024-07-26"
 PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")
 # A token limit so high that it never applies.
 ANY_LENGTH = 2**31
-# The number of tokens that the template adds is estimated from the first NUM_PROBED prompts.
+# This many prompts from the start of a split are used to estimate how many tokens the prompt
+# template adds to a question.
 NUM_PROBED = 64
 # A safety margin for length estimates: a question may take up to this many more tokens inside the
 # template than on its own.
@@ -195,7 +196,7 @@ class PromptTemplate:
         max_prompt_tokens: int,
         on_too_long: Literal["error", "drop", "keep"] = "error",
     ) -> list[Prompt]:
-        """Returns the prompts with `token_ids` set, up to the start of the assistant's turn.
+        """Returns the prompts with `token_ids` set. The ids end where the response begins.
 
         Args:
             tokenizer: must have an EOS token.
@@ -221,7 +222,8 @@ class PromptTemplate:
             for prompt in self.with_tokens(chunk, tokenizer, options, max_prompt_tokens):
                 is_kept = len(prompt.token_ids) <= max_prompt_tokens or on_too_long == "keep"
                 (encoded if is_kept else too_long).append(prompt)
-            too_long = sorted(too_long, key=length_order)[-1:]  # Only the longest is reported.
+            # Keep only the longest over-limit prompt, the one that is reported.
+            too_long = sorted(too_long, key=length_order)[-1:]
             if too_long and on_too_long == "error":
                 break
         if too_long:
@@ -388,7 +390,7 @@ class PromptTemplate:
         options: Mapping[str, Any],
         add_generation_prompt: bool,
     ) -> str:
-        """Renders a chat that continues `prompt`, using the prompt's chat template arguments.
+        """Renders the messages of a chat with the chat template arguments of `prompt`.
 
         Raises:
             UserError: the chat template fails, or leaves out a part of the messages or of the row.
@@ -519,7 +521,8 @@ class PromptTemplate:
             if key == "chat_template" or has_effect(key, turns, tokenizer, options):
                 continue
             others = {other: options[other] for other in options if other != key}
-            # If rendering fails without the argument, the template requires it, so no warning is
+            # Render the prompt without this template argument, and warn if the text does not
+            # change. If rendering fails, the chat template requires the argument, so no warning is
             # needed.
             with contextlib.suppress(UserError):
                 if text == self.render(prompts[0], tokenizer, others):
@@ -546,7 +549,7 @@ class PromptTemplate:
     def check_end(
         self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
     ) -> None:
-        """Warns if the chat template ends an answer with a token that does not stop generation."""
+        """Warns if the chat template's end-of-turn token does not stop generation."""
         from rlzoo.models.loading import limits_of
         from rlzoo.models.tokenizer import generation_eos_ids
 
@@ -566,7 +569,8 @@ class PromptTemplate:
         limits = limits_of(tokenizer)
         ends = {*generation_eos_ids(limits.path)} if limits.vocabulary else set[int]()
         # If generation_config.json does not list the tokenizer's EOS token, the model's files
-        # contradict each other. This check then accepts only the EOS token.
+        # contradict each other. In that case, only the tokenizer's EOS token counts as a stop token
+        # here.
         if eos not in ends:
             ends = {eos}
         if tokens and ends.isdisjoint(tokens):
@@ -588,7 +592,7 @@ class PromptSource(Protocol):
 
 
 def has_answers(prompts: Sequence[Prompt]) -> bool:
-    """Returns whether the data has non-chat questions with an answer or a solution.
+    """Returns whether some plain-text (non-chat) question has an answer or a solution.
 
     Only the first NUM_PROBED prompts are checked.
     """
@@ -672,8 +676,8 @@ def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizer
     """Returns the largest number of tokens that the template added to any of these prompts."""
     whole = [prompt for prompt in prompts if not isinstance(prompt.token_ids, LeadingTokens)]
     if not whole:
-        # No prompt was fully tokenized, so there is no estimate. With this huge bound, every prompt
-        # counts as possibly too long.
+        # No prompt was fully tokenized, so the number of added tokens is unknown. Returning a huge
+        # number makes every prompt count as possibly too long.
         return ANY_LENGTH
     questions = tokenize([prompt.question for prompt in whole], tokenizer)
     return max(len(p.token_ids) - len(ids) for p, ids in zip(whole, questions, strict=True))
@@ -698,7 +702,8 @@ def encode_lazily(
 
     first = create(np.arange(min(NUM_PROBED, len(prompts))))
     added = count_added_tokens(first, tokenizer)
-    # The size in bytes bounds the number of tokens, since every token has at least one byte.
+    # An upper bound on each prompt's token count. It starts from the question's size in bytes,
+    # since every token has at least one byte.
     max_tokens = prompts.hashes.max_tokens + added + BOUNDARY_TOKENS
     candidates = np.flatnonzero(max_tokens > max_prompt_tokens)
 

@@ -1,4 +1,4 @@
-"""Detects and removes the row of totals at the end of a spreadsheet, which is not a question."""
+"""Removes a spreadsheet's final "Total" row, so that it is not read as a question."""
 
 import logging
 import re

@@ -43,7 +43,7 @@ def auto_engine(
 
 
 def why_not_vllm(accelerator: str = "gpu") -> str | None:
-    """Returns why vLLM is not used with this machine and `trainer.accelerator`, or None."""
+    """Returns why this machine or `trainer.accelerator` rules out vLLM, or None."""
     if not torch.cuda.is_available():
         return "no CUDA device"
     if accelerator == "cpu":
@@ -71,7 +71,7 @@ def missing_build_tools() -> str | None:
     compiler = os.environ.get("CC") or "gcc"
     if shutil.which(compiler) is None and (compiler != "gcc" or shutil.which("clang") is None):
         return f"there is no C compiler {compiler}, which Triton needs. Install gcc, or set CC."
-    # Looks for Python's headers in the same install scheme as Triton does.
+    # Look for Python's C headers where Triton looks for them, by using the same `sysconfig` scheme.
     scheme = sysconfig.get_default_scheme().replace("posix_local", "posix_prefix")
     include = sysconfig.get_paths(scheme)["include"]
     folders = [include, *os.environ.get("CPATH", "").split(os.pathsep)]

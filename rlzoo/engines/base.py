@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class Prefix(NamedTuple):
-    """Describes the already generated beginning of an unfinished response.
+    """The seed and length of the tokens that an unfinished response already has.
 
     Earlier rollout steps generated these tokens.
     """
@@ -41,38 +41,42 @@ class Request(NamedTuple):
     expected: float = 0.0  # the expected length of a response in tokens; 0 if unknown
     # The token limit for this request's responses, at most `SamplingParams.max_response_tokens`.
     max_tokens: int | None = None
-    # For a later turn of a conversation: (request index, response index) of the previous turn's
-    # response. `token_ids` end with that response and the tool's reply to it, so the engine may be
-    # able to reuse the response's KV cache.
+    # In a multi-turn conversation, this identifies the previous turn's response, as (request index,
+    # response index). `token_ids` then end with that response and the tool's reply, so the engine
+    # may be able to reuse the response's KV cache.
     continues: tuple[int, int] | None = None
     # Set if this request continues an unfinished response, whose tokens are at the end of
     # `token_ids`. If the engine can, it resumes that response's random number generator instead of
     # using `seeds`. It then samples the same tokens as if the response had never been interrupted.
     prefix: Prefix | None = None
-    # The hash of the prompt's images; see `Prompt`. An engine may reuse its cache for the same
-    # tokens only if this hash is the same too.
+    # The hash of the prompt's images; see `Prompt`. An engine may reuse its cache for a request
+    # only if both the tokens and this hash match.
     media_hash: str = ""
     # Stop strings for this request only. They apply in addition to those of `SamplingParams`.
     stop: StopStrings | None = None
-    images: Images | None = None  # the images of the prompt at the start of `token_ids`
+    # The prompt's images. The prompt is at the start of `token_ids`.
+    images: Images | None = None
     # If vLLM cannot serve all requests at once, it starts with the lowest `priority` values.
     # `engine=transformers` does not read this field.
     priority: int = 0
     # True for the initial requests of a training step, and False in a validation or an evaluation.
-    # A user's agent may read this flag. Later turns and partial rollouts do not always set it.
+    # A user's agent program may read this flag. Requests for later turns, or that continue a
+    # partial rollout, do not always set it.
     is_training: bool = False
 
 
 class Response(NamedTuple):
-    token_ids: Tensor  # [L] int64, with the end-of-sequence token if one was sampled
-    logprobs: Tensor  # [L] float32 nats, of the sampled tokens after temperature
+    # [L] int64, the response's tokens, including the end-of-sequence token if one was sampled.
+    token_ids: Tensor
+    # [L] float32, the log-prob of each sampled token after temperature scaling, in nats.
+    logprobs: Tensor
     # Whether the token limit or an interruption (see `FollowUps`) cut the response off.
     truncated: bool
-    # The number of tokens that were sampled in a near tie, where a rounding error could have
+    # The number of tokens for which sampling was nearly tied, so that a rounding error could have
     # selected another token. vLLM engines always report 0.
     near_ties: int
-    # Extra per-token values, each [L], keyed by the name of the `Rollouts` field in which they are
-    # stored.
+    # Extra tensors of shape [L], with one value per response token. Each key names the `Rollouts`
+    # field that will store the tensor.
     per_token: Mapping[str, Tensor] = {}
 
 
@@ -126,7 +130,7 @@ def join_responses(parts: Sequence[Response]) -> Response:
 
 
 def truncate_logits(logits: Tensor, params: SamplingParams) -> Tensor:
-    """Returns the [R, V] logits with -inf for the tokens that top-k or top-p excludes."""
+    """Returns logits, [rows, vocabulary], with -inf for tokens excluded by top-k or top-p."""
     if not 0 < params.top_k < logits.shape[-1] and params.top_p >= 1:
         return logits
     ordered, order = logits.sort(-1, descending=True)
@@ -181,7 +185,7 @@ class FollowUps(Protocol):
 
 
 def is_interruptible(follow_ups: FollowUps | None) -> bool:
-    """Returns whether the caller may stop generation early, through `follow_ups`."""
+    """Returns whether `follow_ups` can tell the engine to stop generating early."""
     return hasattr(follow_ups, "is_interrupted")
 
 
@@ -194,7 +198,7 @@ def has_episodes(follow_ups: FollowUps | None) -> bool:
 
 
 class EngineSetup(NamedTuple):
-    """The facts about a run that are known before its models are loaded.
+    """What an engine can know about a run before the run's models are loaded.
 
     If an engine has a method `start_early`, every rank calls it with this object at that point.
     """
@@ -246,7 +250,7 @@ class Engine(Protocol):
         """
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
-        """Returns the log-probs of every token but the first of each sequence.
+        """Returns each sequence's per-token log-probs, starting at its second token.
 
         They are in nats, at temperature 1.
         """
@@ -273,8 +277,9 @@ class Responses:
         self.on_response = on_response or (lambda request, index, response: None)
 
     def add(self, request: int, index: int, response: Response) -> None:
-        # Only responses to the initial requests are stored. Higher indices belong to requests added
-        # during generation, such as later turns, whose responses `generate` does not return.
+        # Store only the responses to the requests that were passed to `generate`. A higher index is
+        # a request added during generation, such as a later turn, and `generate` does not return
+        # its responses.
         if request < len(self.sizes):
             self.finished[request][index] = response
         self.on_response(request, index, response)
@@ -392,7 +397,7 @@ def checked_weights(
 def weights_checksum(
     named_tensors: Iterable[tuple[str, Tensor]], dtype: torch.dtype | None = None
 ) -> int:
-    """Returns a CRC-32 of the tensors' names and bytes that does not depend on their order.
+    """Returns a CRC-32 of the tensors' names and bytes. Tensor order does not matter.
 
     Args:
         dtype: if given, the tensors are first converted to it, so that weights in different dtypes

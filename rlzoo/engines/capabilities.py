@@ -65,7 +65,7 @@ def capabilities(engine: object) -> Capabilities:
     They are read from its current attributes.
     """
     defaults = Capabilities(
-        # `beside` is the old name of this attribute.
+        # `beside` is the old name of the attribute `runs_in_own_process`.
         runs_in_own_process=getattr(engine, "beside", False),
         takes_follow_ups=has_follow_ups_parameter(engine),
         class_name=getattr(engine, "__name__", type(engine).__name__),
@@ -77,7 +77,7 @@ def capabilities(engine: object) -> Capabilities:
 
 
 def has_follow_ups_parameter(engine: object) -> bool:
-    """Returns whether the engine's method for generation accepts `follow_ups`.
+    """Returns whether the engine's `sample_responses` or `generate` accepts `follow_ups`.
 
     The result is also True for an engine that is not built yet and has no class to inspect.
     """

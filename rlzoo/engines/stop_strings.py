@@ -53,7 +53,7 @@ class StopStrings:
         return hash(self.strings)
 
     def end(self, token_ids: Sequence[int]) -> int | None:
-        """Returns the number of tokens up to the end of the first stop string, or None."""
+        """Counts the tokens up to and including the first stop string; None if none occurs."""
         return StopSearch(self).add(token_ids)
 
     def __or__(self, other: "StopStrings") -> Self:
@@ -96,7 +96,8 @@ class StopSearch:
 def token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, bytes]:
     """Returns the UTF-8 bytes that each token adds to a text, special tokens included."""
     vocabulary = tokenizer.get_vocab()
-    # Each token is decoded after another token, because decoding may strip a space from the first.
+    # Each token is decoded after the text "a", because decoding may strip a leading space from the
+    # first token.
     before = tokenizer.encode("a", add_special_tokens=False)
     rows = [before, *([*before, token] for token in vocabulary.values())]
     prefix, *texts = tokenizer.batch_decode(rows, clean_up_tokenization_spaces=False)
@@ -106,7 +107,8 @@ def token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, bytes]:
         if REPLACEMENT in text:
             if byte_token := BYTE_TOKEN.fullmatch(name):
                 return bytes.fromhex(byte_token[1])
-            # A byte-level BPE spells each byte of a token as one character of the token's name.
+            # In a byte-level BPE vocabulary, each character of a token's string stands for one
+            # byte, such as "Ġ" for a space.
             if all(character in byte_of for character in name):
                 return bytes(byte_of[character] for character in name)
         return text.removeprefix(prefix).encode()

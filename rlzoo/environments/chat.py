@@ -21,7 +21,8 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
 
-# The name and argument of a dummy tool call, which is rendered to find the template's format.
+# A dummy tool call uses this string as its name and its argument. Rendering that call shows how the
+# chat template formats tool calls.
 PROBE = "rlzoo_probe"
 RESULT = "rlzoo_result"
 USER = {"role": "user", "content": "?"}
@@ -34,7 +35,9 @@ XML_CALL = re.compile(r"<function=([^>\n]+)>(.*?)" + CLOSING.format("function"),
 XML_ARGUMENT = re.compile(
     r"<parameter=([^>\n]+)>\n?(.*?)\n?" + CLOSING.format("parameter"), re.DOTALL
 )
-NEVER = "\0"  # Stands in for a missing closing tag, since no answer contains it.
+# Replaces the closing tag of tool calls if the format has none. No answer contains this character,
+# so it never matches.
+NEVER = "\0"
 PYTHON_TAG = "<|python_tag|>"  # Llama 3.1 may begin a tool call with this token.
 # Parsing JSON raises these errors, also for huge numbers and for deeply nested brackets.
 INVALID = (ValueError, RecursionError)
@@ -130,7 +133,7 @@ class ToolFormat:
         self.check()
 
     def with_arguments(self, arguments: Mapping[str, Any]) -> "ToolFormat":
-        """Returns a copy that uses a prompt's `template_arguments`, with the same tools."""
+        """Returns a copy with the same tools, and a prompt's chat template arguments added."""
         format_ = copy.copy(self)
         format_.options = self.options | {k: x for k, x in arguments.items() if k != "tools"}
         return format_
@@ -192,7 +195,10 @@ class ToolFormat:
         return [self._parse_json(part.partition(self.close or NEVER)[0]) for part in parts]
 
     def _parse_alone(self, text: str) -> list[Call]:
-        """Parses calls that have no opening tag: JSON objects with a "name", among other text."""
+        """Parses tool calls that have no opening tag: JSON objects with a "name" key.
+
+        The objects may be surrounded by other text.
+        """
         calls = []
         for start, _, value in json_objects(text):
             if value is None and re.match(r'{\s*"name"\s*:', text[start:]):
@@ -285,7 +291,7 @@ class ToolFormat:
         return self._render(messages, True)
 
     def check(self) -> None:
-        """Raises a UserError unless the chat template only appends to a conversation.
+        """Raises a UserError if the chat template changes earlier messages as a chat grows.
 
         It continues a dummy conversation twice, which must add the same text both times.
         """

@@ -159,7 +159,8 @@ class GameConversation(Conversation):
     error and the turns then run out.
     """
 
-    error: str | None = None  # the first error that `step` has raised; cleared if the game finishes
+    # The first error that the game's `step` has raised. It is reset to None if the game finishes.
+    error: str | None = None
 
     def reply(self, response: Response) -> Request | None:
         request = super().reply(response)

@@ -32,8 +32,8 @@ class Environment(ToolRunner):
     """
 
     has_called = False  # whether any response has called a tool so far
-    # These two context limits apply only to agents. A tool conversation is bounded by the token
-    # limit of a response instead.
+    # The context limits `max_context_tokens` and `val_context_tokens` apply only to a user's agent
+    # program. A tool conversation is bounded by the response token limit instead.
     max_context_tokens = 0
     val_context_tokens = 0
 

@@ -22,7 +22,7 @@ class Step(NamedTuple):
 
 
 class Game:
-    """Wraps a Gymnasium-style game for one episode in rlzoo's interface for environments.
+    """Adapts a Gymnasium-style game to rlzoo's environment interface, for one episode.
 
     Attributes:
         env: the instance of the user's class.

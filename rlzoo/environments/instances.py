@@ -22,12 +22,13 @@ DATA = {
     *(type(None), bool, int, float, str, bytes, tuple, frozenset, *CONTAINERS),
     *(Random, np.random.Generator, np.random.PCG64),
 }
-# A container with more elements than this is not copied for each episode.
+# When an environment instance is reused, containers with more elements than this are not copied and
+# restored.
 MAX_COPIED = 10_000
 
 
 class Instances:
-    """A pool that creates environment instances, and reuses those without a `close` method.
+    """A pool of environment instances. It reuses the instances that have no `close` method.
 
     Such an instance may hold a connection that the pool has no way to close.
 

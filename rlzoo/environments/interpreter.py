@@ -69,8 +69,8 @@ class PythonInterpreter(Environment):
         self.pools: LifoQueue[WorkerPool] = LifoQueue()
         for _ in range(threads):
             self.pools.put(sandbox_pool(1, seconds))
-        # A tool call has a longer timeout than the sandbox's worker pool, so that the pool times
-        # out first.
+        # The timeout of a tool call is longer than that of the sandbox's worker pool, so that the
+        # pool times out first.
         call_seconds = 2 * MAX_SLOWDOWN * (seconds + SPARE_SECONDS)
         super().__init__(
             tools=[*tools, self.python], seconds=call_seconds, threads=threads, **shared

@@ -32,7 +32,7 @@ class PolicyCall:
 
     @property
     def token_ids(self) -> Tensor:
-        """The prompt tokens followed by the sampled tokens, [P + L] int32."""
+        """The prompt's token ids followed by the sampled ones, [P + L] int32."""
         return torch.cat([self.prompt_ids, self.response.token_ids.int()])
 
 
@@ -42,7 +42,8 @@ class MergedCalls(NamedTuple):
     # The token sequences of the episode, one after the other. Tokens that the policy did not sample
     # have log-prob 0.
     response: Response
-    generated: Tensor  # [L] bool, True for the tokens that the policy sampled
+    # [L] bool, True for each token of `response` that the policy sampled
+    generated: Tensor
     # The details of each turn of the policy, in order.
     turns: tuple[Turn, ...]
 
@@ -60,7 +61,9 @@ def turn_seed(seed: int, turn: int) -> int:
 
 
 def chain_calls(calls: Sequence[PolicyCall]) -> list[list[PolicyCall]]:
-    """Groups policy calls into chains, in which each prompt extends the previous call's tokens.
+    """Groups an episode's turns into chains: each prompt extends the previous turn.
+
+    That is, it begins with the previous turn's prompt tokens and sampled tokens.
 
     The order depends only on the tokens, so it does not matter which of two parallel calls came
     first.
@@ -118,7 +121,10 @@ def merge_calls(
 
 
 def only_read(token_ids: Tensor) -> Response:
-    """Wraps tokens that the policy read but did not sample as a `Response` with log-probs of 0."""
+    """Builds a `Response` with log-probs of 0 from tokens that the policy did not sample.
+
+    The policy only read these tokens.
+    """
     logprobs = torch.zeros(len(token_ids), dtype=torch.float32)
     return Response(token_ids.long(), logprobs, truncated=False, near_ties=0)
 
@@ -131,15 +137,15 @@ class EpisodeRecord:
     calls: list[PolicyCall] = field(default_factory=list)
     # The messages after the prompt, which rewards read. The last one is the final answer.
     messages: list[dict[str, Any]] = field(default_factory=list)
-    # The instance of the environment class, which rewards may read. For a game it is the `Game`
-    # that wraps the instance, and for an agent an `AgentOutcome`.
+    # The instance of the environment class, which reward functions may read. For a game, this is
+    # the `Game` that wraps the instance. For a user's agent program, it is an `AgentOutcome`.
     instance: Any = None
     episode: Episode = Episode()
     # Whether datamodule.max_response_tokens, or an agent's context limit, ended the episode.
     truncated: bool = False
 
     def count(self, **amounts: float) -> None:
-        """Adds each amount to the counter of the same name in `episode`."""
+        """Adds to the episode statistics: `count(calls=1)` increases `episode.calls` by 1."""
         totals = {name: getattr(self.episode, name) + amount for name, amount in amounts.items()}
         self.episode = self.episode._replace(**totals)
 

@@ -255,7 +255,7 @@ class ToolRunner:
         """Warns, once per tool, that a result is too long for the policy to read in full."""
         # An invalid call has no tool name, and causes no warning.
         is_new = name and name not in self.long_results
-        # The name is added before logging, so that tools in other threads do not warn as well.
+        # Record the tool's name before logging the warning, so that other threads do not repeat it.
         self.long_results.add(name)
         if is_new and world()[0] == 0:
             log.warning(

@@ -48,7 +48,7 @@ def unquote(value: Any, schema: Any) -> Any:
 
 
 def is_text_for_flag(value: Any, schema: Any) -> bool:
-    """Returns whether a string is passed to a boolean parameter.
+    """Returns whether a string is passed to a tool's boolean parameter.
 
     Such a string is misleading, since even "no" is truthy.
     """
@@ -57,7 +57,7 @@ def is_text_for_flag(value: Any, schema: Any) -> bool:
 
 
 def takes_text(schema: Any, text: str) -> bool:
-    """Returns whether a parameter accepts this text as a string."""
+    """Returns whether a tool parameter's JSON schema accepts `text` as a string."""
     types = allowed_types(schema)
     # A schema may have no valid JSON type. For example, the user's agent program may declare a
     # tool's parameter as "str".
@@ -75,7 +75,7 @@ def allowed_types(schema: Any) -> set[type]:
 
 
 def listed(schema: Any, key: str) -> list[Any]:
-    """Returns the value of a schema's keyword as a list, which is empty if it is missing.
+    """Returns a JSON schema keyword's value as a list; a missing keyword gives [].
 
     The schema of an agent's tool need not be a dictionary: it may be `true` or any other JSON.
     """

@@ -31,14 +31,14 @@ CONDITIONS = "_about.json"
 # The key in `_about.json` under which the reward's settings are stored. Rescoring replaces this
 # entry.
 REWARD = "reward_record"
-# The key in `_about.json` under which the model, engine, environment and end tokens are described.
+# The key in `_about.json` for the generation settings: model, engine, environment and end tokens.
 GENERATION = "generation_record"
 # Matches the `_target_` of reasoning-gym data. The class's module differs between rlzoo versions.
 TASK_SOURCE = r"rlzoo\.[\w.]+\.ReasoningGymPrompts"
 
 
 def as_record(conditions: Conditions, other: Conditions) -> Record:
-    """Converts a benchmark's stored settings to a `Record`, so that they can be compared.
+    """Converts a benchmark's stored settings to a `Record`, the format for comparing them.
 
     Args:
         other: the conditions that they will be compared with. These are needed to interpret the
@@ -121,7 +121,8 @@ def difference_notes(suite: str, evaluations: Sequence[tuple[str, Conditions]]) 
     variants: dict[str, dict[str, None]] = {}
     for name, conditions in evaluations:
         variants.setdefault(json.dumps(conditions), {})[name] = None
-    # Maps each differing setting to its values, and each value to the variants that have it.
+    # A nested dict for the settings that differ between evaluations: setting -> value -> names of
+    # the variants with that value.
     names: dict[str, dict[str, dict[str, None]]] = {}
     for pair in combinations(variants, 2):
         for difference in changed_conditions(*map(json.loads, pair)):

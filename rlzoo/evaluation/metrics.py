@@ -121,7 +121,7 @@ def natural_order(text: str) -> list[str | float]:
 
 
 def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
-    """Returns whether the most frequent answer to each question is correct, [Q] float64.
+    """Scores each question by whether its most frequent answer is correct, [Q] float64.
 
     If the correct answer ties with n wrong ones, the score is 1 / (n + 1).
 

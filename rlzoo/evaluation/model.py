@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 
 
 class ModelSource(NamedTuple):
-    """Where a model's weights are, in the form that `rlzoo.models.policy.load_frozen` takes."""
+    """The location of a model's weights, as `rlzoo.models.policy.load_frozen` takes it."""
 
     path: str  # a model directory or a name on the Hugging Face Hub
     # The checkpoint to load the weights from, or None if they are in `path`.
@@ -173,8 +173,8 @@ def candidate(
             if reads_images(policy) and (follow := capabilities(engine).follow):
                 follow(policy)
             engine.wake()
-            # Check for speculative decoding again: a server reveals this setting only after the
-            # engine has woken up.
+            # Check again that speculative decoding is off: an inference server reveals this setting
+            # only after `engine.wake()`.
             refuse_drafts(engine, NO_SAMPLING_TEST)
             engine.load_weights(merged_weights(policy), 0)
             del policy  # The engine has its own copy of the weights.

@@ -65,9 +65,9 @@ log = logging.getLogger(__name__)
 # A file holds about this many responses per rank. If the process is killed, the responses whose
 # file is not yet written are lost.
 PER_FILE = 1024
-# Evaluation derives its sampling seeds from the label "val", as validation does. The seeds thus
-# differ from those of training responses, and of responses that a sampler generates to estimate
-# difficulty.
+# Evaluation and validation both derive their sampling seeds from the label "val". Training
+# responses get different seeds, and so do the responses that a sampler generates to estimate a
+# prompt's difficulty.
 STREAM = "val"
 
 T = TypeVar("T")
@@ -85,8 +85,8 @@ class SuiteResponses(NamedTuple):
     truncated: Tensor  # [Q, k] bool
     # [Q][k] the answer extracted from each response, or None if it has none.
     answers: list[list[str | None]]
-    # [questions, k] rewards. Set only if the reward gives some response just a number, without
-    # marking it as correct or wrong.
+    # [questions, k] rewards. None if the reward function marked every response as correct, wrong or
+    # unverifiable.
     rewards: Tensor | None = None
     # [Q, k] bool: responses left without a grade because a judge, a reward's server or the
     # environment failed. None means that all are graded.
@@ -125,7 +125,7 @@ class StoredResponses(NamedTuple):
     digests: dict[str, str]
     rows: dict[str, str]  # maps each question id to its data row as JSON
     lengths: list[int]  # the number of tokens of each response
-    next_file: int  # the number for the name of the next file
+    next_file: int  # N in the name of the next file, part_N.parquet
 
 
 # The responses still to generate for one question: (question, number of missing responses, index of
@@ -134,7 +134,7 @@ Missing = tuple[Prompt, int, int]
 
 
 def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
-    """Reads the stored responses to the questions that the benchmark currently has.
+    """Reads a benchmark's stored responses, skipping questions that it no longer has.
 
     Args:
         k: how many responses to read for each question. None uses the smallest number that any
@@ -251,7 +251,7 @@ def replace_ungraded(
     path: Path,
     ungraded: Sequence[Ungraded],
 ) -> None:
-    """Regenerates the ungraded responses in a file, with the same seeds.
+    """Regenerates a file's ungraded responses with their original sampling seeds.
 
     If the reward scores a group of responses together, the whole group is regenerated.
 
@@ -377,7 +377,7 @@ def rescore(
 
 
 def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:
-    """Restores `grader` on the stored prompts that are reasoning-gym tasks.
+    """Sets `grader` again on loaded prompts that are reasoning-gym tasks.
 
     A task's grader may evaluate the question or reference answer as Python. So a prompt's data row,
     which may come from any file, never decides whether the prompt is a task.
@@ -487,7 +487,7 @@ def find_missing(
 
 
 def changed_column(stored_row: str, prompt: Prompt) -> str | None:
-    """Returns a column of the prompt's data row that changed since its responses were stored."""
+    """Names a column that differs between a prompt's stored and current data row, or None."""
     # A prompt with a `grader` is a generated task. Its data row is generated along with the
     # question, so the row is not compared.
     if not stored_row or prompt.grader is not None:
@@ -503,7 +503,7 @@ def changed_column(stored_row: str, prompt: Prompt) -> str | None:
 
 
 def batch_questions(missing: Iterable[Missing], size: int) -> Iterator[list[Missing]]:
-    """Groups questions into batches with at least `size` missing responses.
+    """Groups questions into batches that each need at least `size` new responses.
 
     The last batch may have fewer.
     """

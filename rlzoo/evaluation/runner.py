@@ -83,7 +83,8 @@ from rlzoo.utils.own_files import own_write, read_record, require_own, reserve, 
 
 log = logging.getLogger(__name__)
 
-# The timeout is long, since ranks wait for the slowest one. A dead rank is still noticed at once.
+# The timeout is long, since all ranks wait for the slowest rank. A crashed rank is still noticed at
+# once.
 EVALUATION_TIMEOUT = timedelta(days=1)
 TOKENIZER = "tokenizer"  # the folder that stores the tokenizer for decoding the responses
 FILES = ("environment.json", LOG, WARNINGS, "figures.json", "figures.txt", "responses", TOKENIZER)
@@ -138,8 +139,9 @@ def evaluate_model(cfg: DictConfig) -> None:
         warn_of_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
         save_warnings(run_dir, lasting_warnings(run_dir))
         if is_first():
-            # Rank 0 registers `responses/` as rlzoo's folder. The other ranks cannot write there
-            # earlier, because they wait for rank 0 at the collective call below.
+            # Rank 0 marks `responses/` as written by rlzoo, as opposed to the user. The other ranks
+            # cannot write to the folder before that, because they wait for rank 0 at the collective
+            # call below.
             reserve(run_dir, "responses")
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         generate_responses(cfg, suites, tokenizer, bars, environment)
@@ -275,8 +277,8 @@ def choose_reward(
         UserError: reference answers are empty, and the run has no reward that works without them.
     """
     if not reads_answers(cfg.reward) or all(
-        # A reference answer that is an object or a list is stored in `ground_truth`. It counts as
-        # missing here, because it is meant for the reward that the model was trained with.
+        # A reference answer counts as missing here if it is an object or a list. Such an answer is
+        # stored in `ground_truth`, and is meant for the training run's reward.
         prompt.answer.strip() and prompt.ground_truth is None
         for suite in suites.values()
         for prompt in suite.prompts
@@ -290,7 +292,7 @@ def choose_reward(
 
 
 def choose_templates(cfg: DictConfig, source: ModelSource) -> None:
-    """Gives the training prompt template to each benchmark that does not set a template."""
+    """Applies the training run's prompt template to benchmarks that do not set their own."""
     trained = source.run.component("data.template")
     if trained is None:
         trained = trained_template(source.init_from, source.path)
@@ -309,7 +311,7 @@ def generation_conditions(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -
     """Records the settings and digests of the model, the engine and the environment."""
     config = to_container(cfg, resolve=True)
     model = config["model"]
-    # Called only as a check: if the model is missing, its error explains why.
+    # The result is not used. The call raises a helpful error if the model is missing.
     load_config(model["path"], model["trust_remote_code"])
     weights = model["init_from"] or model_directory(model["path"])
     settings = {
@@ -324,7 +326,7 @@ def generation_conditions(cfg: DictConfig, tokenizer: PreTrainedTokenizerBase) -
 
 
 def reward_conditions(cfg: DictConfig) -> dict[str, Any]:
-    """Records the reward's settings and the version of math-verify, on which scores depend."""
+    """Records what the scores depend on: the reward's settings and math-verify's version."""
     settings = {"reward": to_container(cfg.reward, resolve=True)}
     record = make_record(settings, Caller.EVALUATION, run_dir=cfg.run_dir)
     return {"math-verify": installed("math-verify"), REWARD: record.to_dict()}
@@ -333,7 +335,7 @@ def reward_conditions(cfg: DictConfig) -> dict[str, Any]:
 def write_metrics(
     run_dir: Path, suites: Mapping[str, tuple[int | None, Sequence[str]]], bars: ProgressBars
 ) -> None:
-    """Writes `figures.json` and `figures.txt`, and prints the tables.
+    """Writes the evaluation's metrics to `figures.json` and `figures.txt`, and prints them.
 
     Args:
         suites: for each suite, its k and the columns to group the results by.
@@ -350,7 +352,7 @@ def write_metrics(
 
 
 def warn_of_default_reward(cfg: DictConfig) -> None:
-    """Warns if rescoring uses the default reward, but the responses had a different one.
+    """Warns if rescoring replaces the responses' original reward with the default reward.
 
     This happens if the user sets `rescore=` without `reward=`.
     """
@@ -365,7 +367,7 @@ def warn_of_default_reward(cfg: DictConfig) -> None:
 
 
 def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> None:
-    """Scores the responses of an evaluation with the configured reward, into another folder."""
+    """Rescores an evaluation's responses with `cfg.reward`, into another folder."""
     source = Path(cfg.rescore).expanduser()
     names = evaluated_suites(source)
     target = Path(f"{source}-rescored" if cfg.run_dir == "auto" else cfg.run_dir)

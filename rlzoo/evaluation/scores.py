@@ -25,9 +25,9 @@ FAILURES = ("ungraded", "environment_error")
 class Scores(NamedTuple):
     """The scores of a model on a benchmark."""
 
-    # The scores as {kind of score: {question id: value}}. The kind `reward` is always present.
-    # `avg` and `pass` are present if responses are graded for correctness. `unscored`, the share of
-    # responses left out of the scores, is present only if some were left out.
+    # The scores as {kind: {question id: value}}. The kind "reward" is always present. "avg" (avg@k)
+    # and "pass" (pass@k) are present if responses are graded for correctness. "unscored" is the
+    # share of responses that the scores leave out; it is present only if there are such responses.
     by_question: dict[str, dict[str, float]]
     k: int  # the number of responses to each question
 
@@ -42,9 +42,10 @@ class ResponseRange(NamedTuple):
 
 
 class Ungraded(NamedTuple):
-    # The range that contains only the ungraded response.
+    # The position of the ungraded response in its file, as a range of size 1.
     response: ResponseRange
-    # The range of the whole group in which the response was scored.
+    # The position of the whole group in which the response was scored: its question's adjacent rows
+    # in the file.
     group: ResponseRange
 
 
@@ -127,7 +128,7 @@ def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[
 
 
 def read_scores(folder: Path, k: int | None = None) -> Scores:
-    """Reads the scores of a benchmark's current questions, from the first k responses to each.
+    """Reads a benchmark's scores, using the first k responses to each current question.
 
     If `k` is None, it is the smallest number of responses that any question has.
     """

@@ -1,4 +1,4 @@
-"""Means with 95% confidence intervals, over questions and over seeds, and paired differences.
+"""Computes means over questions or seeds, and paired differences, with 95% intervals.
 
 In shapes, Q is the number of questions and k the number of responses to each. These responses
 differ only in their random seed.
@@ -33,11 +33,11 @@ class Estimate(NamedTuple):
     value: float
     low: float  # `low` and `high` bound the 95% interval.
     high: float
-    stderr: float  # the standard error over questions; NaN if there is only one
+    stderr: float  # the standard error of the mean; NaN for a single question
 
 
 class Difference(NamedTuple):
-    """A mean paired difference of scores or of rewards."""
+    """The mean difference between paired scores or rewards, with its interval and p-value."""
 
     value: float
     low: float  # `low` and `high` bound the 95% interval.
@@ -69,7 +69,7 @@ def question_scores(correct: Tensor) -> dict[str, Tensor]:
 
 
 def std_over_runs(correct: Tensor) -> float:
-    """Returns how much the score varies between evaluations with one response per question.
+    """Returns the score's spread over k evaluations, each with one response per question.
 
     The result is a standard deviation, which SOBER (arXiv:2504.07086) reports as "over seeds". It
     is NaN for k = 1.
@@ -130,7 +130,9 @@ def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
 
 
 def estimate_reward(rewards: ArrayLike) -> Estimate:
-    """Estimates the mean reward over questions with Student's interval, as its range is unknown.
+    """Estimates the mean reward over questions.
+
+    The confidence interval uses Student's t, since the range of the rewards is unknown.
 
     Args:
         rewards: [Q] float64, the mean reward of the responses to each question. A question without
@@ -186,7 +188,9 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
 
 
 def mean_difference(differences: Sequence[Difference]) -> Difference:
-    """Averages the differences of several benchmarks equally, assuming independent errors.
+    """Averages the score differences of several benchmarks with equal weights.
+
+    The benchmarks' errors are assumed to be independent.
 
     The half-widths of the suites' intervals are combined like standard errors. The p-value uses the
     normal distribution.
@@ -278,7 +282,9 @@ def format_ratio(ratios: Sequence[float]) -> str:
 
 
 def majority(num_correct: int, wrong: Sequence[int]) -> float:
-    """Returns 1 if the most frequent answer is correct, else 0; for a tie, the expected value.
+    """Scores a majority vote: 1 if the most frequent answer is correct, else 0.
+
+    A tie gets the expected score of a random choice among the tied answers.
 
     Args:
         num_correct: the number of responses with the correct answer.

@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 # A benchmark with fewer questions than this counts as small: one answer changes its score by over a
 # percentage point.
 SMALL = 100
-# The default number of responses per question in a small benchmark. The paper SOBER
-# (arXiv:2504.07086) asks for 30 seeds on AIME.
+# The default number of responses per question in a small benchmark. The SOBER paper
+# (arXiv:2504.07086) recommends 30 seeds on AIME.
 MANY = 32
 FEW = 4  # the default number of responses per question in a larger benchmark
 # The default sampling settings, which follow the paper SOBER (arXiv:2504.07086).
@@ -81,7 +81,7 @@ class PreparedSuite(NamedTuple):
         }
 
     def group_scores(self, rollouts: Rollouts) -> dict[str, float]:
-        """Computes avg@k for each value of the columns in `by`.
+        """Computes avg@k per group of questions, such as per subject if `by` lists "subject".
 
         If the reward gives no verdicts, it computes the mean reward instead.
         """
@@ -103,7 +103,7 @@ class PreparedSuite(NamedTuple):
 
 @checked
 class Suite:
-    """Questions with reference answers, and settings for the responses.
+    """A benchmark: questions with reference answers, and settings for sampling responses.
 
     For settings that are None, `rlzoo evaluate` uses the defaults of the paper SOBER. Validation
     during training uses the settings of the run's validation split instead.
@@ -153,7 +153,10 @@ class Suite:
         self.sampling = {name: value for name, value in sampling.items() if value is not None}
 
     def questions(self, name: str) -> Sequence[Prompt]:
-        """Loads the untokenized questions. Errors cite the settings under `eval.NAME`."""
+        """Loads the untokenized questions.
+
+        Error messages refer to the benchmark's config keys, `eval.NAME.*`.
+        """
         try:
             return self.data.load(self.split)
         except UserError as error:
@@ -246,7 +249,10 @@ def check_answers(name: str, prompts: Sequence[Prompt]) -> None:
 
 
 def make_suite(name: str, node: DictConfig) -> Suite:
-    """Instantiates a benchmark. Errors of its data source cite the settings under `eval.NAME`."""
+    """Instantiates a benchmark from its config.
+
+    Errors of its data source refer to the benchmark's config keys, `eval.NAME.*`.
+    """
     try:
         suite: Suite = build(node)
     except UserError as error:
@@ -255,7 +261,7 @@ def make_suite(name: str, node: DictConfig) -> Suite:
 
 
 def use_suite_keys(suite: str, message: str) -> str:
-    """Rewrites the keys `data.*` in a message to a benchmark's keys, `eval.NAME.data.*`."""
+    """Replaces config keys `data.*` in a message with the benchmark's `eval.NAME.data.*`."""
     message = re.sub(r"(?<![\w./-])data\.(test_)?path\b", f"eval.{suite}.path", message)
     return re.sub(r"(?<![\w./-])data\.(?=[a-z]+[_=])", f"eval.{suite}.data.", message)
 
@@ -294,7 +300,7 @@ def ask(
 def limit_by_longest(
     name: str, prepared: PreparedSuite, tokenizer: PreTrainedTokenizerBase
 ) -> PreparedSuite:
-    """Lowers the response length limit to the context that the longest question leaves."""
+    """Caps `max_response_tokens` at the model's context length minus the longest prompt."""
     params = prepared.params
     limits = limits_of(tokenizer)
     longest = prepared.longest_prompt

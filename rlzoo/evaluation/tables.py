@@ -74,7 +74,10 @@ def latex_document(body: str) -> str:
 
 
 def markdown_table(rows: Sequence[Sequence[str]], num_labels: int = 1) -> str:
-    """Formats a Markdown table that is aligned as plain text too. Arguments: see `latex_table`."""
+    """Formats a Markdown table whose columns also line up in plain text.
+
+    The arguments are those of `latex_table`.
+    """
     rows = [[cell.replace("\n", " ").replace("|", r"\|") for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = []

@@ -52,8 +52,9 @@ def write_card(
         name: the hub name or path with which the card's example code loads the model.
     """
     card = model_card(config, summary, name)
-    # rlzoo keeps a list of the files it has written, with paths relative to the run directory. The
-    # list is stored outside `policy/`, because people upload that folder.
+    # rlzoo keeps a list of the files that it has written, and this is the model card's entry. The
+    # path is relative to the run directory, which holds the list. The list is not in `policy/`,
+    # because people upload that folder.
     card_name = "policy/README.md"
     if folder.name != "policy" or not has_record(folder.parent):
         (folder / "README.md").write_text(card, encoding="utf-8")
@@ -63,7 +64,10 @@ def write_card(
 
 
 def data_name(config: Mapping[str, Any]) -> str:
-    """Returns the data's name for the card: source names, file names, or the generator's class."""
+    """Names the training data for the model card.
+
+    The name consists of the data sets' names, the file names, or the class that generates the data.
+    """
     if sources := value_at(config, "data.sources"):
         return ", ".join(
             html.escape(unescape(x["name"])).replace("|", r"\|") for x in sources.values()
@@ -117,7 +121,7 @@ def target_name(config: Mapping[str, Any], group: str) -> str:
 
 
 def reward_text(config: Mapping[str, Any]) -> str:
-    """Formats the reward as a weighted sum of its parts, such as `MathReward + 0.5 short`.
+    """Formats the reward as a weighted sum of functions, such as `MathReward + 0.5 short`.
 
     If data sets have their own rewards, the text is just `by source`.
     """
@@ -133,7 +137,7 @@ def reward_text(config: Mapping[str, Any]) -> str:
 
 
 def prompt_code(template: Mapping[str, Any]) -> str:
-    """Returns the line of the card's example code that applies the run's prompt template."""
+    """Returns the line that applies the prompt template in the model card's example code."""
     texts = template.get("user_prefix") or "", template.get("user_suffix") or ""
     prefix, suffix = (repr(str(text)) if text else "" for text in texts)
     question = " + ".join(filter(None, (prefix, "question", suffix)))
@@ -153,7 +157,7 @@ def arguments_code(template: Mapping[str, Any]) -> str:
 
 
 def costs(summary: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the run's costs as rows of the card's table, keyed by title."""
+    """Returns the run's costs for the model card's table, as {row title: text}."""
     names = {
         "responses": "training responses",
         "tokens": "generated tokens",
@@ -164,7 +168,7 @@ def costs(summary: Mapping[str, Any]) -> dict[str, str]:
 
 
 def validation(summary: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the validation accuracy before and after training as rows of the card's table.
+    """Returns the model card's table rows on validation accuracy before and after training.
 
     If the reward does not judge responses as correct or wrong, the mean reward is reported instead.
     """
@@ -184,7 +188,7 @@ def validation(summary: Mapping[str, Any]) -> dict[str, str]:
 
 
 def summary_at(run_dir: Path, rollout_step: int) -> dict[str, float]:
-    """Reads the costs and scores of `summary.json` as of `rollout_step`, from metrics.csv."""
+    """Rebuilds a run's summary (costs and scores) from metrics.csv, up to `rollout_step`."""
     rows = [x for x in read_rows(run_dir / "metrics.csv") if int(x["rollout_step"]) <= rollout_step]
     summary: dict[str, float] = {}
     for row in rows:

@@ -89,8 +89,8 @@ def write(
         check_base_model(checkpoint, path, trust, is_given=model is not None)
         policy = described_model(path, trust, origin.get("images", False))
         if files:
-            # Adapters record `name_or_path` as their base model, so it must be the model's name
-            # instead of the temporary folder's path.
+            # LoRA adapters record `name_or_path` as their base model. Set it to the model's name,
+            # since it now holds the path of a temporary folder.
             policy.name_or_path = name or ""
         weights = matching_weights(checkpoint, policy)
         tokenizer = trained_tokenizer(origin, path, trust)

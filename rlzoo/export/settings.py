@@ -29,8 +29,8 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
     except (KeyError, TypeError, UserError):
         # Checkpoints of format 1 have no record of their settings.
         config = None
-    # Modules in `folder` came with the run, so rlzoo refuses to import them. Therefore `folder`
-    # must not be the working directory, which holds the user's own modules.
+    # rlzoo refuses to import Python modules from `folder`, since they came with the run. The user's
+    # own modules are in the working directory, so `folder` must be a different path.
     folder = checkpoint if checkpoint.parent.resolve() == Path.cwd() else checkpoint.parent
     return StoredRun(stored_settings(config, checkpoint), folder, untrusted)
 

@@ -29,10 +29,10 @@ class PromptMean(Metric):
 
     @abstractmethod
     def prompt_scores(self, num_responses: Tensor, num_correct: Tensor) -> Tensor:
-        """Returns each prompt's score, [P], given its response count and correct count."""
+        """Returns each prompt's score, [P], given its numbers of total and correct responses."""
 
     def update(self, correct: Tensor, group_ids: Tensor | None = None) -> None:
-        """Adds prompts, each with all of its responses.
+        """Adds prompts to the metric. Pass all responses to a prompt in the same call.
 
         Args:
             correct: [P, n], or [N] with `group_ids`. NaN leaves a response out, and a prompt

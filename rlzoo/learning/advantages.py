@@ -17,7 +17,7 @@ DEGENERATE = 1e-6
 
 
 class GroupStats(NamedTuple):
-    """Statistics of the rewards in each rollout's group; [N] each."""
+    """Reward statistics of each rollout's group. Each field is [N], one value per rollout."""
 
     size: Tensor  # int64
     mean: Tensor
@@ -87,7 +87,7 @@ def group_advantages(
 def leave_one_out_advantages(
     rewards: Tensor, group_ids: Tensor, *, singleton: str = "zero"
 ) -> Tensor:
-    """RLOO: the reward minus the mean reward of the others in its group, [N].
+    """Returns RLOO's advantages, [N]: each reward minus the mean of the rest of its group.
 
     See arXiv:2402.14740 section 2.3. The arguments are those of `group_advantages`.
     """
@@ -122,11 +122,11 @@ def shrunk_advantages(rewards: Tensor, group_ids: Tensor) -> Tensor:
         zeros.index_add(0, inverse, part) for part in (torch.ones_like(wide), wide, wide**2)
     )
     sums = torch.stack([size, total, squares, size * (size - 1), total**2 - squares])
-    # For each group, the sums over all other groups.
+    # Leave-one-out sums: each group gets the totals of all the other groups.
     count, reward, square, pairs, product = sums.sum(1, keepdim=True) - sums
     mean = reward / count.clamp(min=1)
-    # Estimates the average of (a group's mean reward)^2 from the products of two rewards in the
-    # same group.
+    # Estimates the squared mean reward of a group, averaged over groups. The estimate is the mean
+    # product of two responses' rewards within a group.
     mean_square = product / pairs.clamp(min=1)
     within = (square / count.clamp(min=1) - mean_square).clamp(min=0)
     between = torch.where(pairs > 0, (mean_square - mean**2).clamp(min=0), 0.0)
@@ -195,7 +195,7 @@ def generalized_advantages(
 
 
 def split_groups(group_ids: Tensor, size: int) -> Tensor:
-    """Splits each group, in order, into groups of at most `size` and of nearly equal size.
+    """Splits each group into consecutive, nearly equal subgroups of at most `size`.
 
     9 rollouts with size=4 give 3, 3, 3. GVM-GRPO standardises rewards within groups of 4, whatever
     the budget of a prompt is (arXiv:2505.02391).
@@ -280,8 +280,8 @@ def response_advantages(rollouts: Rollouts, credit: Credit | None) -> Tensor:
         pairs = zip(credit.advantages, rollouts.masks, strict=True)
         means = [a[mask].float().mean() if a.ndim else a.float() for a, mask in pairs]
         advantages = torch.stack(means) if means else torch.zeros(0)
-        # Responses without a generated token have a mean of NaN, which becomes 0. This happens if a
-        # prefix that the algorithm supplied was already a complete response.
+        # A response without generated tokens has a mean advantage of NaN, which is set to 0. Such a
+        # response occurs if the algorithm supplied a prefix that was already complete.
         advantages[advantages.isnan() & (rollouts.lengths == 0)] = 0
     if rollouts.weights is not None:
         advantages = advantages * rollouts.weights

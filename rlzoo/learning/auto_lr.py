@@ -34,25 +34,25 @@ TARGET_SCALE = 1.5
 TARGET_BOUNDS = (0.01, 0.25)
 # The target KL is at most this fraction of the policy's KL from the teacher.
 TEACHER_SHARE = 0.1
-# The initial learning-rate search ends once the rate is close to the one that would give the target
-# KL. Close means within this factor.
+# The initial learning-rate search ends once the rate is within this factor of the ideal rate. The
+# ideal rate is the one that would give the target KL.
 NEAR = 2.0
-# Bounds on the factor by which one rollout step changes the learning rate during the initial search
-# for it.
+# During the initial learning-rate search, a rollout step multiplies the rate by a factor within
+# these bounds.
 SEARCH_FACTORS = (0.2, 10.0)
-# Bounds on the factor by which one rollout step changes the learning rate once the initial search
-# has ended.
+# After the initial learning-rate search, a rollout step multiplies the rate by a factor within
+# these bounds.
 FOLLOW_FACTORS = (0.5, 1.3)
 # While the measured KL is below the rounding noise, the initial search multiplies the learning rate
 # by this factor in each step.
 BLIND_FACTOR = 3.0
-# Damps the learning-rate corrections after the initial search. Each step applies only this fraction
-# of the correction that would give the target KL, on a log scale.
+# Damps the learning-rate corrections after the initial search. If a factor c would give the target
+# KL, the rate is multiplied by c ** FOLLOW_GAIN, clamped to `FOLLOW_FACTORS`.
 FOLLOW_GAIN = 0.5
 # A policy is nearly deterministic if a whole response has less entropy than this, in nats.
 DETERMINISTIC_BELOW = 0.1
-# For a nearly deterministic policy, the target KL is computed from an entropy of at least this many
-# nats per token.
+# If the policy is nearly deterministic, its entropy is clamped to this minimum when the target KL
+# is computed. The unit is nats per token.
 MIN_ENTROPY = 0.01
 
 
@@ -65,9 +65,10 @@ class PolicyChange(NamedTuple):
     # The KL that floating-point rounding produces even if the weights do not change.
     rounding: float = 0.0
     is_deterministic: bool = False  # see `is_nearly_deterministic`
-    # In distillation, the KL between policy and teacher before the step. If the loss is itself a
-    # divergence from the teacher, this is its mean over the step's updates instead. It is infinite
-    # unless the teacher is the policy's only training signal.
+    # In distillation, the KL between policy and teacher before the rollout step. If the loss is
+    # itself a divergence from the teacher, the field holds that divergence instead, averaged over
+    # the step's updates. The value is infinite unless the teacher is the policy's only training
+    # signal.
     teacher_kl: float = math.inf
 
 
@@ -109,7 +110,7 @@ def lr_correction(change: PolicyChange, share: float, schedule: float = 1.0) -> 
 
 @dataclass
 class AutoLR:
-    """Adapts the peak learning rate. A schedule scales this rate as it would a fixed one."""
+    """Adapts the peak learning rate, which a schedule then scales as usual."""
 
     lr: float = START_LR
     is_searching: bool = True
@@ -129,8 +130,8 @@ class AutoLR:
         correction = lr_correction(change, share, schedule)
         if change.kl < change.rounding:
             # The KL is too small to measure, so raise the learning rate. After the initial search,
-            # the increase is smaller while the schedule is below its peak, because the KL then says
-            # little about the peak rate.
+            # raise it less while the schedule is below its peak, as in a warm-up. The KL of such a
+            # step says little about the peak learning rate.
             self.lr *= BLIND_FACTOR if self.is_searching else FOLLOW_FACTORS[1] ** schedule
         elif self.is_searching:
             self.lr *= clamp(correction, *SEARCH_FACTORS)

@@ -66,7 +66,8 @@ class Influenced(Dependents):
     Unlike `Dependents`, it follows values through `detach` and `no_grad`.
     """
 
-    # Becomes False once values can no longer be traced, as in NumPy or under `torch.compile`.
+    # Becomes False once tracking may have missed a tensor, as after a conversion to NumPy or under
+    # `torch.compile`.
     is_complete = True
 
     def follows(self, func: Callable[..., Any], args: Sequence[Any]) -> bool:
@@ -76,7 +77,7 @@ class Influenced(Dependents):
         return func not in SHAPE_ONLY
 
     def excludes(self, tensor: Tensor) -> bool:
-        """Returns whether a tensor is known not to be computed from the source."""
+        """Returns True if `tensor` certainly does not depend on the tracked source tensor."""
         return self.is_complete and tensor not in self
 
 

@@ -11,8 +11,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from rlzoo.learning.optimization import advance_schedule, build_schedule
 from rlzoo.types import SchedulerFactory
 
-# The key of a counter in checkpoints and in `GroupSchedules.state_dict`. For each parameter group,
-# it counts the updates during which the group was frozen.
+# Checkpoints and `GroupSchedules.state_dict` use this key. Its value is the number of updates that
+# each parameter group has spent frozen.
 FROZEN_UPDATES = "frozen_updates"
 
 
@@ -47,7 +47,7 @@ class GroupSchedules(LRScheduler):
 
     @contextmanager
     def changing_only(self, index: int) -> Iterator[None]:
-        """Lets the `with` block change the learning rate and momentum of only group `index`.
+        """Lets the `with` block change learning rate and momentum in one parameter group only.
 
         Changes to all other parameter groups are undone.
         """
@@ -79,7 +79,7 @@ class GroupSchedules(LRScheduler):
         return [group["lr"] for group in self.optimizer.param_groups]
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the first schedule's state, with the states of the others under an extra key.
+        """Returns the first schedule's state dict, plus the other states in "other_groups".
 
         A single plain schedule can also load this layout.
         """

@@ -24,12 +24,14 @@ Method = TypeVar("Method", bound=Callable[..., object])
 
 
 class LossOutput(NamedTuple):
-    loss_sum: Tensor  # [] weighted sum over response tokens, with gradient
-    metrics: dict[str, Tensor]  # each [], a detached weighted sum over response tokens
+    loss_sum: Tensor  # scalar with gradient: the weighted sum over response tokens
+    metrics: dict[str, Tensor]  # detached scalars: weighted sums over response tokens
 
 
 def as_loss_output(result: Any, algo: object, hook: str) -> LossOutput:
-    """Converts the result of a loss hook, a sum or a pair (sum, metrics), to a `LossOutput`.
+    """Converts a loss hook's result to a `LossOutput`.
+
+    The hook may return the summed loss, or the pair (summed loss, metrics).
 
     Raises:
         UserError: the loss or a metric is not one number.
@@ -53,7 +55,7 @@ def describe_result(result: object) -> str:
 
 
 def zero_without_advantage(method: Method) -> Method:
-    """A decorator that declares that a method gives no gradient to responses with advantage 0.
+    """Decorator: declares that the method gives no gradient to responses with advantage 0.
 
     The trainer can then skip their forward and backward pass. An override has to declare it again.
     """
@@ -290,7 +292,7 @@ def correct_off_policy(
     minimum: float = 0.0,
     mode: TISMode = "token_truncate",
 ) -> RolloutBatch:
-    """Applies the correction for the mismatch between engine and trainer to a microbatch.
+    """Corrects a microbatch for the log-prob mismatch between inference engine and trainer.
 
     The result has the old log-probs that the loss's ratio needs, and importance weights on its
     advantages (docs/formulas.md 4.4).
@@ -303,8 +305,8 @@ def correct_off_policy(
     """
     engine = batch.engine_logprobs
     mask = batch.response_mask
-    # No separate importance weight is needed if the loss's ratio is policy / inference engine,
-    # since that ratio already corrects the mismatch.
+    # If the loss uses the ratio pi_theta / pi_engine, that ratio already corrects the mismatch
+    # between inference engine and trainer. No separate importance weight is then needed.
     has_weight = by_engine and has_ratio
     if has_weight and (mode == "token_truncate" or cap is None):
         return batch.replaced(old_logprobs=engine_old_logprobs(logprobs, engine, mask, cap))
@@ -329,7 +331,7 @@ def dpo_loss(
     label_smoothing: float = 0.0,
     kind: str = "sigmoid",
 ) -> Tensor:
-    """Returns each preference pair's DPO loss, [K].
+    """Returns the DPO loss of each preference pair, [K].
 
     See arXiv:2305.18290 Eq. 7, and for IPO arXiv:2310.12036 Eq. 17.
 

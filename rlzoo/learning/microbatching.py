@@ -15,9 +15,9 @@ from rlzoo.utils.rng import derive_seed
 
 Aggregation = Literal["token_mean", "seq_mean_token_mean", "seq_mean_token_sum", "fixed_length"]
 AGGREGATIONS = get_args(Aggregation)
-# Responses to the same prompt are bundled into one microbatch, to share the prompt's computation.
-# With several ranks, a bundle grows to at most 1/32 of a rank's tokens in an update, so that the
-# ranks can still be balanced.
+# Responses to the same prompt are bundled into one microbatch, so that they share the prompt's
+# computation. With several ranks, a bundle grows to at most 1/32 of the tokens that one rank
+# processes per update. Small bundles allow the load to be balanced across ranks.
 PARTS_OF_RANK = 32
 # The default number of tokens per microbatch. rlzoo may choose another number after it has
 # estimated the run's memory use.
@@ -25,15 +25,15 @@ AUTO_TOKENS = 16384
 
 
 class TokenWeights(NamedTuple):
-    per_token: Tensor  # [n] float32, the weight of each token of a rollout
-    # The optimizer step's weighted sum is divided by this to give the loss.
+    per_token: Tensor  # [rollouts] float32: the loss weight of every token in that rollout
+    # The optimizer step's loss is the weighted sum of its token losses, divided by this number.
     divisor: float
 
 
 def token_weights(
     lengths: Tensor, rollout_weights: Tensor, aggregation: str, max_length: int
 ) -> TokenWeights:
-    """Returns the token weights of one optimizer step, over all its microbatches and ranks.
+    """Returns the tokens' loss weights for a whole optimizer step, across all ranks.
 
     Args:
         lengths: [n] int64 response tokens.
@@ -86,7 +86,7 @@ def update_groups(
     rollout_step: int,
     pass_: int = 0,
 ) -> list[list[int]]:
-    """Splits groups of rollouts over the optimizer steps of one pass through them.
+    """Splits groups of rollouts over `updates` optimizer steps, using each group once.
 
     Returns, for each optimizer step, a list of indices into `groups`.
 
@@ -139,7 +139,7 @@ def balance(costs: Sequence[float], parts: int) -> list[list[int]]:
 
 
 class Size(NamedTuple):
-    """The size of rollouts that share a microbatch, such as a pair or a prompt's bundle."""
+    """The size of a set of rollouts that must share a microbatch, such as a DPO pair."""
 
     rows: int  # sequences in the forward pass
     longest: int  # tokens in the longest sequence, prompt included
@@ -249,11 +249,12 @@ def microbatches(
 class Assignment(NamedTuple):
     """The rollouts of one microbatch of this rank."""
 
-    # The rows of the microbatch. Each is either a rollout's index or a `Piece`. A `Piece` is one
-    # sequence of an episode that was too long for a single microbatch.
+    # The rows of the microbatch. A row is a rollout's index or a `Piece`. An episode that is too
+    # long for one microbatch is split into its sequences, and each becomes a `Piece`.
     rollouts: list[Entry]
-    per_token: Tensor  # [len(rollouts)] float32, the weight of each token of a rollout
-    # The loss of the whole optimizer step is its weighted sum divided by this.
+    per_token: Tensor  # [rows] float32: the loss weight of every token in that row
+    # The loss of the whole optimizer step is the weighted sum of its token losses, divided by this
+    # number.
     divisor: float
 
 
@@ -352,7 +353,7 @@ def microbatch(
 
 
 def batch_tokens(batch: RolloutBatch, padded: bool) -> int:
-    """Counts a microbatch's tokens in the same way as `pack` does for its token limit."""
+    """Counts a microbatch's tokens as the token limit does: with padding if `padded`."""
     lengths = batch.read_sequences().lengths
     if not padded:
         return int(lengths.sum())

@@ -23,11 +23,10 @@ from rlzoo.utils.values import LearningRate
 
 log = logging.getLogger(__name__)
 
-# These arguments of torch's and transformers' schedules set an absolute learning rate, or may
-# contain one.
+# A schedule of torch or transformers may set an absolute learning rate through these arguments.
 ABSOLUTE_RATES = ("max_lr", "min_lr", "eta_min", "lr_end", "swa_lr", "scheduler_specific_kwargs")
 
-# These arguments of schedules give their length in updates.
+# Learning-rate schedules take their total number of updates through one of these arguments.
 LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")
 # The name of a schedule function in transformers.
 MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"
@@ -55,7 +54,7 @@ def warmup_factor(num_warmup_steps: int, update: int) -> float:
 
 
 def is_relative(scheduler: SchedulerFactory | None) -> bool:
-    """Returns whether a schedule is known to only scale the optimizer's learning rate.
+    """Returns True if a schedule is known to just multiply the optimizer's learning rate.
 
     A schedule that sets an absolute rate, such as `max_lr`, does not.
     """
@@ -118,7 +117,7 @@ def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
     is_cosine = getattr(factory.func, "__name__", None) == MIN_LR_COSINE
     if not is_cosine or settings.get("num_cycles", 0.5) != 0.5:
         return None
-    # `check_schedule_length` raises the error for a missing length.
+    # A missing `num_training_steps` is reported by `check_schedule_length`, not here.
     if settings["num_training_steps"] is None:
         return None
     end: int = max(settings["num_training_steps"], settings["num_warmup_steps"] + 1)
@@ -126,7 +125,7 @@ def cosine_end(factory: Callable[[Optimizer], Any]) -> int | None:
 
 
 def held_factor(factor: Callable[[int], float], end: int, update: int) -> float:
-    """Returns the learning-rate multiplier for `update`, held constant from update `end` on."""
+    """Returns the learning-rate multiplier of an update. It stays constant after `end`."""
     return factor(min(update, end))
 
 
@@ -150,7 +149,7 @@ class ShiftedSchedule(LambdaLR):
 
 
 def shifted_factor(factor: Callable[[int], float], update: int) -> float:
-    """Returns the learning-rate multiplier for `update`, with the warm-up one update ahead."""
+    """Returns an update's learning-rate multiplier, with the warm-up advanced by one step."""
     return max(factor(update), factor(update + 1))
 
 
@@ -163,7 +162,10 @@ def advance_schedule(schedule: Any, updates: int) -> None:
 
 
 def check_schedule_length(scheduler: Any) -> None:
-    """Raises a UserError for a schedule without a length, which would fail after its warm-up."""
+    """Raises a UserError if a schedule's total number of updates is None.
+
+    Such a schedule would fail after its warm-up.
+    """
     # A `functools.partial` holds its arguments in `keywords`.
     settings = getattr(scheduler, "keywords", {})
     for key in LENGTHS:
@@ -219,8 +221,8 @@ class UpdateWatch:
     # The run stops after more than this many consecutive updates with a non-finite gradient.
     max_skipped: int
     skipped: str | None = None  # why the last update was skipped; None if it was applied
-    # For each update applied since the last row of metrics, the gradient norm of each parameter
-    # group before clipping.
+    # The gradient norms before clipping, by parameter group. There is one entry for each update
+    # that was applied since metrics were last logged.
     grad_norms: list[dict[str, float]] = field(default_factory=list)
     # The learning rate of the last applied update. It is reset to None once it has been logged.
     lr: float | None = None
@@ -228,7 +230,9 @@ class UpdateWatch:
     empty_in_a_row: int = 0
 
     def check(self, norms: dict[str, float], divisor: float, ledger: Ledger) -> str | None:
-        """Records an update. Returns why it must be skipped, or None; the same on every rank.
+        """Records an update, and returns the reason to skip it, or None to apply it.
+
+        The result is the same on every rank.
 
         Args:
             norms: the norm of each parameter group's averaged gradient, before clipping.
@@ -336,7 +340,7 @@ def skip_reason(grad_norm: float, divisor: float) -> str | None:
 
 
 class WeightedMeans:
-    """Weighted means by name, such as token means of a loss's metrics.
+    """Accumulates a weighted mean for each metric name, such as a loss metric's token mean.
 
     Each is a float64 weighted sum and a float64 sum of weights, so that a NaN stays visible and
     weights always count (torchmetrics' MeanMetric, 1.9.0, drops one or ignores the other). A name
@@ -349,7 +353,7 @@ class WeightedMeans:
         self._sums: dict[str, Tensor] = {}
 
     def update(self, sums: dict[str, Tensor], weight: Tensor) -> None:
-        """Adds a microbatch.
+        """Adds one microbatch's weighted sums to the running means.
 
         Args:
             sums: name -> [] weighted sum, not a mean.

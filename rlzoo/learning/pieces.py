@@ -7,7 +7,7 @@ from rlzoo.types import BatchRow, Rollouts, Span
 
 
 class Piece(NamedTuple):
-    """One training sequence of an episode that has several, as an agent's episode may."""
+    """One training sequence of a multi-sequence episode, such as an agent program's."""
 
     rollout: int  # index of the episode's rollout
     span: Span
@@ -21,7 +21,8 @@ Entry = int | Piece
 class Cuts(NamedTuple):
     """Describes how the episodes of a rollout step can be split into sequences."""
 
-    # The sequences of each rollout that has more than one, by the rollout's index.
+    # Maps a rollout's index to its training sequences. Rollouts with a single sequence are left
+    # out.
     pieces: Mapping[int, Sequence[Piece]] = {}
     # Whether the sequences of one episode may go into different microbatches.
     may_split: bool = True
@@ -50,7 +51,7 @@ class Cuts(NamedTuple):
         return split
 
     def lengths(self, entry: Entry, num_tokens: Sequence[int]) -> list[int]:
-        """Returns the sequence lengths in `entry`, which is a rollout's index or a `Piece`.
+        """Returns the sequence lengths of a microbatch row (a rollout's index or a `Piece`).
 
         `num_tokens` has the length of each rollout.
         """
@@ -79,12 +80,12 @@ def rollout_of(entry: Entry) -> int:
 
 
 def cut_row(row: BatchRow, entry: Entry) -> BatchRow:
-    """Returns the sequence of `row` that a `Piece` names, or all of `row` for a rollout index."""
+    """Cuts `row` down to one sequence if `entry` is a `Piece`; otherwise returns it whole."""
     return row.sequence(entry.span) if isinstance(entry, Piece) else row
 
 
 def entry_rows(rollouts: Rollouts, entries: Sequence[Entry]) -> list[BatchRow]:
-    """Returns one microbatch row per entry, which is a rollout or one sequence of an episode."""
+    """Builds a microbatch row for each entry: a whole rollout, or an episode's sequence."""
     indices = dict.fromkeys(map(rollout_of, entries))
     rows = dict(zip(indices, rollouts.rows(indices), strict=True))
     return [cut_row(rows[rollout_of(entry)], entry) for entry in entries]

@@ -24,8 +24,8 @@ class Requirement(NamedTuple):
 
     owner: object  # the algorithm or sampler that needs the input
     name: RequirementName
-    # The names of the settings that make the algorithm or sampler need this input. Empty if the
-    # input is always needed.
+    # The names of the enabled settings that make the algorithm or sampler need this input. Empty if
+    # the input is always needed.
     switches: tuple[str, ...]
 
 
@@ -36,7 +36,7 @@ class Declaration(NamedTuple):
     if_set: tuple[str, ...]
 
     def requirements(self, owner: object) -> list[Requirement]:
-        """Returns the requirements that apply, given an algorithm's or sampler's settings."""
+        """Returns the inputs that `owner`, an algorithm or sampler, needs under its settings."""
         switches = tuple(name for name in self.if_set if getattr(owner, name))
         if self.if_set and not switches:
             return []

@@ -22,7 +22,7 @@ def select_scores(
     forward: Callable[[], Scores],
     may_lack: bool = False,
 ) -> Scores:
-    """Returns the per-token scores of a microbatch that an algorithm declares in `names`.
+    """Returns the per-token scores listed in `names`, such as log-probs, for a microbatch.
 
     Args:
         computed: scores that do not need the policy's forward pass.
@@ -54,7 +54,7 @@ def scoring_batches(
     padded: bool = True,
     may_split: bool = True,
 ) -> list[list[list[Entry]]]:
-    """Returns each rank's microbatches for a no-grad pass, of at most `max_tokens` tokens.
+    """Splits rollouts into no-grad microbatches of at most `max_tokens` tokens, by rank.
 
     Every rank gets at least one, which may be empty. With `may_split`, a larger episode is split
     into its sequences. A rollout or sequence that is still too long exceeds the limit.
@@ -67,7 +67,7 @@ def scoring_batches(
 
 
 def count_tokens(rollouts: Rollouts, batches: Sequence[Sequence[Sequence[Entry]]]) -> int:
-    """Counts the tokens in a scoring pass. A prompt is counted only once per microbatch."""
+    """Counts the tokens of no-grad microbatches. A prompt counts once per microbatch."""
     tokens = 0
     for batch in itertools.chain(*batches):
         rows = [sequence for row in entry_rows(rollouts, batch) for sequence in row.sequences()]
@@ -85,7 +85,9 @@ def score_rollouts(
     pad_token_id: int,
     on_progress: Callable[[int], None] = lambda n: None,
 ) -> list[int]:
-    """Fills `rollouts.scores`. Every rank scores a part of the rollouts and gets all scores.
+    """Computes per-token scores, such as log-probs, and stores them in `rollouts.scores`.
+
+    Each rank scores a share of the rollouts, and then receives the scores of all ranks.
 
     Args:
         batches: the result of `scoring_batches`. Even an empty microbatch adds the names of the

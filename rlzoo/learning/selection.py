@@ -7,7 +7,8 @@ from torch import Tensor
 from rlzoo.learning.advantages import DEGENERATE, group_stats
 from rlzoo.types import Rollouts
 
-# Either a mask, [N] bool, or lists of the indices of rollouts that must train together.
+# The rollouts to train on, given as an [N] bool mask or as lists of indices. The rollouts in one
+# list must train together.
 Selection = Tensor | Sequence[Sequence[int]]
 # A warning is logged if more than this fraction of a step's responses are alone in their group.
 MAX_SINGLE_SHARE = 0.1

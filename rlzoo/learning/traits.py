@@ -1,4 +1,4 @@
-"""The properties of an algorithm that the loop and the estimates of memory and FLOPs need."""
+"""Describes an algorithm to the training loop and to the memory and FLOPs estimators."""
 
 from typing import Literal, NamedTuple, Protocol
 
@@ -10,8 +10,8 @@ class Traits(NamedTuple):
     responses_per_unit: int = 1
     # Whether a critic of the policy's size is trained as a second model.
     has_separate_critic: bool = False
-    # Whether the algorithm needs a reference model even without requesting the score
-    # `ref_logprobs`.
+    # Whether the algorithm needs a reference model even if it does not list `ref_logprobs` among
+    # its per-token scores.
     needs_reference_model: bool = False
     # The teachers, each given as a directory, a hub name, a server address or a function.
     teacher_models: tuple[object, ...] = ()
@@ -20,17 +20,18 @@ class Traits(NamedTuple):
     uses_rewards: bool = True
     # Whether `compute_advantages` itself subtracts the KL penalty of each token.
     splits_kl: bool = False
-    # False if the learning rate must default to a number and not to "auto".
+    # False if the default learning rate must be a fixed number instead of `lr="auto"`.
     supports_auto_lr: bool = True
     # Whether a parameter group's learning-rate schedule pauses while the group is frozen.
     has_group_schedules: bool = False
-    # Whether to load the critic from the `init_from` checkpoint. None drops it with a warning.
+    # Whether to load the critic from the `init_from` checkpoint. With None, the checkpoint's critic
+    # is not loaded, and a warning says so.
     loads_critic: bool | None = None
     # Whether the loss compares the full next-token distributions of policy and teachers. If so, the
     # teachers run in each training pass.
     compares_distributions: bool = False
-    # The update rate of the policy's moving average, frozen["average"], if the algorithm keeps one.
-    # In each rollout step, the average moves this fraction of the way towards the policy.
+    # If the algorithm keeps a moving average of the policy, in frozen["average"], this is its
+    # update rate. Each rollout step moves the average this fraction of the way towards the policy.
     average_rate: float | None = None
     # Whether the teacher is the policy itself, or a copy of it, with hints in its prompt.
     is_own_teacher: bool = False

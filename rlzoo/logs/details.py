@@ -7,13 +7,16 @@ from rlzoo.errors import is_user_code
 
 details = logging.getLogger("rlzoo.details")
 details.setLevel(logging.INFO)
-# This logger's lines do not reach the terminal. A run that has a directory attaches a handler for
-# its log file.
+# This logger's lines do not reach the terminal. If a run has a directory, it adds a handler that
+# writes them to its log file.
 details.propagate = False
 
 
 def is_for_terminal(record: logging.LogRecord) -> bool:
-    """Returns True for log records of rlzoo or the user's code, and for libraries' warnings."""
+    """Returns whether the terminal shows a log record.
+
+    It shows the records of rlzoo and of the user's code, and other libraries' warnings and errors.
+    """
     is_from_rlzoo = record.name.partition(".")[0] in ("rlzoo", "__main__")
     return is_from_rlzoo or record.levelno >= logging.WARNING or is_user_code(record.pathname)
 

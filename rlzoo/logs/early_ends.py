@@ -1,4 +1,4 @@
-"""Counts episodes that end without a result: by an exception, at a limit, or in a failure.
+"""Counts episodes without a result: they raised an exception, hit a limit, or failed.
 
 The rewards of such episodes say nothing about the task. So if most episodes end this way, the
 terminal output, `trial=true` and the report say that first, and omit advice that assumes working
@@ -37,9 +37,9 @@ class EarlyEnds(NamedTuple):
     num_episodes: int
     num_early: int
     kind: Kind
-    # The most common cause of an early end, as worded in one example episode. `num_with_cause`
-    # counts the episodes with this cause; exceptions of one type count as the same cause, whatever
-    # their messages.
+    # The most common reason why episodes ended early, in the words of one such episode.
+    # `num_with_cause` counts the episodes with this cause. Exceptions of the same type count as one
+    # cause, even if their messages differ.
     cause: str
     num_with_cause: int
 
@@ -100,7 +100,7 @@ def early_ends(episodes: Sequence[Episode | None]) -> EarlyEnds | None:
 
 
 def main_fact(episodes: Sequence[Episode | None]) -> str | None:
-    """Explains the cause and the fix if most episodes ended without a result; else returns None."""
+    """Returns a message with cause and fix if most episodes had no result, or else None."""
     ends = early_ends(episodes)
     return str(ends) if ends is not None and ends.are_most else None
 

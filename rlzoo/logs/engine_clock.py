@@ -1,4 +1,4 @@
-"""Measures how long the inference engine generates, as opposed to waiting for tools or requests."""
+"""Measures the inference engine's generation time, without waits for tools or requests."""
 
 import time
 

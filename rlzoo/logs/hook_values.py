@@ -93,11 +93,11 @@ class HookValues:
         self._epoch_metrics.clear()
 
     def take_early(self) -> dict[str, float]:
-        """Returns and clears the values for the metrics row that is being built."""
+        """Returns and clears the logged values that belong in the current step's metrics row."""
         return take_floats(self._early)
 
     def take_late(self) -> dict[str, float]:
-        """Returns and clears the values that were logged by late hooks.
+        """Returns and clears the values logged by late hooks, such as `on_train_epoch_end`.
 
         Late hooks are those that may run after the step's metrics row has been written.
         """

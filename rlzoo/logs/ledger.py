@@ -18,13 +18,14 @@ from rlzoo.utils.ranks import rank_status
 # Responses count towards `limits` if they were generated for training, for estimating a prompt's
 # difficulty ("pilot"), or by `extend_rollouts` ("added"). Validation responses do not count.
 PAID = ("train", "pilot", "added")
-# The phase in which the trainer computes advantages and log-probs. It is called "scoring" because
-# stored columns use that name. Rewards are computed in the phase "verifying".
+# The name of the timed phase in which the trainer computes advantages and log-probs. Stored metric
+# columns call it "scoring", so that name is kept. Rewards are computed in another phase,
+# "verifying".
 LOGPROB_PHASE = "scoring"
 # The trainer is idle during these phases.
 WAITING = ("sampling", "verifying", "gathering", "waiting")
-# Each token of a training response is trained on with an advantage, trained on with an advantage of
-# 0, or filtered out; see `Ledger.record_token_usage`.
+# The three uses of a training response's token: trained on with a nonzero advantage, trained on
+# with an advantage of 0, or filtered out. See `Ledger.record_token_usage`.
 TOKEN_USES = ("credit", "no_credit", "filtered")
 
 
@@ -55,8 +56,7 @@ class Ledger:
         self.peaks: Peaks | None = None
         self.engine_clock = EngineClock()
         self.idle_seconds = 0.0
-        # The inference engine's total generation time in seconds, as it stood at the time
-        # `self._mark`.
+        # The inference engine's total generation seconds when the timestamp `self._mark` was taken.
         self._engine_mark = 0.0
         self._earlier = 0.0  # seconds that the run spent before it was resumed
         self._stack: list[str] = []
@@ -93,7 +93,7 @@ class Ledger:
             self.counts["decoding_steps"] += max(lengths, default=0)
 
     def move_responses(self, stream: str, to: str, lengths: list[int]) -> None:
-        """Moves responses and their tokens to another purpose's counter, such as "train"."""
+        """Moves response and token counts between purposes, such as from "pilot" to "train"."""
         self.counts[f"responses/{stream}"] -= len(lengths)
         self.counts[f"tokens/{stream}"] -= sum(lengths)
         self.record_responses(to, lengths)
@@ -101,7 +101,7 @@ class Ledger:
     def record_token_usage(
         self, lengths: list[int], trains: list[bool], has_advantage: list[bool]
     ) -> None:
-        """Counts the tokens of a rollout step's training responses by how they were used.
+        """Counts a rollout step's training tokens, split by whether and how they trained.
 
         A token is trained on with an advantage ("credit"), trained on with an advantage of 0
         ("no_credit"), or not trained on ("filtered").
@@ -172,7 +172,7 @@ class Ledger:
 
     @property
     def own_responses(self) -> int:
-        """The number of `responses`, excluding those that `extend_rollouts` generated."""
+        """The responses that count towards `limits`, minus those from `extend_rollouts`."""
         return self.responses - self.counts["responses/added"]
 
     @property
@@ -199,7 +199,7 @@ class Ledger:
         return dict(sorted(self.phases.items())) | {"other": seconds - sum(self.phases.values())}
 
     def totals(self, steps: int) -> Spent:
-        """Returns the totals that count towards the limits, given the number of steps done."""
+        """Returns the run's costs that count towards `limits`, after `steps` rollout steps."""
         pilots = self.counts["responses/pilot"]
         added = self.counts["responses/added"]
         return Spent(steps, self.responses, pilots, self.tokens, self.updates, self.seconds, added)
@@ -215,7 +215,7 @@ class Ledger:
         return seconds / max(sum(spent.values()), 1e-9)
 
     def row(self) -> dict[str, float | int]:
-        """Returns the cumulative totals by column. Columns in seconds start with `time/`."""
+        """Returns the run's cumulative costs by column. Columns in seconds start with `time/`."""
         spent = self.spent()
         counts = dict(sorted(self.counts.items()))
         times = {f"time/{name}": value for name, value in spent.items()}
@@ -240,8 +240,8 @@ class Ledger:
         self._earlier = state["seconds"]
 
 
-# Maps timed phases to the names of the corresponding phases in the memory estimate. No peak memory
-# is recorded for the phases that are missing here.
+# Maps each timed phase to its name in rlzoo's memory estimate. Peak memory is recorded only for the
+# phases listed here.
 FORECAST_PHASES = {
     "training": "training",
     LOGPROB_PHASE: "training",
@@ -255,7 +255,7 @@ FORECAST_PHASES = {
 
 
 class Peaks:
-    """The peak memory of each phase: tensor bytes on a GPU, or else the process's resident bytes.
+    """Each phase's peak memory: tensor bytes on a GPU, or resident bytes without a GPU.
 
     Args:
         gpu: whether the process trains on a GPU.
@@ -269,7 +269,7 @@ class Peaks:
         self.bytes: dict[str, float] = {}
 
     def record(self, phase: str) -> None:
-        """Attributes the peak memory since the last call to `phase`, and resets the peak."""
+        """Records the peak memory since the previous call under `phase`, and resets the peak."""
         name = FORECAST_PHASES.get(phase.partition("/")[0])
         if name is not None:
             peak = gpu_peak() if self.gpu else process_peak()
@@ -281,7 +281,7 @@ class Peaks:
 
 
 def gpu_peak() -> float:
-    """Returns PyTorch's peak GPU allocation in bytes, minus what vLLM released to sleep.
+    """Returns PyTorch's peak GPU allocation in bytes, minus memory freed by vLLM's sleep.
 
     vLLM unmaps its memory while it sleeps, but PyTorch still counts that memory as allocated.
     """

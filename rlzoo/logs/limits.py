@@ -31,11 +31,14 @@ class Limits:
 
 
 class AddedResponses(NamedTuple):
-    """How many extra responses `extend_rollouts` generates per response, and how long they are."""
+    """The number and length of the extra responses that `extend_rollouts` generates.
+
+    Both are relative to the normal responses: a `number` of 1 means one extra response for each.
+    """
 
     number: float = 0.0
-    # The new tokens in a response that `extend_rollouts` adds, as a fraction of the length of a
-    # normal response.
+    # The number of newly generated tokens in an extra response, divided by the length of a normal
+    # response.
     length: float = 1.0
     trains: bool = True
 
@@ -67,7 +70,7 @@ class StepCosts(NamedTuple):
         return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
 
     def with_added(self, added: AddedResponses) -> "StepCosts":
-        """Returns these costs plus the responses from `extend_rollouts`.
+        """Returns these costs plus those of the extra responses from `extend_rollouts`.
 
         Those responses also change the mean length.
         """
@@ -105,7 +108,9 @@ def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
 
 
 def step_costs(sampler: object, data: Any, updates: int, prompts: int) -> StepCosts:
-    """Computes the costs of a rollout step from the settings, for an epoch of `prompts` prompts.
+    """Computes a rollout step's costs from the settings.
+
+    `prompts` is the number of prompts in an epoch.
 
     At most `responses_per_prompt` pilots of a prompt are reused for training. Any further pilots
     add to the costs.

@@ -79,7 +79,7 @@ def read_numbers(file: Path) -> list[int]:
 
 @contextmanager
 def restored_affinity() -> Iterator[None]:
-    """After the block, gives all threads the CPU affinity that the caller had before it.
+    """On exit from the block, resets every thread to the caller's original CPU affinity.
 
     It does nothing on other systems than Linux, which do not bind threads to cores.
     """
@@ -135,8 +135,8 @@ def start_time(pid: int) -> str | None:
     The start time distinguishes the process from a later one that reuses its id.
     """
     with suppress(OSError, psutil.Error):
-        # On Linux, the time is read as ticks since boot, because psutil's start time changes there
-        # when the system clock is set.
+        # On Linux, read the start time from /proc, in ticks since boot. psutil's value would change
+        # whenever the system clock is set.
         if IS_LINUX:
             state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             return None if state == "Z" else fields[18]
@@ -170,7 +170,8 @@ def limit_process(parent: int, extra_bytes: int) -> None:
     process = psutil.Process()
     if IS_LINUX:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        # If the parent ended before the prctl call, no signal will ever arrive.
+        # The prctl call requests a SIGKILL when the parent ends. If the parent has ended already,
+        # that signal never arrives.
         if os.getppid() != parent:
             os._exit(1)
         _, hard = resource.getrlimit(resource.RLIMIT_AS)
@@ -189,14 +190,14 @@ def watch_process(process: psutil.Process, parent: int, extra_bytes: int) -> Non
     This is the watchdog of `limit_process`. It runs as a child of the watched process.
     """
     try:
-        # Closes the inherited descriptors, or the watched process's pipes would stay open after it
-        # ends.
+        # Close the inherited file descriptors. Otherwise the watched process's pipes would stay
+        # open after that process ends.
         for descriptor in os.listdir("/dev/fd"):
             # The descriptor that was used to list /dev/fd is already closed.
             with suppress(OSError):
                 os.close(int(descriptor))
-        # The limit is the parent's resident memory plus `extra_bytes`, because a forked process is
-        # also charged for the inherited pages that it uses.
+        # The limit is the parent's resident memory plus `extra_bytes`. The parent's memory is
+        # included because inherited pages count as a forked process's own once it uses them.
         limit = psutil.Process(parent).memory_info().rss + extra_bytes
         while os.getppid() == process.pid:
             if process.ppid() != parent or process.memory_info().rss > limit:

@@ -21,8 +21,8 @@ class PartState(NamedTuple):
     values: dict[str, Any]
 
 
-# The state of a torchmetrics metric, followed by the states of the metrics that it wraps. The
-# function `parts` gives the order.
+# The state of a torchmetrics metric, followed by the states of its nested metrics, such as those
+# inside a wrapper. The function `parts` gives the order.
 MetricState = list[PartState]
 
 
@@ -52,7 +52,7 @@ def load_state(metric: Metric, state: MetricState) -> None:
 
 
 def merge_values(values: Sequence[Any], reduce: Callable[[Any], Any] | None) -> Any:
-    """Merges several values of one metric state, using the state's `dist_reduce_fx`."""
+    """Merges several copies of a torchmetrics state variable with its `dist_reduce_fx`."""
     if isinstance(values[0], list):
         return [item for items in values for item in items]
     stacked = torch.stack([*values])
@@ -73,7 +73,7 @@ def merge_states(metric: Metric, states: Sequence[MetricState]) -> MetricState:
 
 
 def compute_and_reset(metric: Metric, states: Sequence[MetricState]) -> Any:
-    """Computes a metric over the merged `states` and resets it, without communication."""
+    """Merges `states`, computes the metric and resets it, without syncing across ranks."""
     load_state(metric, merge_states(metric, states))
     originals = [part.distributed_available_fn for part in parts(metric)]
     for part in parts(metric):

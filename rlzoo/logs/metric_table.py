@@ -13,7 +13,7 @@ NARROW_PLACEHOLDERS = {"K": r"\d+", "PART": "[^/]+", "SUITE": "[^/]+", "TASK": r
 
 
 class Curve(NamedTuple):
-    """The chart in which a metric column is plotted, with its label and position there."""
+    """Describes how a metric is plotted: its chart, its label and its order in the chart."""
 
     panel: str
     label: str
@@ -22,7 +22,7 @@ class Curve(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """One table row of docs/reference/metrics.md: metric columns that share an explanation."""
+    """Metric columns that share one explanation, and one row in docs/reference/metrics.md."""
 
     names: Sequence[str]
     meaning: str
@@ -43,8 +43,8 @@ class Panel(NamedTuple):
 class MetricTable(NamedTuple):
     """The contents of metrics.yaml."""
 
-    sections: Mapping[str, Sequence[Metric]]  # the metrics under each heading
-    notes: Mapping[str, str]  # a remark on a whole section, by its heading
+    sections: Mapping[str, Sequence[Metric]]  # maps each section heading to its metrics
+    notes: Mapping[str, str]  # maps a section's heading to a note on that section
     panels: Sequence[Panel]
     built_in: re.Pattern[str]  # matches the name of every column that rlzoo writes
 

@@ -8,7 +8,10 @@ from rlzoo.logs.limits import Limits, Spent, StepCosts, run_length
 
 
 class RunProgress(NamedTuple):
-    """The number of finished rollout steps, and the estimated total and time left (or None)."""
+    """The number of finished rollout steps, with estimates of total steps and time left.
+
+    An estimate is None if it is unknown.
+    """
 
     step: int = 0
     total_steps: int | None = None
@@ -44,8 +47,9 @@ class Pace:
             step_seconds = (now.seconds - self.start.seconds) / steps
             self.measure(now)
         ends = [] if self.last_step is None else [self.last_step]
-        # Once steps have been measured, `max_updates` is handled separately below, using the
-        # measured updates per step. This rate can be below 1, since skipped updates do not count.
+        # Once this process has finished a rollout step, `max_updates` is handled separately below,
+        # from the measured number of updates per step. That number can be below 1, since skipped
+        # updates do not count.
         limits = replace(self.limits, max_updates=None) if steps else self.limits
         if length := run_length(limits, self.costs, done=self.measured_until):
             ends.append(length[0])
@@ -62,9 +66,9 @@ class Pace:
         spent = Spent._make(x - before for x, before in zip(now, self.start, strict=True))
         self.costs = self.costs._replace(tokens=spent.tokens / max(1, spent.responses))
         if self.costs.pilots and now.steps % self.costs.steps_per_epoch:
-            # The sampler spreads a fixed total of responses unevenly over the steps between two
-            # difficulty estimates. So the mean number of responses per step is updated only at the
-            # end of such a period.
+            # The sampler estimates the prompts' difficulty periodically, and spreads a fixed number
+            # of responses unevenly over each period's steps. So the mean number of responses per
+            # step is updated only when a period ends.
             return
         self.measured_until = now
         self.costs = self.costs._replace(

@@ -1,4 +1,4 @@
-"""Selects the charts of metrics.csv for the report, its figures and TensorBoard."""
+"""Selects which metrics the run report, its figures and TensorBoard show as charts."""
 
 import math
 import re
@@ -24,18 +24,22 @@ Metrics = Mapping[str, Iterable[float | None]]
 
 # This many built-in charts are shown before the charts of the user's own metrics.
 NUM_LEADING = 3
-# These `time/` columns are not the duration of a phase.
+# These `time/` columns of metrics.csv do not measure a single phase of the run, such as sampling or
+# training.
 NOT_PHASES = ("seconds", "tokens_per_second", "training_tflops", "mfu", "idle_share")
 
 
 def phase_columns(names: Iterable[str]) -> dict[str, str]:
-    """Returns the columns that hold the seconds of a phase, each with the name of its phase."""
+    """Maps each column that holds a phase's seconds to the name of that phase.
+
+    An example is {"time/training": "training"}.
+    """
     phases = (name.removeprefix("time/") for name in names if name.startswith("time/"))
     return {f"time/{phase}": phase for phase in phases if phase not in NOT_PHASES}
 
 
 def phase_group(phase: str) -> str:
-    """Returns the broad activity to which a timed phase, such as "sampling/val", belongs."""
+    """Returns the category of a timed phase, such as "validation" for "sampling/val"."""
     name, _, stream = phase.partition("/")
     if name == "gathering":
         return "waiting for other ranks"

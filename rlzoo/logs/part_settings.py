@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 from rlzoo.types.sources import source_keys
 from rlzoo.utils.values import unescape
 
-# SOURCE_KEY matches config keys under `reward_by_source.SOURCE`, the reward of one data set.
-# PART_KEY matches keys under `parts.PART`, one reward function within that reward or the main
-# `reward`. Both match at the start of a dotted key.
+# Both patterns match the start of a dotted config key. SOURCE_KEY matches
+# `reward_by_source.SOURCE`, the reward of one data set. PART_KEY matches one reward function:
+# `reward.parts.PART` or `reward_by_source.SOURCE.parts.PART`.
 SOURCE_KEY = re.compile(r"reward_by_source\.(?P<source>[^.]+)(?=\.)")
 PART_KEY = re.compile(rf"(?:reward|{SOURCE_KEY.pattern})\.parts\.(?P<part>[^.]+)")
 
@@ -37,8 +37,8 @@ def part_settings(config: Mapping[str, Any]) -> dict[str, PartSetting]:
             match[0], config.get(f"{match[0]}.weight", 1.0)
         )
         for match in matches
-        # Skip a reward function that was set to null. Its key then appears in `config` itself, and
-        # not only as a prefix of longer keys.
+        # Skip a reward function that was set to null. In that case, the flat `config` has the key
+        # `reward.parts.NAME` itself, instead of just keys like `reward.parts.NAME.weight`.
         if match and match[0] not in config
     }
 

@@ -26,23 +26,24 @@ from rlzoo.logs.loggers import AVG, validated_ks
 from rlzoo.logs.pace import RunProgress
 from rlzoo.utils.ranks import rank_status
 
-# The table's header is repeated after this many lines, so that it stays on the screen.
+# The terminal's table of rollout steps repeats its header after this many lines, so that the header
+# stays on the screen.
 HEADER_EVERY = 20
-# The table shows at most this many of the individual reward functions.
+# The terminal's table of rollout steps has columns for at most this many reward functions.
 MAX_PARTS = 4
 PART_COLUMN = re.compile(r"(?:val/)?reward/(?!failed$)([^/]+)")
 NOTEBOOK_SECONDS = 0.5  # the interval at which a notebook's progress line is updated
 # Without a terminal, a progress line is printed after this many seconds without output.
 HEARTBEAT_SECONDS = 60
-# A column with this format is written by `format_duration`.
+# In the terminal's table, a column with this format shows seconds as "40 s" or "12 min".
 DURATION = "duration"
-# A column with this format shows the smallest and largest number of responses per prompt, such as
-# 5-16.
+# In the terminal's table, a column with this format shows the range of responses per prompt, such
+# as 5-16.
 BUDGETS = "budgets"
-LABEL_WIDTH = 12  # the width of the labels in the table at the start of a run
-# The columns of the terminal's table of steps, as title: (source, width, format). The source is a
-# column of metrics.csv or a field of RunProgress. A line fits into 80 characters, not counting
-# the columns of individual reward functions.
+LABEL_WIDTH = 12  # characters for each label in the table printed when a run starts
+# The columns of the terminal's table of rollout steps, as {title: (metric, width, format)}. The
+# metric is a column of metrics.csv or a field of RunProgress. A line fits into 80 characters,
+# unless columns for individual reward functions are added.
 TABLE = {
     "step": ("rollout_step", 5, "{:.0f}"),
     "of": ("total_steps", 4, "{:.0f}"),
@@ -73,12 +74,12 @@ def format_count(count: int, noun: str) -> str:
 
 
 def format_rows(rows: Mapping[str, str]) -> str:
-    """Formats the table at the start of a run, from a mapping of labels to texts."""
+    """Formats {label: text} as the two-column table that is printed when a run starts."""
     return "\n".join(label.ljust(LABEL_WIDTH) + text for label, text in rows.items())
 
 
 def table_columns(k: int, has_verdicts: bool, has_budgets: bool) -> dict[str, tuple[str, int, str]]:
-    """Returns the columns of TABLE that a run shows.
+    """Selects the columns for a run's terminal table of rollout steps.
 
     These include the accuracies, or the validation reward instead if the reward does not judge
     responses as correct or wrong.
@@ -94,7 +95,10 @@ def table_columns(k: int, has_verdicts: bool, has_budgets: bool) -> dict[str, tu
 
 
 def step_header(k: int, has_verdicts: bool = True, has_budgets: bool = False) -> str:
-    """Returns the header of the table of steps, for validation with k responses per prompt."""
+    """Returns the header of the terminal's table of rollout steps.
+
+    `k` is the number of validation responses per prompt, as in avg@k.
+    """
     columns = table_columns(k, has_verdicts, has_budgets).items()
     return " ".join(title.rjust(width) for title, (_, width, _) in columns)
 
@@ -183,7 +187,7 @@ class ProgressBars:
 
     def __init__(self, enabled: bool = True, console: Console | None = None) -> None:
         self.enabled = enabled
-        self.k = 8  # the k of the table's avg@k column; the run sets it
+        self.k = 8  # the k in the terminal table's avg@k column; set by the run
         # Whether the table of steps shows accuracy columns.
         self.has_verdicts = True
         # Whether the table shows the number of responses per prompt.
@@ -192,9 +196,9 @@ class ProgressBars:
         # IPython's display handle for the progress line that is updated in place.
         self._notebook_line: Any = None
         if self._console.is_jupyter:
-            # In Jupyter mode, Rich would print each line as an HTML block. Without that mode, it
-            # would take the notebook for a terminal and print control codes, since Jupyter sets
-            # FORCE_COLOR.
+            # Turn off Rich's Jupyter mode, which prints each line as an HTML block. Also turn off
+            # its terminal mode: Jupyter sets FORCE_COLOR, so Rich would print control codes into
+            # the notebook.
             self._console = Console(force_jupyter=False, force_terminal=False)
             if enabled:
                 import IPython.display
@@ -206,7 +210,8 @@ class ProgressBars:
         self._has_debugger = False
         self._depth = 0
         self._steps = 0
-        # The last header, without the columns of the individual reward functions.
+        # The table header that was printed last, without the columns for individual reward
+        # functions.
         self._header = ""
         # The names of the reward functions that the table shows.
         self._parts: list[str] = []

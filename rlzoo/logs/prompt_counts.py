@@ -18,12 +18,12 @@ from rlzoo.types.prompts import text_hash
 
 Histogram = NDArray[np.float64]
 
-# The source name that is used if the data is not a mixture of several sources.
+# Stands in for the data set's name when the data is not a mixture of several data sets.
 NO_SOURCE = ""
 
 
 class DataShape(NamedTuple):
-    """The data and batch sizes needed to predict the prompt counts of uniform sampling.
+    """The data set and batch sizes that predict how often uniform sampling uses a prompt.
 
     Attributes:
         sizes: the number of training prompts of each source.
@@ -61,7 +61,7 @@ class PromptCounts:
     def add_step(
         self, trained: Iterable[tuple[str, str]], num_responses: int, shape: DataShape
     ) -> None:
-        """Counts a rollout step; `trained` has the source and the id of each trained prompt."""
+        """Counts the prompts that a rollout step trained on, given as (data set, prompt id)."""
         for source, prompt_id in trained:
             # Dropping a bit makes the hash fit into the int64 tensor of a checkpoint.
             self.times[source][text_hash(prompt_id) >> 1] += 1
@@ -72,7 +72,7 @@ class PromptCounts:
         self.shape = shape
 
     def figures(self) -> dict[str, Any] | None:
-        """Returns the statistics for `prompts` in summary.json, or None if counts are unknown."""
+        """Returns the prompt usage statistics for summary.json, or None if counts are unknown."""
         if self.shape is None or not self.is_complete:
             return None
         sizes = self.shape.sizes
@@ -148,13 +148,13 @@ def add_histograms(histograms: Iterable[Histogram]) -> Histogram:
 
 
 def histogram_figures(histogram: Histogram) -> dict[str, float]:
-    """Returns the share of prompts that were trained on, and how concentrated repeats were.
+    """Returns the share of prompts trained on, and statistics on how often they repeated.
 
     `top_tenth_share` is the share of all trained groups that belong to the most repeated tenth of
     the trained prompts. That tenth may include a fraction of a prompt, so equal counts always give
     exactly 0.1.
     """
-    # The possible training counts, in descending order and without 0.
+    # The number of times that a prompt may have been trained on: the maximum down to 1.
     times = np.arange(len(histogram) - 1, 0, -1)
     num_prompts = histogram[times]
     at_least = num_prompts.cumsum()
@@ -163,8 +163,9 @@ def histogram_figures(histogram: Histogram) -> dict[str, float]:
     num_groups = times @ num_prompts
     return {
         "trained_share": float(num_trained / histogram.sum()),
-        # The largest number of times that any prompt was trained on. An expected histogram has
-        # fractional prompt counts, so a count is accepted if at least half a prompt reaches it.
+        # The largest number of times that any prompt was trained on. The histogram may hold
+        # expected, fractional numbers of prompts. So this is the largest n for which at least 0.5
+        # prompts were trained on n or more times.
         "max_times_trained": int(times[at_least >= 0.5].max(initial=0)),
         "top_tenth_share": float(times @ in_top_tenth / num_groups) if num_groups else 0.0,
     }
@@ -213,7 +214,10 @@ def binomial_probabilities(num_trials: int, chance: float) -> Histogram:
 
 
 def describe_prompts(figures: Mapping[str, Any] | None) -> list[str]:
-    """Returns the terminal lines that summarize the result of `PromptCounts.figures`."""
+    """Returns terminal lines that say how many prompts were trained on, and how often.
+
+    `figures` is the result of `PromptCounts.figures`.
+    """
     if figures is None:
         return []
     counts = f"Of the {figures['total']:,} training prompts, {figures['trained']:,} trained"

@@ -20,14 +20,15 @@ from rlzoo.compatibility import upgrade_config
 from rlzoo.errors import UserError, one_line
 from rlzoo.utils.values import ESCAPED
 
-# These settings say how a process starts, not how the run trains.
+# These settings control how a process starts, such as from which checkpoint. They are not training
+# settings.
 START_KEYS = ("ckpt_path", "resume")
 # These keys make Hydra call a function or class in place of returning a mapping.
 CALL_KEYS = ("_target_", "_args_", "_partial_")
 
 
 def stored_settings(content: Any, source: object) -> dict[str, Any]:
-    """Upgrades settings from a file or checkpoint to the current keys, and escapes `${...}`.
+    """Converts stored settings to the current config keys, and escapes `${...}` in them.
 
     Args:
         source: the file that they come from, which the error message names.
@@ -59,7 +60,7 @@ def escaped(value: Any) -> Any:
 
 
 def without_calls(value: Any) -> Any:
-    """Returns a stored value without Hydra's CALL_KEYS, so that Hydra cannot instantiate it."""
+    """Strips Hydra's keys, such as `_target_`, so that a setting cannot be instantiated."""
     if isinstance(value, Mapping):
         return {key: without_calls(item) for key, item in value.items() if key not in CALL_KEYS}
     if isinstance(value, list | tuple):
@@ -78,7 +79,10 @@ def read_settings(file: Path) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=8)
 def parse_yaml(content: bytes) -> Any:
-    """Parses YAML, with a cache because a run reads its model's settings many times at start."""
+    """Parses YAML.
+
+    The result is cached, because a starting run reads its model's settings many times.
+    """
     return yaml.safe_load(content)
 
 

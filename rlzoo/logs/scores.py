@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from statistics import fmean
 from typing import Any, NamedTuple
 
-# The column name for a reward that the user's agent program returns directly. This column is stored
-# beside those of the reward functions, and has a weight of 1.
+# The user's agent program may return a reward directly. That reward is stored in a column of this
+# name, next to the reward functions' columns, and has a weight of 1.
 AGENT = "agent"
 
 
@@ -61,7 +61,7 @@ class ScoreHistory(NamedTuple):
 
 
 def score_history(steps: Iterable[float | None], scores: Iterable[float | None]) -> ScoreHistory:
-    """Builds the history from a column of steps and one of scores, skipping non-finite scores."""
+    """Builds a `ScoreHistory` from steps and their scores, skipping non-finite scores."""
     history = ScoreHistory([], [])
     for step, score in zip(steps, scores, strict=False):
         if step is not None and score is not None and math.isfinite(score):

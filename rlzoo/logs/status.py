@@ -23,8 +23,8 @@ from rlzoo.utils.own_files import reserve
 
 STATUS_FILE = "status.json"
 HEARTBEAT_SECONDS = 15.0  # the interval at which a live run refreshes the file
-# A run counts as dead if its file has not been refreshed for this long. NFS caches a file's
-# modification time for up to a minute.
+# A run counts as dead if its status.json has not been refreshed for this long. The value allows for
+# NFS, which caches a file's modification time for up to a minute.
 SILENT_SECONDS = 180.0
 
 
@@ -99,6 +99,9 @@ def is_alive(saved: dict[str, Any], renewed: float) -> bool:
 
 
 def machine_id() -> str | None:
-    """Returns an id shared by processes that can see each other: same boot, container and user."""
+    """Returns an id that processes share if they have the same boot, container and user.
+
+    Such processes can see each other.
+    """
     namespace = process_namespace()
     return f"{namespace} {os.getuid()}" if namespace else None

@@ -201,14 +201,14 @@ class StepMetrics:
         return values
 
     def begin_row(self, epoch: int, ends_epoch: bool) -> None:
-        """Records that a rollout step's updates are done, and whether the step ends its epoch."""
+        """Notes the epoch of a rollout step whose updates are done, and whether the epoch ends."""
         if epoch != self.epoch:
             self.clear_epoch()
         self.epoch = epoch
         self.ends_epoch = ends_epoch
 
     def report(self, module: LightningModule) -> dict[str, float]:
-        """Returns the columns that `self.log` adds to the row of a finished rollout step.
+        """Returns the values that `self.log` adds to a finished rollout step's metrics row.
 
         All ranks must call it, from within a Lightning hook. Lightning's callbacks and progress bar
         get the values too.
@@ -239,12 +239,15 @@ class StepMetrics:
     # --- values over an epoch ---------------------------------------------------------------
 
     def epoch_values(self) -> dict[str, Logged]:
-        """Returns the `on_epoch` values of the epoch so far by column. All ranks must call it."""
+        """Returns the `on_epoch` values logged so far in this epoch, keyed by column name.
+
+        All ranks must call it.
+        """
         values = self.epoch_calls | compute_metrics(self.epoch_metrics, self.epoch_states)
         return {f"{name}_epoch" if call.on_step else name: call for name, call in values.items()}
 
     def report_epoch(self, module: LightningModule) -> None:
-        """Logs the `on_epoch` values from Lightning's `on_train_epoch_end`.
+        """Logs the epoch's `on_epoch` values. Call it in Lightning's `on_train_epoch_end`.
 
         All ranks must call it.
         """

@@ -100,8 +100,8 @@ class Tracker(RunLogger):
         self.state_file = self.run_dir / f"{self.library}.json"
         self.state: dict[str, Any] = {"last_step": -1, "last_table": -1}
         self._run: Any = None
-        # Whether config.yaml has been sent. `start_run` cannot send it, since the file is written
-        # later.
+        # Whether config.yaml has been sent to the tracker. The file does not exist yet when
+        # `start_run` is called.
         self._has_settings = False
         self.warn_once = WarnOnce(log)
 
@@ -143,7 +143,7 @@ class Tracker(RunLogger):
 
     @rank_zero_only
     def log_metrics(self, metrics: dict[str, Any], step: int | None = None) -> None:
-        """Sends a row's finite values, unless that step was already sent before a resume.
+        """Sends a metrics row's finite values. After a resume, steps already sent are skipped.
 
         A row that marks a restart of the validation scores is sent anyway, although it has the
         checkpoint's step. It holds the extra validation after a resume.
@@ -334,8 +334,8 @@ class MLflow(Tracker):
         if experiment := client.get_experiment_by_name(self.experiment_name):
             experiment_id = experiment.experiment_id
         else:
-            # Tables of responses are artifact files. Without a server, they go to the run
-            # directory, like the database.
+            # MLflow stores the tables of responses as artifacts. Without an MLflow server, the
+            # artifacts go into the run directory, as MLflow's database does.
             folder = (self.run_dir / "mlartifacts").resolve().as_uri()
             location = None if self.server else folder
             experiment_id = client.create_experiment(self.experiment_name, location)
@@ -374,8 +374,8 @@ class MLflow(Tracker):
         from mlflow.entities import Metric
 
         now = int(1000 * time.time())
-        # Slashes become dots, because MLflow names files after metrics, and `responses` cannot be
-        # both a file and a folder.
+        # Replace slashes with dots, because MLflow names files after metrics. Otherwise the metrics
+        # `responses` and `responses/train` would need a file and a folder of the same name.
         names = [re.sub(r"[^\w. :-]", "_", name.replace("/", ".")) for name in row]
         values = zip(names, row.values(), strict=True)
         run.log_batch(self.run_id, metrics=[Metric(n, value, now, step) for n, value in values])

@@ -48,14 +48,14 @@ class LoggedWarning(NamedTuple):
 
     @property
     def key(self) -> str:
-        """A text that is equal for warnings that differ only in their numbers and examples."""
+        """A deduplication key. It ignores the numbers and examples in the warning's message."""
         if self.kind:
             return f"{self.logger}: {self.kind}"
         return PLURAL.sub(r"\1", NUMBER.sub("#", EXAMPLE.sub("", self.message)))
 
 
 class WarningRecorder(logging.Handler):
-    """A logging handler that keeps the first warning with each `LoggedWarning.key`.
+    """A logging handler that records warnings, dropping duplicates by `LoggedWarning.key`.
 
     Once `path` is set, it also appends each new warning to that file.
     """
@@ -178,7 +178,7 @@ def warnings_in_log(path: Path) -> list[LoggedWarning]:
 
 
 def distinct(warnings: Iterable[LoggedWarning]) -> list[LoggedWarning]:
-    """Returns the first warning with each key."""
+    """Removes duplicate warnings, keeping the first one for each `LoggedWarning.key`."""
     by_key: dict[str, LoggedWarning] = {}
     for warning in warnings:
         by_key.setdefault(warning.key, warning)

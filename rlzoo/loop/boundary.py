@@ -75,7 +75,7 @@ class Boundary:
             self.loop.end_if_requested(self.trainer)
 
     def _call_hooks(self, *names: str) -> None:
-        """Calls Lightning's validation hooks, since rlzoo validates in Lightning's place."""
+        """Calls Lightning's validation hooks, since rlzoo runs the validation itself."""
         algo = self.loop.algo
         for name in names:
             for callback in get_callbacks(self.trainer):

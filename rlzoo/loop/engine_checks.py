@@ -80,7 +80,7 @@ class EngineChecks:
             self.passed.append(summary)
 
     def obstacle_to_sampling_test(self) -> str | None:
-        """Returns why the engine's sampled tokens cannot be tested, and the fix, or None."""
+        """Returns why the engine's sampling cannot be tested and how to fix it; None if it can."""
         params = self.data.params
         if not self.is_fitting:
             return "a validation or test has none. Call Trainer.fit first"

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class EngineControl:
-    """Sends the policy's weights to the inference engine whenever its copy is stale.
+    """Sends the policy's weights to the inference engine when the engine's copy is stale.
 
     If the GPU is full during the sync, it can retry with the trainer offloaded.
 
@@ -64,7 +64,7 @@ class EngineControl:
             use_float32_head(has_float32_head(self.loop.algo))
 
     def start(self, checks: EngineChecks) -> None:
-        """Starts the engine with the policy's weights, and compares it with the trainer.
+        """Starts the engine with the policy's weights, and checks it against the trainer.
 
         All ranks must call it.
         """
@@ -116,7 +116,7 @@ class EngineControl:
 
     @contextmanager
     def waking(self) -> Iterator[None]:
-        """Wraps a weight sync, and turns an out-of-memory error into one with advice.
+        """Wraps a weight sync, and adds advice to an out-of-memory error.
 
         Metrics that the algorithm logs during the sync are discarded.
         """
@@ -127,8 +127,8 @@ class EngineControl:
         except RuntimeError as error:
             if isinstance(error, ServerError) or not is_gpu_full(error, loop.run.engine):
                 raise
-            # Re-raise the error unchanged if `loop.memory` has found memory-saving settings for the
-            # next start, since it reports those settings itself.
+            # `loop.memory` may have found memory-saving settings to use when the run is restarted.
+            # It reports them itself, so the error is re-raised unchanged.
             if loop.memory.failure and loop.memory.failure.reductions:
                 raise
             raise cannot_wake(loop.run, loop.algo.trainer) from error

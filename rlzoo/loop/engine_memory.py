@@ -29,7 +29,7 @@ def cannot_wake(run: Run, trainer: Trainer) -> UserError:
 
 
 def will_not_wake(run: Run, trainer: Trainer, missing_bytes: int) -> UserError:
-    """Returns the error for a GPU on which training leaves no room for the engine to wake.
+    """Builds the error that says training leaves too little GPU memory to wake the engine.
 
     The memory test at the start of a run raises it.
     """

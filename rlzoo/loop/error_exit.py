@@ -67,13 +67,13 @@ class Loop(Protocol):
 
 
 class ValidationStage(Enum):
-    """The stage of a validation. It shows whether a callback may have swapped the weights.
+    """How far a validation has got, to tell if a callback may have swapped the weights.
 
     Lightning's WeightAveraging is a callback that swaps them.
     """
 
     NONE = auto()
-    # The start or end hooks are running, so only some callbacks have been called.
+    # The validation's start or end hooks are running, so only some callbacks have been called.
     IN_HOOKS = auto()
     STARTED = auto()
 
@@ -107,7 +107,7 @@ class ErrorExit:
 
     @property
     def may_be_preempted(self) -> bool:
-        """Whether a run that was stopped by a signal may report "preempted" and not "failed".
+        """Whether a run stopped by a signal may report the status "preempted", not "failed".
 
         It may if all its updates are saved, or if it has no `Checkpoint` callback.
         """
@@ -239,8 +239,8 @@ class ErrorExit:
         data = self.loop.data
         data.rollout_step = step.rollout_step
         if self._is_ranked or run.last_row.get("rollout_step") != step.rollout_step:
-            # Drop the metrics row if its score was already ranked for the best checkpoint, or if
-            # the row belongs to another step and so to other weights.
+            # Drop the metrics row if its score was already considered for the best checkpoint. Also
+            # drop a row from another step, since it describes other weights.
             run.last_row = {}
         self.loop.drop_spoiled_rewards()
         checkpoint.save_if_due(run, data, trainer, preempted=True)

@@ -65,8 +65,8 @@ def extend(
     rollouts.added_mask = rollouts.is_added
     complete_attached(rollouts)
     assert rollouts.serial_numbers is not None, "see check_result"
-    # The index of each returned response in `history`, which lists the step's own responses and
-    # then those that the hook added.
+    # `history` lists the step's original responses, followed by those that the hook added. This is
+    # each returned response's index in that list.
     positions = rollouts.serial_numbers % SERIALS_PER_STEP
     compared = (positions, rollouts.group_ids, sorted(rollouts.attached))
     require_same_call(f"returns {len(rollouts)} responses from {hook}", compared)
@@ -81,7 +81,7 @@ def extend(
 
 @contextmanager
 def seeded_random(seed: int) -> Iterator[None]:
-    """Seeds Python's, NumPy's and torch's CPU generators in a block, equally on all ranks.
+    """Seeds the Python, NumPy and torch CPU generators in a block, the same on all ranks.
 
     The seed is the same after a resume.
     """

@@ -40,7 +40,7 @@ LOGGING_VALIDATION_HOOKS = (
 
 
 def call_if_overridden(instance: object, hook: str, *args: Any) -> None:
-    """Calls rlzoo's own implementation of a Lightning hook if a subclass has overridden it.
+    """If a subclass overrides a Lightning hook, calls rlzoo's implementation of that hook.
 
     In Lightning the hook is empty, so users are not used to calling `super()`. The override may
     still have called it, so the hook must be safe to call twice.

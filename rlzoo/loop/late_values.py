@@ -25,7 +25,7 @@ def has_rows(trainer: Trainer) -> bool:
 
 
 def add_to_row(trainer: Trainer, values: Mapping[str, float], step: int, with_direct: bool) -> None:
-    """Sends the loggers further values that belong to the last logged row.
+    """Adds late metrics to the row that the loggers received last.
 
     Args:
         with_direct: whether to also add the values that hooks have passed directly to a logger

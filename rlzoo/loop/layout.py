@@ -61,9 +61,8 @@ def keep_layout(guard: MemoryGuard, data: Any, checkpoint: dict[str, Any]) -> No
     recorded = Record.from_dict(run_state(checkpoint)["record"] or {}).settings
     inputs = chosen.inputs
     if inputs.auto_recompute and guard.algo.policy.supports_gradient_checkpointing:
-        # Assume that gradient checkpointing is on, so that the memory estimate decides again
-        # whether to turn it off. The estimate for a new configuration starts from the same
-        # assumption.
+        # Assume that gradient checkpointing is on, as the memory estimate for a new configuration
+        # does. The estimate then decides again whether to turn it off.
         inputs = inputs._replace(setting=inputs.setting._replace(recompute=True), free_share=0)
     if not checkpoint.get("fuses_bfloat16_norms"):
         inputs = with_unfused_norms(inputs)
@@ -95,8 +94,8 @@ def change_layout(guard: MemoryGuard, data: Any, forecast: Forecast) -> None:
         algo.policy_source.set_option("gradient_checkpointing", True)
         recorded["model"]["gradient_checkpointing"] = True
         guard.enable_checkpointing()
-    # Tensor parallelism and the GPU memory share are not set if engine=auto has fallen back to
-    # transformers, which has neither setting.
+    # The engine's `tensor_parallel` and `gpu_memory_share` are not set if engine=auto has fallen
+    # back to transformers, which has neither setting.
     if inputs.step is not None and capabilities(run.engine).gpu_memory_share is not None:
         values: dict[str, float] = {"tensor_parallel": inputs.engine.parallel}
         if forecast.share is not None:

@@ -55,7 +55,7 @@ class Failure(NamedTuple):
     """An out-of-memory failure that could not be retried."""
 
     name: str
-    # The settings with which the work may fit; None if nothing is left to reduce.
+    # Memory-saving settings that may let the failed work fit; None if nothing is left to reduce.
     reductions: Reductions | None
 
 
@@ -191,7 +191,7 @@ class MemoryGuard:
 
     @property
     def engine_rows(self) -> int | None:
-        """How many responses the engine generates at once; None if it has no `max_rows`.
+        """The engine's generation batch size, `max_rows`; None if it has no such setting.
 
         engine=transformers lowers the value itself when it runs out of memory.
         """
@@ -234,7 +234,7 @@ class MemoryGuard:
             self.reduce(reductions, f"The run is out of GPU memory in {name}")
 
     def mark_progress(self) -> Callable[[], None]:
-        """Returns a function that undoes failed passes, so that they can be retried.
+        """Returns a function that undoes failed forward and backward passes before a retry.
 
         The function clears the gradients, and drops the metrics that were added after this call.
 
@@ -303,7 +303,7 @@ class MemoryGuard:
         return self.smaller_run()
 
     def smaller_run(self) -> str:
-        """Returns the advice for when neither microbatches nor gradient checkpointing help."""
+        """Returns advice for when smaller microbatches and gradient checkpointing do not help."""
         has_images = self.algo.policy_source.reads_images
         return f"{SMALLER_IMAGES} {SMALLER_RUN}" if has_images else SMALLER_RUN
 

@@ -60,7 +60,7 @@ def generate_pilots(
 def response_norms(
     run: Run, sampler: Sampler, algo: PolicyAlgorithm, rollouts: Rollouts
 ) -> list[float]:
-    """Returns the average gradient norm of each prompt's correct responses, [P].
+    """Returns, for each prompt, the average gradient norm of its correct responses, [P].
 
     `sampler.average` chooses the mean or the root mean square. Norms at the output head need as
     much memory as computing the logits; other norms also need a backward pass.
@@ -84,7 +84,7 @@ def response_norms(
 
 
 def average_norms(norms: Tensor, group_ids: Tensor, num_prompts: int, average: str) -> Tensor:
-    """Returns the mean or root mean square of each prompt's norms, [num_prompts].
+    """Returns each prompt's mean or root mean square gradient norm, [num_prompts].
 
     `group_ids`, [n], gives the prompt of each of the `norms`, [n]. A prompt without norms gets 0.
     """

@@ -35,16 +35,16 @@ from rlzoo.utils.ranks import all_gather, world
 log = logging.getLogger(__name__)
 
 MAX_RESPONSES = 16
-# Roughly the most token positions that are compared, over all measured responses. Their
-# distributions take 0.3 GB with a vocabulary of 152,000.
+# The KL is measured at no more than about this many token positions, in total over the measured
+# responses. Their next-token distributions take 0.3 GB with a vocabulary of 152,000.
 MAX_POSITIONS = 512
 # Limits the cost of measuring the policy's KL. The measurement should process about 1 token for
 # every 32 prompt and response tokens of the run.
 TOKENS_PER_MEASURED = 32
 # The policy's change is measured at least once in this many rollout steps.
 MAX_INTERVAL = 16
-# With `lr="auto"`, the interval between two KL measurements is at most about the step count divided
-# by this number.
+# With `lr="auto"`, the KL is measured more often early in a run. At step N, measurements are at
+# most about N / `MEASUREMENTS_PER_DOUBLING` steps apart.
 MEASUREMENTS_PER_DOUBLING = 4
 # The output head's weight is converted to float32 in chunks of this many rows.
 HEAD_ROWS = 8192
@@ -88,7 +88,7 @@ def is_measured(rollouts: Rollouts, auto_lr: AutoLR | None) -> bool:
 
 
 def trained_entropy(rollouts: Rollouts) -> float:
-    """Estimates the entropy per response: the mean -log p of those with a training pass."""
+    """Estimates entropy per response: the mean -log p of responses with a training pass."""
     trained = rollouts if rollouts.with_stored is None else rollouts.with_stored
     logprobs = trained.engine_logprobs
     if trained.has_unknown_logprobs:
@@ -226,7 +226,7 @@ class ChangeMeter:
 
     @torch.no_grad()
     def distributions(self) -> Tensor:
-        """Returns the log-probs over the vocabulary at this rank's M positions, [M, V]."""
+        """Returns log-probs at this rank's measured tokens, [tokens, vocabulary size]."""
         algo = self.algo
         algo.ledger.record_passes("policy_change", self.num_tokens)
         logprobs = []
@@ -250,7 +250,7 @@ class ChangeMeter:
 
 
 def strided_logits(policy: PreTrainedModel, batch: RolloutBatch, stride: int) -> Tensor:
-    """Returns the float32 logits at every `stride`-th token of each response, [M, V]."""
+    """Returns float32 logits at every `stride`-th token of each response, [tokens, vocab]."""
     offsets = batch.response_mask.cumsum(-1)[batch.response_mask] - 1
     hidden = response_hidden(policy, batch)[offsets % stride == 0].float()
     head = policy.get_output_embeddings()

@@ -61,7 +61,7 @@ class Recording:
             settings["sampler"] |= builder.released_defaults
 
     def check_resume(self, trainer: Trainer, checkpoint: dict[str, Any]) -> None:
-        """Compares the settings with the checkpoint's, and warns of changes that take effect.
+        """Warns of settings that differ from the checkpoint's and will take effect.
 
         Raises:
             UserError: the checkpoint would overwrite a changed setting, or is incompatible with it.

@@ -14,7 +14,8 @@ from torch import Tensor
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Episode, Rollouts
 
-# An algorithm needs these fields to render a prompt again, as OPSD does when it adds a hint.
+# An algorithm needs these fields to render a prompt again. For example, OPSD does so to add a hint
+# to the prompt.
 PROMPT_FIELDS = ("id", "question", "observation", "solution", "turns", "template_arguments")
 
 
@@ -102,7 +103,7 @@ class RecordedSampler(Sampler):
         return None if kept.all() else kept
 
     def weigh(self, rollouts: Rollouts) -> Tensor | None:
-        """Returns the replayed run's weights, or None if this run selects other responses."""
+        """Returns the saved sampler weights, or None if this run selects different responses."""
         weights = self.record["weights"]
         if weights is None or as_list(rollouts.selected) != self.record["selected"]:
             return None

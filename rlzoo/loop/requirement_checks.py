@@ -37,7 +37,7 @@ class RequirementChecks:
         self.data = data
 
     def warn_of_missing(self, requirements: Iterable[Requirement], rollouts: Rollouts) -> None:
-        """Warns of each requirement that the run does not meet, once per requirement."""
+        """Warns once of each required input that the run lacks, such as correctness labels."""
         if not len(rollouts):
             return
         checks: dict[RequirementName, Callable[[Rollouts, object], str | None]] = {
@@ -121,13 +121,13 @@ class RequirementChecks:
 
 
 def list_columns(prompt: Prompt) -> str:
-    """Returns a sentence that names the columns of a prompt's row, or "" if it has none."""
+    """Returns a sentence that lists a prompt's data set columns, or "" if there are none."""
     columns = [*prompt.row][:MAX_COLUMNS]
     return f" Columns: {', '.join(columns)}." if columns else ""
 
 
 def further_advice(requirement: Requirement, is_replayed: bool) -> list[str]:
-    """Returns extra advice for a warning about an unmet requirement.
+    """Returns extra advice for the warning that a run lacks a required input.
 
     The advice says where to apply the fix with `replay=`, and which settings turn the requirement
     off.

@@ -35,7 +35,7 @@ def stop_if_rewards_fail(loop: Loop, rollouts: Rollouts) -> None:
 
 
 def killing_signal(loop: Loop) -> str | None:
-    """Returns the name of the stop signal if it also killed subprocesses on a rank, else None.
+    """Returns the stop signal's name if it killed subprocesses on any rank, or else None.
 
     All ranks must call it.
     """
@@ -45,7 +45,7 @@ def killing_signal(loop: Loop) -> str | None:
 
 
 def refuse_spoiled_rewards(loop: Loop) -> None:
-    """Raises a UserError if a signal killed subprocesses that the latest rewards may need.
+    """Raises a UserError if a signal killed subprocesses, which may have corrupted rewards.
 
     All ranks must call it, and all raise.
     """

@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 
 class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
-    """Holds the components and state of `RolloutLoop`, which adds the order of a step."""
+    """Holds the components and state of `RolloutLoop`, the subclass that runs the steps."""
 
     unsupported = (SFTLog,)
     rollout_log: RolloutLog
@@ -68,8 +68,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
     # The run's total seconds and idle seconds when the current step began.
     step_began = (0.0, 0.0)
     test_prompts: Sequence[Prompt] = ()
-    # A snapshot from which a failed step is undone. It is kept from the start of a step until its
-    # first update.
+    # A snapshot for undoing a failed rollout step. It is kept from the start of a step until the
+    # step's first update.
     step_start: StepStart | None = None
     # Generates the responses that the hook `extend_rollouts` asks for. It is None without that
     # hook, and with `replay=`.
@@ -220,7 +220,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         super().on_fit_start(trainer, pl_module)
 
     def skip_lost_steps(self) -> None:
-        """Skips the data of steps that began generating earlier but are not in the queue."""
+        """Skips the prompts of steps that were started ahead of time but are no longer queued."""
         while self.data.steps_ahead > len(self.run.queue.steps):
             self.data.step_drawn()
 
@@ -228,8 +228,8 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         self.start_progress(trainer)
         self.rollout_log.begin(self.run, self.data, trainer)
         publish(trainer, self.run.last_row)
-        # Skip the check of monitored metrics if there is a validation hook, since that hook may log
-        # the metric later.
+        # A validation hook may log a callback's monitored metric later. So check that those metrics
+        # exist only if there is no such hook.
         if not has_validation_hooks(trainer):
             check_monitors(trainer)
 
@@ -260,7 +260,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             self.run.sleep_engine()
 
     def repack_update(self, is_repeated: bool) -> None:
-        """Splits the update again, and corrects the count of tokens in training passes.
+        """Splits the update into new microbatches, and corrects the training token count.
 
         The new microbatches are counted. The old ones stay counted only if their passes had begun.
         """

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Loop(Protocol):
-    """The members of `rlzoo.loop.rollout.RolloutLoop` that the sources use."""
+    """The members of `rlzoo.loop.rollout.RolloutLoop` that this module's functions use."""
 
     run: Run
     data: RolloutDataModule
@@ -102,7 +102,7 @@ def from_files(loop: Loop) -> Rollouts:
 
 
 def fill_queue(loop: Loop, size: int, is_first_due: bool = False) -> None:
-    """Starts rollout steps with the policy's current weights, until `size` are in the queue.
+    """Queues and starts rollout steps with the current weights, until `size` are queued.
 
     It starts fewer if the run will end before training on them, or if their budgets cannot be set
     yet. All ranks must call it.
@@ -143,7 +143,7 @@ def draw_step(run: Run, data: RolloutDataModule) -> QueuedStep:
 
 
 def may_draw_ahead(loop: Loop) -> bool:
-    """Returns whether generation for the next step may start before earlier steps train.
+    """Returns whether the next step may start generating before earlier steps have trained.
 
     If it needs new budgets, it must wait in two cases: the sampler generates pilots, or the run has
     `pipeline=one_step`, where the sampler sees all earlier results before it sets budgets.

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def restore_rewards(
     rollouts: Rollouts, batch: Rollouts, indices: list[int], rewards: Tensor
 ) -> None:
-    """Restores the [N] rewards as they were before the algorithm's hooks, for the logs.
+    """Undoes any changes that the algorithm's hooks made to the [N] rewards, for the logs.
 
     If a hook has changed the rewards of `batch` in place, those are logged as shaped rewards. See
     `record_results` for `batch` and `indices`.
@@ -58,7 +58,7 @@ def record_results(
 
 
 def at_indices(values: Tensor, indices: list[int], size: int) -> Tensor:
-    """Scatters the leading `values` to `indices` in a tensor of `size` zeros."""
+    """Returns `size` zeros, with the first `len(indices)` values written at `indices`."""
     result = values.new_zeros(size)
     result[indices] = values[: len(indices)]
     return result

@@ -17,7 +17,7 @@ from rlzoo.utils.ranks import all_gather
 
 
 def get_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts | None:
-    """Calls the hook `stored_responses`, and returns its responses, or None without any.
+    """Returns the responses from the hook `stored_responses`, or None if there are none.
 
     All ranks must call it.
     """

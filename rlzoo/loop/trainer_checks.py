@@ -184,7 +184,7 @@ def check_lora_stage(stage: int | None, lora: dict[str, Any] | None) -> None:
 
 
 def deepspeed_equivalent(strategy: strategies.DeepSpeedStrategy) -> str:
-    """Returns Python code that builds the equivalent `rlzoo.DeepSpeed` strategy.
+    """Returns Python code that builds an `rlzoo.DeepSpeed` strategy to replace Lightning's.
 
     The ZeRO stage and the offloading are taken from `strategy`.
     """

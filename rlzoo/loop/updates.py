@@ -66,8 +66,8 @@ def prepare_updates(
     if not algo.extends_rollouts:
         detach_scores(rollouts, passes.read_scores)
 
-    # Collect the new responses that are not excluded, followed by any stored ones from earlier
-    # steps.
+    # Collect this step's responses, except those that `filter_rollouts` leaves out. Stored
+    # responses from earlier steps are appended.
     batch, indices, rewards = collect_responses(rollouts, algo, sampler, score_groups)
     begin_step(algo, batch)
 
@@ -103,7 +103,7 @@ def prepare_updates(
 def collect_responses(
     rollouts: Rollouts, algo: PolicyAlgorithm, sampler: Sampler, score_groups: ScoreGroups | None
 ) -> tuple[Rollouts, list[int], Tensor]:
-    """Collects the responses for the advantage computation, with indices and raw rewards.
+    """Returns the responses to compute advantages from, their indices, and the raw rewards.
 
     The responses are those of `filter_rollouts`, followed by the algorithm's stored responses. The
     indices are those of `filter_rollouts`, and so cover only the new responses. The rewards are a
@@ -164,8 +164,8 @@ def begin_step(algo: PolicyAlgorithm, rollouts: Rollouts) -> None:
     """Prepares the algorithm for a rollout step, before responses are selected."""
     algo.logprob_passes.begin_step(rollouts)
     if (rate := algo.traits.average_rate) is not None:
-        # The first call uses a rate of 1, which copies the policy into its moving average. Both
-        # then start equal, no matter how the weights were loaded.
+        # The first call uses an averaging rate of 1, which copies the policy into its moving
+        # average. The two then start equal, no matter how the weights were loaded.
         has_begun = AVERAGE in algo.frozen.averages
         with algo.ledger.phase("teacher"):
             algo.reset_reference(rate if has_begun else 1.0, AVERAGE)
@@ -191,7 +191,7 @@ def training_groups(algo: PolicyAlgorithm, rollouts: Rollouts) -> list[list[int]
 
 
 def apply_sampler_weights(rollouts: Rollouts, sampler: Sampler) -> None:
-    """Multiplies the weights of the responses by the sampler's."""
+    """Multiplies each response's weight by the weight that the sampler gives it."""
     weights = sampler.weigh(rollouts) if len(rollouts) else None
     if weights is not None:
         rollouts.weights = weights if rollouts.weights is None else rollouts.weights * weights

@@ -123,8 +123,8 @@ def validate_for_lightning(loop: RolloutLoopBase, trainer: Trainer) -> dict[str,
     with outside_of_step(loop.algo.device):
         loop.begin()
         metrics = validate_policy(loop)
-        # With a small `val_check_interval`, the validation is in the middle of a step, whose
-        # remaining updates need the GPU.
+        # With a small `val_check_interval`, a validation may run in the middle of a rollout step.
+        # The step's remaining updates need the GPU.
         if loop.training_phase.is_open:
             loop.run.sleep_engine()
     if trainer.sanity_checking:

@@ -1,4 +1,4 @@
-"""Measures a model's activation memory by running its layers on tensors without values.
+"""Measures a model's activation memory by running its layers on shape-only tensors.
 
 This needs only the model's config, and no GPU. The measured pass has two rows of the run's longest
 sequence, because some model families store an attention weight for each pair of tokens. Tensors
@@ -56,7 +56,7 @@ SHORT_ROW = 64
 class Layers:
     """The properties of a run's model and sequences that determine its activation memory."""
 
-    # The cache key, which is equal for equal configs and LoRA settings.
+    # The cache key. It is built from the model's class, its config and the LoRA settings.
     key: str
     shape: Shape
     attention: str  # the setting model.attention
@@ -135,8 +135,8 @@ def as_llama(layers: Layers) -> Layers:
         num_attention_heads=1,
         max_position_embeddings=2 * layers.longest,
     )
-    # The sizes are set after construction, because the config's constructor would refuse a hidden
-    # size that is not divisible by the number of heads.
+    # The Llama's sizes are set after its config is built, because `LlamaConfig` would refuse a
+    # hidden size that is not divisible by the number of heads.
     config.update(
         {
             "hidden_size": shape.width,
@@ -180,7 +180,7 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
         return measure()
 
 
-# Building the model that is measured, without values
+# Building the model to be measured, with weights that have shapes but hold no data
 
 
 def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
@@ -188,8 +188,8 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
     config = copy.deepcopy(layers.config)
     disable_noise(config)
     is_half = setting.compute_dtype == "half" or setting.bytes_per_weight == 2
-    # Attention kernels from other packages need real values. sdpa stands in for them, since it
-    # stores the same tensors.
+    # Attention kernels from other packages cannot run on shape-only tensors. sdpa is used instead,
+    # since it stores the same tensors.
     attention = "eager" if layers.attention == "eager" else None
     with torch.device("meta"):
         model: PreTrainedModel = auto_class(config, images=True).from_config(
@@ -198,8 +198,8 @@ def build_model(layers: Layers, setting: Setting) -> PreTrainedModel:
             attn_implementation=attention,
             trust_remote_code=layers.has_remote_code,
         )
-    # `from_pretrained` keeps some weights in float32, so do the same here. The compute dtype "half"
-    # is the exception, since it converts all weights after loading.
+    # `from_pretrained` keeps some weights in float32, so do the same here. With the compute dtype
+    # "half" this is skipped, because all weights are then converted after loading.
     if setting.compute_dtype != "half":
         keep_in_float32(model)
     freeze_other_modalities(model)
@@ -242,7 +242,7 @@ def remove_values(model: nn.Module) -> None:
 
 
 def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
-    # Returns gradient checkpointing's two context managers: one for the forward pass, one for the
+    # Returns two context managers for gradient checkpointing: one for the forward pass, one for the
     # recomputation.
     def contexts() -> tuple[AbstractContextManager[None], ...]:
         return nullcontext(), device_kernels(setting)
@@ -266,7 +266,7 @@ def fast_paths(model: PreTrainedModel, setting: Setting) -> Iterator[None]:
 
 
 def may_pack(model: PreTrainedModel) -> bool:
-    """Returns whether a model's rows can probably be packed.
+    """Returns whether a model probably supports sequence packing.
 
     The real check, `rlzoo.models.checks.packing_obstacle`, needs real values. A convolution rules
     packing out, because it carries state from one row to the next.
@@ -281,7 +281,7 @@ def device_kernels(setting: Setting) -> AbstractContextManager[None]:
     return as_on_gpu(setting.compute_dtype)
 
 
-# Running the pass, and counting its bytes
+# Running the forward and backward pass, and counting the bytes that they allocate
 
 
 def measure_rows(
@@ -292,7 +292,8 @@ def measure_rows(
     Shorter sequences are used if the pass takes too many operations.
     """
     shapes = {tuple(weight.shape) for weight in model.parameters()}
-    shapes |= {(*shape[:-2], *shape[:-3:-1]) for shape in shapes}  # Adds the transposed shapes.
+    # Adds each weight's transposed shape.
+    shapes |= {(*shape[:-2], *shape[:-3:-1]) for shape in shapes}
     while True:
         length = unique_length(length, shapes, longest_sequence(model.config))
         counter = ByteCounter(shapes, MAX_OPERATIONS if length > 2 * SHORT_ROW else math.inf)
@@ -305,7 +306,7 @@ def measure_rows(
 
 
 def unique_length(length: int, shapes: set[tuple[int, ...]], limit: int | None) -> int:
-    """Returns a sequence length near `length` that gives no activation a weight's shape."""
+    """Returns a sequence length near `length` at which no activation has a weight's shape."""
     sizes = {size for shape in shapes for size in shape if size}
     limit = limit or 2 * length + SHORT_ROW
     length = min(length, limit)
@@ -321,7 +322,7 @@ def run_pass(
     counter: ByteCounter,
     count_layers: Callable[[ByteCounter], AbstractContextManager[None]],
 ) -> int:
-    """Runs a pass, and returns the bytes that are still allocated after its forward part.
+    """Runs the model's forward pass, and returns the bytes that are still allocated.
 
     With `gradient`, the backward pass follows.
     """

@@ -20,9 +20,9 @@ HOST_BANDWIDTH = 10e9
 # The assumed latency, in seconds, of an all-reduce of a few bytes within a machine.
 NVLINK_LATENCY = 8e-6
 PCIE_LATENCY = 25e-6
-# DDP and FSDP overlap communication with computation. The estimate takes the shorter of these two
-# times, and assumes that this fraction of it is hidden by the overlap. With DeepSpeed nothing
-# overlaps, because `rlzoo.DeepSpeed` turns `overlap_comm` off.
+# DDP and FSDP overlap communication with computation. The time saved is assumed to be `OVERLAP *
+# min(communication time, computation time)`. With DeepSpeed nothing overlaps, because
+# `rlzoo.DeepSpeed` turns `overlap_comm` off.
 OVERLAP = 0.8
 
 
@@ -47,7 +47,7 @@ def ring_seconds(size: float, ranks: int, bandwidth: float) -> float:
 
 
 def engine_exchange_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float) -> float:
-    """Returns the seconds of the all-reduces in one forward pass of a tensor-parallel engine.
+    """Estimates the all-reduce seconds per forward pass of a tensor-parallel engine.
 
     Each layer sums its hidden states twice, in bfloat16 (arXiv:1909.08053 section 3).
     """
@@ -79,7 +79,7 @@ def trainer_traffic(shape: Shape, setting: Setting) -> Traffic:
 
 
 def waiting_seconds(size: float, computing: float, setting: Setting, gpu: Gpu) -> float:
-    """Returns the seconds that a trainer's communication adds to its passes.
+    """Returns the seconds that communication between ranks adds to the trainer's compute.
 
     Args:
         size: bytes, as in `Traffic`.

@@ -33,7 +33,8 @@ class DistinctLayers:
         self.name, self.layers = layer_stack(model)
         types = getattr(model.config.get_text_config(), "layer_types", None) or ()
         inner = range(1, len(self.layers) - 1)
-        # Layers before the first adapter store no activations, so they count as a different kind.
+        # Layers before the first LoRA adapter store no activations, so they do not count as
+        # duplicates of the later layers.
         first = next((i for i, x in enumerate(self.layers) if adapted & {*x.modules()}), -1)
         kinds = {
             i: (i > first, *types[i : i + 1], layer_kind(self.layers[i], adapted)) for i in inner
@@ -49,7 +50,7 @@ class DistinctLayers:
         return name.startswith(tuple(f"{self.name}.{i}." for i in self.twins))
 
     def skip_repeated(self) -> None:
-        """Makes each repeated layer return the output of the layer before it."""
+        """Skips each duplicate layer by making it return the previous layer's output."""
         for i in self.twins:
             self.layers[i].forward = lambda *_, **__: self.output
             # The skipped layer is put in evaluation mode, so that gradient checkpointing does not

@@ -1,4 +1,4 @@
-"""Runs PyTorch code on tensors that have shapes and no values, and counts their bytes.
+"""Runs PyTorch code on shape-only tensors, and counts the bytes that they would take.
 
 The tensors report the CPU as their device, because the meta device has no autocast. Small tensors
 that do not depend on them keep their values, so that code can branch on positions and lengths.
@@ -17,7 +17,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 aten = torch.ops.aten
 
 CPU = torch.device("cpu")
-# Only tensors with at most this many elements keep their values.
+# An operation's result is really computed only if it has at most this many elements. A larger
+# result gets a shape but no data.
 MAX_VALUES = 2**20
 # MoE routers choose their experts with these operations, which return values and indices.
 CHOICES = (aten.topk.default, aten.sort.default, aten.sort.stable)
@@ -28,7 +29,7 @@ class TooManyOperations(Exception):
 
 
 class EmptyTensor(Tensor):
-    """A tensor without values, for use within a `ByteCounter`.
+    """A tensor that has a shape but holds no data, for use within a `ByteCounter`.
 
     Attributes:
         meta: an equivalent tensor on the meta device.
@@ -55,7 +56,7 @@ class EmptyTensor(Tensor):
 
 
 class ByteCounter(TorchDispatchMode):
-    """A context that computes with `EmptyTensor`s, and counts the bytes of live storages.
+    """A context manager that runs code on shape-only tensors and counts allocated bytes.
 
     Temporary memory that a kernel uses within one operation is not counted.
 
@@ -153,7 +154,8 @@ def chooses_last(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> bool
 
 # Computing the shapes of an operation's results on the meta device
 
-# Caches the layouts of results by operation and arguments, because meta kernels are slow.
+# Caches the shape, stride and dtype of each result, because meta kernels are slow. The key is the
+# operation with its arguments.
 layouts: dict[Any, Any] = {}
 
 
@@ -192,7 +194,7 @@ def to_meta(tensor: Tensor) -> Tensor:
 
 
 def grouped_product(one: Tensor, other: Tensor, offs: Tensor, *_: Any, **__: Any) -> Tensor:
-    """Returns an empty result for `grouped_mm` or its gradients, in any dtype.
+    """A meta kernel for `grouped_mm` and its gradients that accepts any dtype.
 
     PyTorch's own meta kernel accepts only bfloat16.
     """

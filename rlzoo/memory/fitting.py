@@ -108,7 +108,7 @@ def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
 
 
 def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
-    """Returns changes to a `Setting` that save memory, keyed by their command-line text."""
+    """Returns memory-saving changes to the training settings, keyed by their CLI overrides."""
     setting = inputs.setting
     changes: dict[str, dict[str, Any]] = {"": {}}
     if setting.ranks > 1 and not setting.quantized and not inputs.offload_trainer:
@@ -144,7 +144,7 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
             # A sharded trainer stays on the GPUs while the engine generates.
             smaller = smaller._replace(can_offload=False)
         if smaller.setting.quantized and holds_whole_copy(inputs):
-            # This engine shares the trainer's 4-bit weights instead of holding a full copy.
+            # engine=transformers shares the trainer's 4-bit weights instead of holding a full copy.
             text += "engine=transformers "
             decoder = decoder_memory(inputs.shape, smaller.setting, inputs.longest_generated)
             smaller = smaller._replace(engine=decoder, step=None)

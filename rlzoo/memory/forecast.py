@@ -31,10 +31,11 @@ from rlzoo.utils.targets import Node
 from rlzoo.utils.values import value_at
 
 FILE = "forecast.json"
-# The most tokens in an automatic microbatch, by device type. Larger microbatches are not faster.
+# The upper limit for `tokens_per_microbatch=auto`, by device type. Larger microbatches are not
+# faster.
 MAX_TOKENS = {"cuda": 65_536, "cpu": 16_384}
-# The token limit of an automatically sized microbatch when a model with a large hidden size trains
-# on a CPU. CPU caches favour small microbatches.
+# The upper limit for `tokens_per_microbatch=auto` on a CPU, for a model with a large hidden size.
+# CPU caches favour small microbatches.
 WIDE_CPU_TOKENS = 2_048
 # A microbatch with this many tokens is enough to keep a GPU busy.
 ENOUGH_TOKENS = 8_192
@@ -42,8 +43,8 @@ ENOUGH_TOKENS = 8_192
 # stays free. The margin is needed because sharded ranks cannot retry a pass that has run out of
 # memory.
 FREE_SHARE = 0.2
-# The token limit of an automatic microbatch is a multiple of this number, unless it is raised to
-# hold the longest sequence.
+# `tokens_per_microbatch=auto` chooses a multiple of this number, unless the value has to be raised
+# to hold the longest sequence.
 TOKENS_STEP = 1_024
 # The most responses that engine=transformers decodes at once with `max_rows=auto`. More are not
 # faster.
@@ -80,12 +81,13 @@ class Forecast(NamedTuple):
     syncing: dict[str, float]
     planning: dict[str, float]
     available: float = 0  # bytes that the trainer leaves to the engine
-    offloaded: float = 0  # bytes of the trainer in host memory during generation
-    # The estimated times with and without `offload_trainer`. Set only if the run fits into memory
-    # both ways and the two were compared.
+    # bytes that the trainer offloads to host memory during generation
+    offloaded: float = 0
+    # The estimated decoding times with and without `offload_trainer`, and the transfer time. Set
+    # only if the run fits into memory both ways and the two were compared.
     offload_times: OffloadTimes | None = None
-    # The line that `plan=` prints: which strategy and tensor parallelism `auto` has chosen, and
-    # why.
+    # The line that `plan=` (a dry run) prints about `auto`: which strategy and tensor parallelism
+    # were chosen, and why.
     layout_line: str = ""
 
     @property
@@ -169,8 +171,9 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     largest = largest_microbatch(inputs, tokens)
     train = formulas.training(shape, setting, inputs.activations, largest)
     rest = formulas.idle_bytes(shape, setting)
-    # A weight sync needs room for the largest parameter, which is gathered to be sent to the
-    # engine. With vLLM it needs two copies of one layer instead, if those are larger.
+    # A weight sync gathers each parameter to send it to the inference engine, so it needs room for
+    # the largest one. With vLLM it needs room for two copies of one layer instead, if those are
+    # larger.
     parameter = max(4.0 * shape.largest, engine.converted)
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
@@ -285,8 +288,8 @@ def fitting_tokens(inputs: MemoryInputs) -> int:
     Sizes above `MAX_TOKENS`, or `WIDE_CPU_TOKENS` for a wide model on a CPU, are not tried. The
     result is never less than one sequence, even if that does not fit.
     """
-    # Sizes are tried from the largest down. Memory does not always grow with the size, because
-    # logits are stored only up to a limit.
+    # Microbatch sizes are tried from the largest down. A larger microbatch does not always need
+    # more memory, because logits are stored only up to a size limit.
     device = inputs.setting.device
     is_wide_on_cpu = device == "cpu" and inputs.shape.width >= MIN_WIDTH
     sizes = range(WIDE_CPU_TOKENS if is_wide_on_cpu else MAX_TOKENS[device], 0, -TOKENS_STEP)
@@ -302,7 +305,7 @@ def replace_auto(cfg: Node, values: Mapping[str, Any]) -> None:
 
 
 def device_bytes(hardware: Hardware) -> float:
-    """Returns the bytes of a rank's device.
+    """Returns the total memory of one rank's device, in bytes.
 
     That is the memory of the smallest GPU in use. On a CPU it is an equal share of the machine's
     memory, or of the cgroup's limit if that is lower.
@@ -338,7 +341,7 @@ def check_memory(forecast: Forecast) -> None:
 
 
 def check_host_memory(forecast: Forecast, hardware: Hardware) -> None:
-    """Raises a UserError if the machine cannot hold the offloaded trainers of its ranks."""
+    """Raises a UserError if host memory cannot hold what this machine's ranks offload."""
     needed = hardware.devices * forecast.offloaded
     if needed and needed > machine_bytes():
         raise UserError(
@@ -394,7 +397,7 @@ def offload_times_note(times: OffloadTimes) -> str:
 
 
 def queue_note(inputs: MemoryInputs) -> str:
-    """Returns a log note on the host memory of responses generated ahead of training, or "".
+    """Returns a log note on the host memory that queued responses take, or "".
 
     The note is left out if that memory is negligible.
     """
@@ -407,7 +410,7 @@ def queue_note(inputs: MemoryInputs) -> str:
 
 
 def average_note(inputs: MemoryInputs) -> str:
-    """Returns a log note on the host memory of a moving-average teacher, or "" if negligible."""
+    """Returns a log note on the host memory that an EMA teacher takes, or "" if negligible."""
     size = formulas.host_average(inputs.shape, inputs.setting)
     if size < MIN_PART:
         return ""
@@ -430,7 +433,7 @@ def quantization_note(inputs: MemoryInputs) -> str:
 
 
 def assumptions(inputs: MemoryInputs) -> list[str]:
-    """Lists what the memory estimate had to assume because it is unknown."""
+    """Lists the assumptions that the memory estimate makes about unknown sizes."""
     applies = {
         UNKNOWN_OPTIMIZER: inputs.is_estimate,
         UNKNOWN_LAYERS: not inputs.activations.is_measured,

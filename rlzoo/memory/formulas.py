@@ -50,15 +50,17 @@ DIVERGENCE_TILES = 10
 
 
 class Shape(NamedTuple):
-    """Sizes of a causal language model, in elements."""
+    """The dimensions and parameter counts of a causal language model, in elements."""
 
     parameters: int
-    # The parameters of all linear layers except the head. Autocast casts these.
+    # The number of parameters in all linear layers except the output head. Autocast casts these
+    # parameters.
     linear: int
     largest: int  # parameters of the largest tensor
     layers: int
     width: int  # hidden size of the residual stream
-    queries: int  # heads times head size
+    # number of attention heads times the head size
+    queries: int
     keys: int  # key-value heads times head size
     heads: int
     # The hidden width of the MLP. In an MoE model, it is the summed width of the experts that one
@@ -66,9 +68,11 @@ class Shape(NamedTuple):
     inner: int
     vocabulary: int
     tied: bool = True  # whether the head shares the embedding's weight
-    # The elements of one sequence's recurrent and convolution states, summed over all layers.
+    # The number of elements in one sequence's recurrent and convolution states, summed over all
+    # layers.
     row_states: int = 0
-    state_layers: int = 0  # number of layers without keys and values
+    # number of layers that have no KV cache
+    state_layers: int = 0
     experts: int = 0  # parameters of the routed experts of a mixture of experts
     expert_share: float = 1.0  # share of the routed experts that a token uses
 
@@ -115,13 +119,15 @@ class Setting(NamedTuple):
     # Whether the algorithm needs a reference model. That is a frozen copy of the policy, except
     # with LoRA, where it is the policy with its initial adapters.
     reference: bool = False
-    teachers: tuple[Shape, ...] = ()  # other frozen models
+    # the sizes of the teachers, which are frozen models besides the reference
+    teachers: tuple[Shape, ...] = ()
     offload: bool = False  # whether ZeRO keeps its states in host memory
     fused: bool = True  # whether the optimizer is fused, and so makes no temporaries
     moments: int = 8  # bytes per parameter of the optimizer's state; 8 for AdamW
     device: Literal["cpu", "cuda"] = "cuda"
-    quantized: bool = False  # whether the frozen linear layers have 4 bits
-    # Whether there is a frozen copy of the policy that follows it as a moving average.
+    # whether the frozen linear layers are quantized to 4 bits
+    quantized: bool = False
+    # Whether the run keeps a frozen model whose weights are a moving average of the policy's.
     average: bool = False
     # Whether the loss compares the whole next-token distributions of policy and teacher.
     distributions: bool = False
@@ -144,12 +150,15 @@ class Activations(NamedTuple):
     stored: float  # bytes per token still allocated after the forward pass
     # The peak bytes per token during the forward and backward pass.
     peak: float
-    # False if a Llama with the model's shape was measured instead of the model itself.
+    # False if the model itself was not measured, and a Llama of the same dimensions was measured
+    # instead.
     is_measured: bool = True
 
 
 def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
-    """Reads the shape from a configuration and its model, which may be on the meta device.
+    """Reads a model's dimensions from its config, and counts its parameters.
+
+    The model may be on the meta device.
 
     Defaults for missing keys: heads of 128 elements, and an MLP of four times the width.
     """
@@ -216,7 +225,7 @@ def states(
 
 
 def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
-    """Returns the bytes that computing a microbatch's log-probs in the output head needs.
+    """Returns the bytes that the output head needs to compute a microbatch's log-probs.
 
     These are the tiles of logits, the hidden states with their float32 gradient, and the new
     gradient of the head. If the head trains and there are few logits, all logits are also stored.
@@ -355,7 +364,7 @@ def frozen(shape: Shape, setting: Setting) -> float:
 
 
 def host_average(shape: Shape, setting: Setting) -> float:
-    """Returns the most host memory, in bytes, for a teacher's float32 moving average.
+    """Returns an upper bound on the host bytes of a teacher's float32 moving average.
 
     Rank 0 keeps that average if the teacher's weights are in half precision.
     """
@@ -394,8 +403,8 @@ def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     The norms need a forward pass without gradients, and tiles of logits.
     """
     tiles = TILES * TILE[setting.device]
-    # This pass has no backward, so only one layer's bfloat16 weight copies exist at a time.
-    # `recompute=True` gives the same count.
+    # This pass has no backward, so only one layer's bfloat16 weight copies exist at a time. The
+    # same holds with gradient checkpointing, so `recompute=True` gives the right size.
     copies = casts(shape, setting._replace(recompute=True))
     return tokens * (layers.peak + 2 * 4 * shape.width) + copies + tiles
 

@@ -53,7 +53,7 @@ class GpuKernels(TorchFunctionMode):
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        # Tensors claim to be on a GPU, because rlzoo chooses its attention kernel by `is_cuda`.
+        # `is_cuda` is made to return True, because rlzoo uses it to choose the attention kernel.
         if func == IS_CUDA:
             return True
         name = getattr(func, "__name__", "")
@@ -101,7 +101,7 @@ def fused_kernel(width: int, stores_output: bool, *inputs: Tensor | None) -> Ten
 def fused_rms_norm(
     x: Tensor, shape: Sequence[int], weight: Tensor | None = None, eps: float | None = None
 ) -> Tensor:
-    """Imitates `F.rms_norm` on a GPU, which is one kernel if input and weight have one dtype."""
+    """Imitates a GPU's `F.rms_norm`, which is fused if input and weight have equal dtypes."""
     if weight is not None and weight.dtype != x.dtype:
         return F.rms_norm(x, list(shape), weight, eps)
     return fused_kernel(x.shape[-1], False, x.contiguous(), weight)

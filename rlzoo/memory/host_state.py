@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 
 class Slot(NamedTuple):
-    """A dictionary and a key under which a module or an optimizer holds a tensor."""
+    """A reference to a tensor in a module or an optimizer: a dictionary and a key in it."""
 
     holder: MutableMapping[str, Any]
     key: str
@@ -88,7 +88,7 @@ def stand_in(tensor: Tensor, host: Tensor) -> Tensor:
 def holders(
     modules: Iterable[nn.Module], optimizers: Iterable[Optimizer]
 ) -> Iterator[MutableMapping[str, Any]]:
-    """Yields the dictionaries of modules' parameters and buffers, and of optimizers' states."""
+    """Yields the dictionaries that hold parameters, buffers and optimizer states."""
     for root in modules:
         for module in root.modules():
             yield module._parameters
@@ -98,7 +98,7 @@ def holders(
 
 
 def gpu_tensors(holders: Iterable[MutableMapping[str, Any]]) -> dict[Tensor, list[Slot]]:
-    """Maps each GPU tensor to the dictionary entries of modules and optimizers that hold it.
+    """Maps each GPU tensor to the (dictionary, key) pairs that refer to it.
 
     Tensor subclasses whose data is in inner tensors, such as some quantized ones, are left out. The
     4-bit weights of `model.quantization` are included.

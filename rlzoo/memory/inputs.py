@@ -54,8 +54,8 @@ CACHE_OVERHEAD = 1.25
 # Sampling holds this many tiles (blocks of the logit matrix) at once: the logits, the
 # probabilities, and their sums in float64.
 SAMPLING_TILES = 3
-# The bytes that each generated token takes until it is trained on: its id, its log-prob, and the
-# age of the weights that sampled it.
+# A generated token takes this many bytes until it is trained on. They hold its id, its log-prob,
+# and the age of the weights that sampled it.
 QUEUED_TOKEN = 16
 # The bytes of optimizer state per parameter, by the optimizer's class name.
 MOMENTS = {
@@ -74,8 +74,8 @@ class EngineMemory(NamedTuple):
     """
 
     weights: float = 0  # bytes of the weights on each device
-    # The bytes besides `weights` and the caches counted by `row`. A cache of fixed size
-    # (`kv_cache_gb`) is counted here.
+    # The engine's memory in bytes, apart from its weights and its per-response caches (`row`). A
+    # cache of fixed size (`kv_cache_gb`) is counted here.
     work: float = 0
     row: float = 0  # bytes of cache for one response of the maximum length
     key: str = "engine"  # config key of the engine's settings
@@ -85,12 +85,14 @@ class EngineMemory(NamedTuple):
     has_share: bool = False
     share: float | None = None  # the setting `gpu_memory_share`; None means "auto"
     rows: int | None = None  # the setting `max_rows`; None means "auto"
-    max_num_seqs: int = 0  # responses that vLLM decodes at once; 0 for all but vLLM on a GPU
+    # vLLM's limit on responses decoded at once; 0 unless the engine is vLLM on a GPU
+    max_num_seqs: int = 0
     # The bytes of two copies of one layer's weights, one in transformers' layout and one in vLLM's.
     # Both exist while a weight sync converts that layer.
     converted: float = 0
     asleep: float = 0  # bytes that stay allocated during training
-    sleeps: bool = True  # whether the engine frees all but `asleep` bytes during training
+    # Whether the engine frees its memory during training, except for the bytes in `asleep`.
+    sleeps: bool = True
     # The bytes of host memory available to an engine that runs on the CPU while the trainer is on a
     # GPU.
     host: float | None = None
@@ -100,7 +102,7 @@ class EngineMemory(NamedTuple):
 
     @property
     def fixed(self) -> float:
-        """The bytes that the engine needs for any number of responses."""
+        """The bytes that the engine needs regardless of the number of responses."""
         return self.weights + self.work
 
     @property
@@ -131,7 +133,8 @@ class MemoryInputs(NamedTuple):
     shape: Shape
     layers: Layers
     setting: Setting
-    total: float  # bytes of a rank's device
+    # total memory of one rank's device, in bytes
+    total: float
     # The length in tokens of the longest training sequence (prompt plus response).
     longest: int
     # The smallest possible microbatch, in tokens: the longest sequence, or two of them if the
@@ -139,8 +142,9 @@ class MemoryInputs(NamedTuple):
     unsplit: int
     tokens: int | None  # tokens per microbatch; None: auto
     engine: EngineMemory
-    # Whether the estimate includes a pass for gradient norms. It does if the prompt sampler
-    # generates pilot responses, even if that sampler needs no norms.
+    # Whether the estimate includes a pass for gradient norms. This is true if the prompt sampler
+    # generates pilot responses (samples that estimate a prompt's accept rate), even if that sampler
+    # needs no norms.
     has_norms: bool
     is_estimate: bool = False  # whether the optimizer is unknown and counted as AdamW
     # The number of teacher models whose size is unknown. Each is assumed to be as large as the
@@ -148,24 +152,25 @@ class MemoryInputs(NamedTuple):
     unknown_teachers: int = 0
     # The bytes of the classifiers and reward models that share the policy's device.
     reward_model: float = 0
-    # The most tokens that one rank trains on in one optimizer step. Responses that
-    # `extend_rollouts` adds are not counted.
+    # The most tokens that one rank trains on in one optimizer step. Extra responses from the
+    # algorithm's `extend_rollouts` hook are not counted.
     update_tokens: float = math.inf
     responses: float = math.inf  # responses that a rank generates at once
-    # Whether gradient checkpointing is `auto`, and so turned off if microbatches fit without it.
+    # Whether gradient checkpointing is `auto`. It is then turned off if microbatches fit into
+    # memory without it.
     auto_recompute: bool = False
     offload_trainer: bool | None = False  # None: auto
     can_offload: bool = False  # whether strategy and engine allow `offload_trainer`
     tower: float = 0  # bytes of the unsharded copy of the vision tower that encodes images
     has_agent: bool = False  # see `Workload`
-    # The work of one engine in a typical rollout step. It is None unless the engine is vLLM on a
-    # GPU.
+    # The number and lengths of the responses that one engine generates in a typical rollout step.
+    # None unless the engine is vLLM on a GPU.
     step: GenerationWork | None = None
     # The GPU whose speed is used to decide `offload_trainer=auto` and
     # `gradient_checkpointing=auto`. If None, these choices ignore speed.
     gpu: Gpu | None = None
-    # The bytes of host memory that a rank may use to offload the trainer when offloading is
-    # optional and only saves time.
+    # When offloading the trainer is optional and only saves time, each rank may use this many bytes
+    # of host memory for it.
     spare_host: float = math.inf
     # Responses that are generated early wait in host memory until they are trained on. They take at
     # most this many bytes per rank.
@@ -269,9 +274,8 @@ def with_generation(
     hardware = workload.hardware
     ranks = inputs.setting.ranks
     trained = generation.responses_per_step
-    # With partial rollouts, one response can take several rollout steps. In the worst case, the
-    # responses that began in all of these steps are in progress together and finish in the same
-    # step.
+    # With partial rollouts, one response can span several rollout steps. In the worst case, the
+    # responses from that many steps are all in progress at once and finish in the same step.
     if generation.partial_rollout_tokens:
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     generated = trained * generation.max_oversampling
@@ -328,7 +332,7 @@ def typical_step(generation: Generation, workload: Workload, num_engines: float)
 
 
 def with_tensor_parallel(inputs: MemoryInputs, size: int) -> MemoryInputs:
-    """Returns the inputs of the same run with `size` GPUs for each vLLM engine."""
+    """Returns the memory estimate's inputs, changed to `size` GPUs per vLLM engine."""
     engine = inputs.engine
     if inputs.step is None or size == engine.parallel:
         return inputs
@@ -398,7 +402,7 @@ def optimizer_name(algo: Trainable) -> str:
 
 
 def optimizer_moments(algo: Trainable) -> int | None:
-    """Returns the bytes per parameter of the optimizer's state; None if its class is unknown."""
+    """Returns the bytes of optimizer state per parameter, or None for an unknown optimizer."""
     moments = MOMENTS.get(optimizer_name(algo))
     return 4 if moments == 0 and optimizer_arguments(algo).get("momentum") else moments
 
@@ -416,7 +420,8 @@ def teacher_shapes(
             continue
         shape = None
         if isinstance(teacher, str):
-            # Loading the teacher reports this error later.
+            # An error in reading the teacher's config is ignored here. It is reported later, when
+            # the teacher is loaded.
             with suppress(UserError):
                 config = read_config(teacher, key="algo.teacher")
                 shape = formulas.shape_of(config, empty_model(config))
@@ -471,7 +476,7 @@ def engine_memory(
             cache.
     """
     key = "engine"
-    # Only engine=auto has the settings of both engines.
+    # Only the config of engine=auto has settings for both vLLM and transformers.
     if "vllm" in node and "transformers" in node:
         key = "engine.vllm" if vllm else "engine.transformers"
         node = node["vllm"] if vllm else node["transformers"]
@@ -522,7 +527,8 @@ def transformers_memory(
     host = None
     if on_cpu and setting.device == "cuda":
         per_rank = machine_bytes() // hardware.devices
-        # Room is left for two processes per rank, since the engine may run in its own.
+        # Host memory is reserved for two processes per rank, since the engine may run in a separate
+        # process.
         host = (1 - SLACK["cpu"]) * per_rank - 2 * CONTEXT["cpu"]
     engine = decoder_memory(shape, setting, longest, host, has_own_process)
     return engine._replace(rows=None if node["max_rows"] == "auto" else int(node["max_rows"]))
@@ -545,8 +551,8 @@ def decoder_memory(
     device = setting.device if host is None else "cpu"
     size = setting.bytes_per_weight if setting.compute_dtype == "float32" else 2
     weights: float = size * shape.parameters
-    # On a CPU the engine keeps a second, packed copy of its large linear layers' weights; see
-    # rlzoo/engines/transformers/decoding.py.
+    # On a CPU, the engine keeps a second copy of the weights of its large linear layers, in a
+    # packed layout; see rlzoo/engines/transformers/decoding.py.
     packed = weights if device == "cpu" else 0
     shared = 0.0
     if setting.quantized and not has_own_process:
@@ -555,13 +561,13 @@ def decoder_memory(
         # An engine on the CPU cannot share the weights of a trainer on a GPU.
         if host is not None:
             weights, shared = weights + shared, 0
-    # For a wide model on a CPU, `TransposedKVLayer` caches the keys in float32.
+    # On a CPU, `TransposedKVLayer` caches the keys in float32 if the model has a large hidden size.
     key_size = 4 if device == "cpu" and shape.width >= MIN_WIDTH else size
     token = (formulas.cached_token(shape, key_size) + formulas.cached_token(shape, size)) / 2
     return EngineMemory(
         weights=weights,
         work=SAMPLING_TILES * formulas.TILE[device] + packed,
-        # While a layer's cache grows, it is in memory twice.
+        # While one layer's KV cache is being enlarged, the old and the new copy are both in memory.
         row=(CACHE_OVERHEAD + 1 / shape.layers) * longest * token + formulas.cached_states(shape),
         asleep=weights if setting.device == "cpu" else 0,
         host=host,

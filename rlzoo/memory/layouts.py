@@ -18,10 +18,10 @@ NEARLY_EQUAL = 1.1
 MIN_GENERATION_GAIN = 1.5
 # The strategies that `auto` may choose, the simplest first.
 SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
-# `tensor_parallel=auto` may choose tensor parallelism for runs with these features. They are
-# tested, including resuming, under each strategy in `SHARDINGS`
-# (tests/simulated_gpu/test_tensor_parallel.py). Any other feature from
-# `rlzoo.config.assembly.layout_limits.engine_features` makes `auto` keep one GPU for each engine.
+# `tensor_parallel=auto` may choose tensor parallelism for runs with these features. Each feature is
+# tested under each strategy in `SHARDINGS`, and so is resuming
+# (tests/simulated_gpu/test_tensor_parallel.py). If a run uses any other feature from
+# `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU per engine.
 RUN_WITH_TENSOR_PARALLELISM = {"LoRA", "a critic", "partial rollouts", "extend_rollouts"}
 
 
@@ -57,7 +57,8 @@ class Candidate(NamedTuple):
 
     layout: Layout
     generation: float
-    step: float  # the whole step, including generation
+    # seconds of the whole rollout step, including generation
+    step: float
 
 
 def layout_of(inputs: MemoryInputs) -> Layout:
@@ -94,7 +95,7 @@ def choose(candidates: Sequence[Candidate], has_nvlink: bool) -> Candidate:
 
 
 def simplest(candidates: Sequence[Candidate]) -> Candidate:
-    """Returns the simplest of the layouts that are nearly the fastest.
+    """Returns the simplest GPU layout among those that are nearly as fast as the fastest.
 
     It prefers DeepSpeed to FSDP, then the fewest GPUs for an engine, and then the lowest ZeRO
     stage.
@@ -109,7 +110,7 @@ def simplest(candidates: Sequence[Candidate]) -> Candidate:
 
 
 def generation_gain(candidate: Candidate, candidates: Sequence[Candidate]) -> float:
-    """Returns a layout's speedup in generation over running without tensor parallelism.
+    """Returns a GPU layout's generation speedup, relative to using one GPU per engine.
 
     The baseline has the same strategy, or the strategy that `auto` would choose without tensor
     parallelism, whichever generates faster.

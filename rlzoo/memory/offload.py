@@ -1,4 +1,4 @@
-"""`offload_trainer`: trainer and inference engine use a GPU alternately.
+"""Implements `offload_trainer`: trainer and inference engine use a GPU alternately.
 
 A weight sync first moves the trainer's models and optimizer states to host memory, and the engine
 gets its weights from there. They return to the GPU when the engine sleeps, before Lightning's
@@ -25,8 +25,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# Offloading the trainer may leave this many bytes of its GPU memory unfreed without a warning. Such
-# bytes lie in allocator blocks that other tensors still use.
+# A warning is logged if offloading the trainer leaves more than this many bytes of its GPU memory
+# unfreed. Some bytes stay because they lie in allocator blocks that other tensors still use.
 MAX_HELD = 2e8
 ENGINE_ELSEWHERE = "the engine does not generate on the trainer's GPU"
 ENGINE_STAYS_AWAKE = "the engine does not free the GPU during training (engine.sleep_level=0)"
@@ -52,7 +52,7 @@ def offload_obstacle(hardware: Hardware, prefetch: bool) -> str | None:
 
 
 class CannotOffload(UserError):
-    """`offload_trainer=true` in a run whose trainer must stay on its device."""
+    """Raised if `offload_trainer=true` is set but the trainer must stay on its device."""
 
 
 def cannot_offload(obstacle: str) -> CannotOffload:
@@ -90,7 +90,7 @@ class Offload(NoOffload):
         self.engine = engine
         self.state = HostState()
         self.warn_once = WarnOnce(log)
-        # engine=transformers is built on the GPU, so it must free the GPU first.
+        # engine=transformers starts out on the GPU, so it is put to sleep to free that memory.
         engine.sleep()
 
     def move_out(self) -> None:
@@ -138,7 +138,7 @@ class Offload(NoOffload):
 
     @contextmanager
     def trainer_on_device(self) -> Iterator[None]:
-        """Lets the trainer run on the GPU inside the context, at a time when the engine has it.
+        """Temporarily hands the GPU from the inference engine back to the trainer.
 
         The engine sleeps meanwhile. On exit it wakes up and gets its weights again.
         """
@@ -167,8 +167,8 @@ class Offload(NoOffload):
             # would hide that error.
             log.warning(f"The trainer could not be moved to host memory: {first_line(error)}")
         self.state.bring_back(torch.device("cpu"))
-        # A new `HostState` is needed: the old one's host buffers are now the weights themselves,
-        # and must not be reused.
+        # The old `HostState` must be replaced: its host buffers now hold the model's actual
+        # weights, and must not be reused.
         self.state = HostState()
 
 

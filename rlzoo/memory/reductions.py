@@ -36,7 +36,7 @@ class Reductions:
     max_rows: PositiveInt | None = None  # responses that engine=transformers decodes at once
 
     def __str__(self) -> str:
-        """Returns the reductions as command-line settings."""
+        """Returns the memory-saving settings as command-line overrides."""
         settings = {
             "algo.tokens_per_microbatch": self.tokens_per_microbatch,
             "model.gradient_checkpointing": self.gradient_checkpointing,
@@ -47,7 +47,7 @@ class Reductions:
 
 
 def combine(reductions: Iterable[Reductions]) -> Reductions:
-    """Combines reductions by taking, for each setting, the value that needs the least memory."""
+    """Merges memory-saving settings; for each, the value that needs the least memory wins."""
     reductions = list(reductions)
     tokens = filter(None, (x.tokens_per_microbatch for x in reductions))
     rows = filter(None, (x.max_rows for x in reductions))
@@ -60,7 +60,7 @@ def combine(reductions: Iterable[Reductions]) -> Reductions:
 
 
 class Leeway(NamedTuple):
-    """The settings that a run may change to save memory, and its microbatch size limits.
+    """Says which settings a run may change to save memory, and bounds its microbatch size.
 
     Only settings that are `auto` may change.
     """
@@ -73,8 +73,8 @@ class Leeway(NamedTuple):
     # The smallest possible microbatch, in tokens: one sequence, or two if the algorithm trains on
     # pairs.
     min_tokens: int = MIN_TOKENS
-    # The most tokens that one rank trains on in one optimizer step. Responses that
-    # `extend_rollouts` adds are not counted.
+    # The most tokens that one rank trains on in one optimizer step. Extra responses from the
+    # algorithm's `extend_rollouts` hook are not counted.
     update_tokens: float = math.inf
     # Whether the run uses a user's agent program. Such a program writes its own prompts instead of
     # using the dataset's.
@@ -93,7 +93,7 @@ class Leeway(NamedTuple):
         )
 
     def shortened(self, longest: int) -> "Leeway":
-        """Returns a copy with token limits scaled down for sequences of `longest` tokens.
+        """Returns a copy with microbatch limits scaled down to sequences of `longest` tokens.
 
         Nothing changes if `longest` is not smaller, or if the run has an agent.
         """

@@ -16,23 +16,23 @@ from typing import NamedTuple
 
 import numpy as np
 
-# Lengths are assumed to be log-normal, and this is the standard deviation of their logarithm.
+# Response lengths are assumed to be log-normal. This is the standard deviation of log(length).
 LENGTH_SPREAD = 0.68
 GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 NUM_BISECTIONS = 24
 
 
 class Request(NamedTuple):
-    """A response, or the part of one that a rollout step generates."""
+    """A simulated vLLM request: a response, or the part generated in one rollout step."""
 
     cached: int  # tokens that the request has in the cache before its first decoding step
     new: int  # tokens that the request generates
 
 
 class Schedule(NamedTuple):
-    """The work that an engine does for the requests of one call."""
+    """The result of simulating one vLLM call: its decoding steps and recomputed tokens."""
 
-    # Counts the decoding steps by their batch size.
+    # Maps each batch size to the number of decoding steps with that size.
     steps: Counter[int]
     # Tokens that are computed again after preemptions.
     recomputed: int
@@ -107,7 +107,7 @@ class Scheduler:
         return self.requests[index].cached + self.generated(index)
 
     def admit(self) -> None:
-        """Starts waiting requests while the cache has room for them and for one decoding step."""
+        """Starts waiting requests while the KV cache can hold them plus one decoding step."""
         while self.waiting and len(self.running) < self.rows:
             index = self.waiting[-1]
             if self.used + self.size(index) + len(self.running) >= self.capacity:
@@ -120,7 +120,7 @@ class Scheduler:
             heapq.heappush(self.ends, (self.running[index], index))
 
     def decode(self) -> None:
-        """Decodes until a request ends or the cache is full, and removes one request."""
+        """Decodes until a request finishes, or until the KV cache is full and one is preempted."""
         while self.running.get(self.ends[0][1]) != self.ends[0][0]:
             heapq.heappop(self.ends)
         end, index = self.ends[0]

@@ -1,4 +1,4 @@
-"""Estimates from data sheets how long generation, training and offloading the trainer take.
+"""Estimates generation, training and trainer offloading times from GPU data sheets.
 
 vLLM's time depends on the size of its cache, which offloading enlarges. None of the estimates was
 measured.
@@ -26,13 +26,16 @@ from rlzoo.models.flops import GPUS, Gpu
 MEMORY_EFFICIENCY = 0.9  # achieved share of the data sheet's memory bandwidth
 # The fixed time of one layer's kernels, which does not shrink with more GPUs.
 LAYER_SECONDS = 45e-6
-# The remaining constants are assumptions.
+# The constants below are assumed, not measured.
 ENGINE_EFFICIENCY = 0.6  # achieved share of peak FLOPs in the engine's matrix products
-TRAINING_EFFICIENCY = 0.4  # achieved share of peak FLOPs in the trainer's whole passes
-# Seeds, log-probs and Python make generation in a run this many times slower than in a benchmark.
+# share of peak FLOPs that the trainer achieves, averaged over a whole pass
+TRAINING_EFFICIENCY = 0.4
+# Generation is assumed to take this many times as long in a real run as in a benchmark, because of
+# seeds, log-probs and Python overhead.
 GENERATION_MARGIN = 1.5
 PROMPT_LENGTH = 0.25  # The mean length of a prompt, as a share of the maximum length.
-# The mean length of a response as a share of its maximum, where a single estimate is needed.
+# The assumed mean response length, as a share of the maximum length. It is used when a single
+# estimate is needed.
 RESPONSE_LENGTH = 0.5
 # The number of tokens in a block of vLLM's KV cache. A sequence wastes one block on average: half a
 # block after the prompt, and half a block after the response.
@@ -49,7 +52,7 @@ MIN_SAVED_SHARE = 0.1
 
 
 class GenerationWork(NamedTuple):
-    """The responses that one engine generates at once."""
+    """The number and lengths of the responses that one engine generates at once."""
 
     responses: float
     prompt: float  # mean tokens of a prompt
@@ -76,7 +79,7 @@ class OffloadTimes(NamedTuple):
 
 
 def with_known_speed(gpu: Gpu) -> Gpu:
-    """Returns the GPU, or an H100 without NVLink if its speed is unknown.
+    """Returns `gpu` if its speed is known, and otherwise an H100 without NVLink.
 
     A fast GPU is assumed so that the time which a larger cache saves is not overestimated.
     """
@@ -95,7 +98,7 @@ def segment_length(limit: int, partial_rollout_tokens: int | None, max_staleness
 
 
 def responses_at_once(work: GenerationWork, shape: Shape, cache: float, rows: int) -> float:
-    """Returns how many responses of the mean length fit into vLLM's cache and batch together."""
+    """Returns how many average-length responses vLLM's KV cache and batch limit allow."""
     response = paged_token(shape, 2) * (work.prompt / work.group + work.mean) + state_bytes(shape)
     return max(1.0, min(rows, cache / max(1.0, response)))
 
@@ -113,7 +116,7 @@ def segments(work: GenerationWork) -> list[Request]:
 
 @functools.lru_cache(maxsize=256)
 def engine_schedule(work: GenerationWork, shape: Shape, cache: float, rows: int) -> Schedule:
-    """Returns vLLM's decoding steps and recomputed tokens with `cache` bytes of cache."""
+    """Simulates vLLM with a KV cache of `cache` bytes; counts steps and recomputed tokens."""
     token_bytes = max(1, paged_token(shape, 2))
     fixed = round(work.prompt / work.group + state_bytes(shape) / token_bytes) + BLOCK_TOKENS
     requests = [Request(fixed + x.cached, x.new) for x in segments(work)]
@@ -161,7 +164,8 @@ def batch_seconds(shape: Shape, gpu: Gpu, devices: int, batch: int) -> float:
     The time to read the KV cache is not included.
     """
     assert gpu.bandwidth is not None
-    # The embedding is only looked up, so it is not among the weights that are read.
+    # A decoding step only looks up rows of the embedding, so an untied embedding does not count
+    # among the weights that the step reads.
     weights = shape.used_by(batch) - (0 if shape.tied else shape.head)
     reading = 2 * weights / devices / (MEMORY_EFFICIENCY * gpu.bandwidth)
     layers = shape.layers * LAYER_SECONDS + max(
@@ -172,7 +176,7 @@ def batch_seconds(shape: Shape, gpu: Gpu, devices: int, batch: int) -> float:
 
 
 def product_seconds(shape: Shape, gpu: Gpu, devices: int, tokens: float) -> float:
-    """Returns the seconds that an engine takes to multiply `tokens` tokens with the weights."""
+    """Estimates the seconds of an engine's weight matrix products for `tokens` tokens."""
     assert gpu.peak is not None
     return 2 * shape.active * tokens / devices / (ENGINE_EFFICIENCY * gpu.peak)
 

@@ -1,4 +1,4 @@
-"""Estimates how long the trainer takes per rollout step, given how it is spread over GPUs."""
+"""Estimates the trainer's time per rollout step for a given way of using the GPUs."""
 
 import math
 from typing import NamedTuple
@@ -16,7 +16,7 @@ from rlzoo.models.flops import Gpu, policy_flops
 
 
 class StepSize(NamedTuple):
-    """The responses of a rollout step, over all ranks."""
+    """The number and mean lengths of a rollout step's responses, over all ranks."""
 
     responses: float
     group: int  # responses per prompt
@@ -25,14 +25,15 @@ class StepSize(NamedTuple):
 
 
 class TrainerWork(NamedTuple):
-    """The trainer's work in a rollout step, however it is spread over the GPUs.
+    """The trainer's work in a rollout step, independent of how it is spread over the GPUs.
 
     It assumes that all responses are trained on.
     """
 
     sequences: float
     length: float  # Mean tokens of a sequence.
-    forward: float  # Operations of the policy's forward pass over a sequence.
+    # FLOPs of the policy's forward pass over one sequence.
+    forward: float
     # The number of scoring (forward-only) passes over all sequences. The passes of the policy, the
     # reference model and the critic are added up.
     scoring_passes: float
@@ -79,7 +80,7 @@ def trainer_work(
 
 
 def trainer_seconds(forecast: Forecast, gpu: Gpu, work: TrainerWork) -> dict[str, float]:
-    """Returns the seconds of a rollout step by phase, without generation."""
+    """Returns the seconds of each phase of a rollout step, except for generation."""
     setting = forecast.inputs.setting
     one_pass = passing_seconds(work.forward * work.sequences, gpu, setting.ranks)
     seconds = {

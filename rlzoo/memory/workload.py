@@ -42,9 +42,9 @@ class Generation(NamedTuple):
 
     responses_per_step: int
     val_responses: int
-    # The engine's settings; None if the user's program has built the engine.
+    # The inference engine's config; None if the user's code has already built the engine.
     engine: Node | None
-    # The reward's settings; None if the user's program has built the reward.
+    # The reward's config; None if the user's code has already built the reward.
     reward: Node | None
     has_pilots: bool
     prefetch: bool
@@ -89,15 +89,18 @@ class Trainable(Described, Protocol):
 class Workload(NamedTuple):
     """Everything about a run that is needed to estimate its memory."""
 
-    algo: Trainable  # constructed; its models need not be built yet
+    # the algorithm object; its models need not be built yet
+    algo: Trainable
     # The arguments of `load_policy`. Missing ones have their defaults.
     policy_options: Mapping[str, Any]
     hardware: Hardware
     max_prompt_tokens: int
     max_response_tokens: int
-    generation: Generation | None  # None: supervised training
+    # None for supervised training, which generates no responses
+    generation: Generation | None
     has_suites: bool = False  # whether validation includes benchmarks besides the run's data
-    # A validation may set its own response length limit. This is the largest such limit.
+    # Each validation may set its own limit on the response length. This is the largest of those
+    # limits, in tokens.
     val_response_tokens: int = 0
     # Whether a user's agent program drives generation. It writes its own prompts, and may produce
     # any number of sequences.
@@ -106,7 +109,7 @@ class Workload(NamedTuple):
 
 def trainer_hardware(trainer: Trainer) -> Hardware:
     strategy = trainer.strategy
-    # Only DeepSpeed's strategy has such a config.
+    # Only DeepSpeed's strategy has a config with a `zero_optimization` section.
     zero = (getattr(strategy, "config", None) or {}).get("zero_optimization", {})
     return Hardware(
         on_gpu=not isinstance(trainer.accelerator, CPUAccelerator),

@@ -69,8 +69,8 @@ FSDP_CLASSES = {
 }
 
 # torch reads FSDP's `.metadata` file with plain pickle, and the file contains a path object. Python
-# 3.13 pickles paths under the module name `pathlib._local`, which older versions lack, so an alias
-# is registered for them. Python 3.14 has that alias built in.
+# 3.13 pickles paths under the module name `pathlib._local`. Older versions lack that module, so it
+# is registered here as an alias of `pathlib`. Python 3.14 has the alias built in.
 if sys.version_info < (3, 13):
     sys.modules.setdefault("pathlib._local", pathlib)
 
@@ -81,7 +81,7 @@ def is_sharded(strategy: object) -> bool:
 
 
 def checkpoint_format(path: Path) -> str:
-    """Returns "file", "deepspeed" or "fsdp"; raises a ValueError for anything else."""
+    """Returns a checkpoint's format: "file", "deepspeed" or "fsdp"; else raises ValueError."""
     if path.is_file():
         return "file"
     if (path / DEEPSPEED_TAG).is_dir():
@@ -154,7 +154,7 @@ def read_deepspeed(path: Path) -> dict[str, Any]:
     # is in `states[0]`.
     if states[0]["optimizer"] is None and num_missing > 0:
         raise missing_shards(path, f"the shards of {num_missing} of its {num_ranks} ranks")
-    # Rank 0's state is returned, because only that one includes the loggers' state.
+    # Rank 0's state is returned, because no other rank's state includes that of the loggers.
     return states[0]
 
 
@@ -238,8 +238,8 @@ def run_state(state: dict[str, Any]) -> dict[str, Any]:
     Raises:
         UserError: see `data_state`.
     """
-    # `read_state` upgrades old key names, but a Trainer loads checkpoints without it. So the names
-    # are upgraded here too.
+    # A Trainer loads checkpoints without calling `read_state`, which upgrades old key names. So the
+    # names are upgraded here too.
     upgrade_checkpoint(state)
     if "Loop" not in state.get("callbacks", {}):
         # Called only for its check: it raises a UserError if rlzoo did not write the checkpoint.

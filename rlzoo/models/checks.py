@@ -48,7 +48,7 @@ OTHER_LOGPROBS = "log-probs differ from those of padded rows, in positions or a 
 
 
 class ExpectedLogprobs:
-    """Known-good [positions, vocabulary] log-probs, for testing another implementation.
+    """Trusted log-probs of shape [positions, vocabulary], to test another implementation.
 
     They come from `compute`, a forward pass that is known to be correct.
     """
@@ -128,14 +128,17 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
 
 
 def probe_ids(policy: PreTrainedModel) -> Tensor:
-    """Returns [1, S] random token ids, with S at most half of the model's context length."""
+    """Returns random token ids, [1, length], that fill at most half of the model's context."""
     longest = longest_sequence(policy.config) or 2 * PROBE_TOKENS
     ids = random_tokens(policy, max(1, min(PROBE_TOKENS, longest // 2)))
     return ids[None].to(next(policy.parameters()).device)
 
 
 def random_tokens(policy: PreTrainedModel, count: int) -> Tensor:
-    """Returns [count] random token ids from a fixed seed, without the config's special tokens."""
+    """Returns [count] random token ids from a fixed seed.
+
+    The special tokens in the model's config are left out.
+    """
     head = vocabulary_size(policy.get_output_embeddings())
     size = min(head, getattr(policy.config.get_text_config(), "vocab_size", None) or head)
     special = {v for k, v in policy.config.to_dict().items() if "token" in k and isinstance(v, int)}
@@ -145,7 +148,7 @@ def random_tokens(policy: PreTrainedModel, count: int) -> Tensor:
 
 
 def rlzoo_logprobs(policy: PreTrainedModel, ids: Tensor) -> Tensor:
-    """Returns [S, V] log-probs from separate calls of the backbone and the head.
+    """Returns [positions, vocabulary] log-probs, calling backbone and head separately.
 
     This is how `rlzoo.models.logprobs` computes them, including the transform of the logits.
     """
@@ -154,12 +157,16 @@ def rlzoo_logprobs(policy: PreTrainedModel, ids: Tensor) -> Tensor:
 
 
 def head_logprobs(policy: PreTrainedModel, hidden: Tensor) -> Tensor:
-    """Returns [S, V] log-probs for [S, D] hidden states, rounded as in the model's `forward`."""
+    """Returns [positions, vocabulary] log-probs from hidden states.
+
+    The hidden states are [positions, hidden size]. The logits are rounded as in the model's
+    `forward`.
+    """
     return head_logits(policy, hidden, is_rounded=True).log_softmax(-1)
 
 
 def head_logits(policy: PreTrainedModel, hidden: Tensor, is_rounded: bool = False) -> Tensor:
-    """Returns [S, V] float32 logits for [S, D] hidden states.
+    """Returns [positions, vocabulary] float32 logits from [positions, hidden size] states.
 
     The hidden states are cast first, since in some families their dtype differs from the head's.
 
@@ -227,7 +234,9 @@ def short_window(policy: PreTrainedModel, tokens: int) -> Iterator[None]:
 
 
 def check_after_placement(policy: PreTrainedModel) -> None:
-    """Runs the log-prob check and the sequence packing setup, if `check_when_placed` put them off.
+    """Runs the log-prob check and packing setup if they had to wait for device placement.
+
+    `check_when_placed` defers them until the model can run.
 
     All ranks must call it if ZeRO-3 shards the model.
     """
@@ -334,7 +343,7 @@ def replaced_attention(policy: PreTrainedModel, attention: str) -> Iterator[None
 
 
 def with_nan_first(embeddings: Tensor) -> Tensor:
-    """Returns a copy of [B, S, D] embeddings in which the first token is NaN."""
+    """Copies [batch, tokens, hidden] embeddings, setting each row's first token to NaN."""
     embeddings = embeddings.clone()
     embeddings[:, 0] = torch.nan
     return embeddings

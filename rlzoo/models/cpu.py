@@ -1,4 +1,4 @@
-"""Speeds up training on a CPU with bfloat16 and oneDNN, for models wide enough to gain from it."""
+"""Speeds up CPU training with bfloat16 and oneDNN, if the hidden size is large enough."""
 
 import os
 from functools import cache, partial
@@ -22,7 +22,7 @@ MAX_CACHED_KERNELS = 64
 
 
 def is_wide(model: nn.Module | PretrainedConfig) -> bool:
-    """Returns whether matrix products take most of a model's time on a CPU."""
+    """Returns whether a model's hidden size is so large that matmuls dominate its CPU time."""
     config = getattr(model, "config", model)
     if not isinstance(config, PretrainedConfig):
         return False
@@ -42,7 +42,7 @@ def has_avx2() -> bool:
 
 @cache
 def has_slow_mkl() -> bool:
-    """Returns whether PyTorch uses MKL for float32 matrix products on an AMD CPU.
+    """Returns whether the CPU is from AMD and PyTorch uses MKL for float32 matrix products.
 
     MKL is not tuned for such CPUs.
     """
@@ -71,7 +71,10 @@ def prefers_onednn(x: Tensor, weight: Tensor) -> bool:
 
 
 class OneDnnLinear(torch.autograd.Function):
-    """A linear layer whose forward and backward passes use oneDNN: [M, K] input, [N, K] weight."""
+    """A linear layer that uses oneDNN in its forward and backward passes.
+
+    The input is [rows, in_features], and the weight is [out_features, in_features].
+    """
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -98,7 +101,7 @@ def onednn_linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
 
 
 def onednn_forward(layer: nn.Linear | Conv1D, x: Tensor) -> Tensor:
-    """Computes a linear layer's `forward`, with oneDNN where that is faster.
+    """Computes a linear layer's `forward`, using oneDNN if that is faster than the default.
 
     It also supports GPT-2's Conv1D, whose weight is transposed.
     """

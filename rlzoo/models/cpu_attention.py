@@ -25,7 +25,8 @@ class Block(NamedTuple):
     queries: slice
     keys: slice
     states: Tensor  # [groups, heads per group * queries, head size] query vectors
-    probs: Tensor  # [groups, heads per group * queries, keys] float32
+    # attention probabilities in float32: [groups, heads per group * queries, keys]
+    probs: Tensor
 
 
 def by_group(x: Tensor, groups: int) -> Tensor:
@@ -56,7 +57,7 @@ def attention_blocks(query: Tensor, key: Tensor, scale: float, window: int) -> I
 
 
 class BlockAttention(torch.autograd.Function):
-    """Causal attention within one sequence, whose last Q tokens are the queries.
+    """Causal attention within one sequence; only its last Q tokens act as queries.
 
     The output is [Q, heads, value size].
 

@@ -30,7 +30,7 @@ class Critic(nn.Module):
         nn.init.zeros_(self.head.bias)
 
     def forward(self, batch: RolloutBatch, policy_hidden: Tensor) -> Tensor:
-        """Returns the [M] float32 values of a microbatch's response tokens, row by row.
+        """Returns one float32 value per response token of a microbatch, row by row, as [M].
 
         Args:
             policy_hidden: [M, D] result of `response_hidden` for the policy.

@@ -15,7 +15,8 @@ from rlzoo.utils.values import LearningRate
 
 # The key of config.json under which a model declares its defaults.
 DECLARED = "rlzoo_defaults"
-# The learning rate that the papers use for models with 1.5B to 7B parameters.
+# The default learning rate for full fine-tuning. Published papers use it for models with 1.5B to 7B
+# parameters.
 FULL_LR = 1e-6
 # LoRA adapters need about ten times the learning rate of full training.
 LORA_LR = 1e-5
@@ -64,7 +65,7 @@ def default_lr(
 
 
 def model_defaults(path: str | os.PathLike[str] | None) -> ModelDefaults:
-    """Returns the defaults for the model at `path`; None stands for an unknown model."""
+    """Returns the default settings for the model at `path`; None means an unknown model."""
     return ModelDefaults(**declared_defaults(path))
 
 

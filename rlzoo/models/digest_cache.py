@@ -1,4 +1,4 @@
-"""Caches the digests of a weight file on disk, so that only one process has to read the weights."""
+"""Caches a weight file's tensor hashes on disk, so only one process reads the weights."""
 
 import fcntl
 import hashlib
@@ -11,17 +11,20 @@ from pathlib import Path
 
 from huggingface_hub import constants
 
-Digests = dict[str, str]  # maps each tensor's name to its digest
+# maps each tensor's name to its hash
+Digests = dict[str, str]
 
 # The assumed resolution of a file system's timestamps. Two writes within one tick leave the same
 # timestamps.
 TICK_SECONDS = 0.02
-# The resolution that is assumed for file systems that store whole seconds.
+# The assumed timestamp resolution, in seconds, if a file system stores whole seconds.
 COARSE_TICK_SECONDS = 2.0
 
 
 def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
-    """Returns `compute(path)` for a file or sharded checkpoint, cached until the files change.
+    """Returns the tensor hashes `compute(path)`, cached until the weights at `path` change.
+
+    `path` is a file or a sharded checkpoint.
 
     The ranks call this before they can communicate. The first one locks the cache entry and reads
     the weights, and the others wait for its result. If the cache cannot be written, every call
@@ -49,7 +52,7 @@ def cached_digests(path: Path, compute: Callable[[Path], Digests]) -> Digests:
 
 
 def entry_of(path: Path, version: str) -> Path:
-    """Returns the cache file for one version of the weights at `path`.
+    """Returns the file that caches the hashes of one version of the weights at `path`.
 
     Each version has its own entry. Nodes that share the cache may have their own copies of a model
     at the same path, and must neither wait for nor evict each other.

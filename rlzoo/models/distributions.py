@@ -44,8 +44,10 @@ class Block(NamedTuple):
 class TopK(NamedTuple):
     """The k most likely tokens at each position, the most likely one first."""
 
-    logprobs: Tensor  # [B, T, k] float32, nats
-    ids: Tensor  # [B, T, k] int64
+    # [batch, response tokens, k] float32 log-probs, in nats
+    logprobs: Tensor
+    # [batch, response tokens, k] int64 token ids
+    ids: Tensor
 
 
 def response_top_k(
@@ -99,7 +101,7 @@ def _response_top_k(
 
 
 def top_of_block(hidden: Tensor, head: Head, k: int) -> Tensor:
-    """Returns the top k log-probs and their token ids, stacked as [m, 2, k] float32.
+    """Returns the top k log-probs and token ids, stacked as [positions, 2, k] float32.
 
     float32 represents the ids exactly.
     """
@@ -109,12 +111,15 @@ def top_of_block(hidden: Tensor, head: Head, k: int) -> Tensor:
 
 
 def head_logprobs(head: Head, hidden: Tensor, size: int) -> Tensor:
-    """Returns [m, size] float32 log-probs over the first `size` tokens of the vocabulary."""
+    """Returns [positions, size] float32 log-probs over the first `size` vocabulary entries."""
     return head.part(slice(size)).logits(hidden.to(head.dtype)).log_softmax(-1)
 
 
 def block_slices(num_positions: int, vocabulary: int, head: Head) -> list[slice]:
-    """Splits token positions into blocks, each with about `tile_elements` logits."""
+    """Splits token positions into blocks, to limit how many logits are computed at once.
+
+    Each block has about `tile_elements` logits.
+    """
     return slices(num_positions, max(1, tile_elements(head.weight.device) // vocabulary))
 
 
@@ -148,7 +153,7 @@ def reduce_distributions(
 
 
 class Blockwise(torch.autograd.Function):
-    """Runs `reduce_distributions` in blocks; the backward pass recomputes each block.
+    """The autograd function of `reduce_distributions`; its backward recomputes each block.
 
     The forward pass builds no autograd graph for the blocks.
 

@@ -131,7 +131,7 @@ class Switches:
     def __init__(self, modules: Sequence[nn.Module], models: Sequence[PreTrainedModel]) -> None:
         self.modules = modules
         self.models = models
-        # Maps each model that supports packed rows to its attention implementation.
+        # The attention implementation of each model that supports sequence packing.
         self.packed = {
             model: attention
             for model in models

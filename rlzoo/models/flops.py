@@ -12,7 +12,7 @@ from rlzoo.models.vocabulary import backbone_of
 
 
 def trunk_flops(model: nn.Module, lengths: Tensor) -> float | None:
-    """Returns the FLOPs of a forward and a backward pass through a model without its head.
+    """Returns the FLOPs of a forward and a backward pass, not counting the output head.
 
     Args:
         lengths: [N] tokens in each sequence, counting prompt and response.
@@ -38,14 +38,15 @@ def trunk_flops(model: nn.Module, lengths: Tensor) -> float | None:
         if len(full_shape(weight)) == 2
     )
     width = heads * (getattr(config, "head_dim", None) or config.hidden_size // heads)
-    # The factor is 6 instead of 12 because causal attention computes half of all token pairs.
+    # Attention costs this many FLOPs per pair of tokens. The factor is 6 instead of 12 because
+    # causal attention computes half of all pairs.
     per_pair = 6 * config.num_hidden_layers * width
     lengths = lengths.double()
     return float(per_token * lengths.sum() + per_pair * lengths.square().sum())
 
 
 def policy_flops(policy: PreTrainedModel, lengths: Tensor, responses: Tensor) -> float | None:
-    """Returns a policy's training FLOPs, including the output head's at response tokens.
+    """Returns a policy's training FLOPs; the output head counts for response tokens only.
 
     The FLOPs without the head come from `trunk_flops`.
 
@@ -64,7 +65,8 @@ class Gpu(NamedTuple):
     name: str  # a substring of the device's name
     memory: float  # bytes
     bandwidth: float | None = None  # bytes per second; None if it is unknown
-    peak: float | None = None  # dense bfloat16 operations per second, with sums in float32
+    # peak FLOPs per second for dense bfloat16, with float32 accumulation
+    peak: float | None = None
     is_integrated: bool = False  # whether the GPU shares the host's memory
     # NVLink bandwidth, in bytes per second in one direction. None if NVLink does not necessarily
     # connect all GPUs of a machine.
@@ -98,7 +100,8 @@ GPUS = {
 }
 # Matches GPU partitions and slower variants, to which the figures in `GPUS` do not apply.
 OTHER_VERSIONS = r"\b(MIG|Laptop|Max-Q)\b"
-PLUG_IN_CARDS = r"\b(PCIe|PCIE|NVL)\b"  # These versions have NVLink only with optional bridges.
+# Matches the names of plug-in GPU cards, which have NVLink only with optional bridges.
+PLUG_IN_CARDS = r"\b(PCIe|PCIE|NVL)\b"
 
 
 def find_gpu(name: str, memory: float = 0) -> Gpu:

@@ -1,4 +1,4 @@
-"""Returns the memory of large models to the system once a program has dropped them."""
+"""Gives large models' memory back to the system once the program no longer uses them."""
 
 import gc
 import weakref
@@ -6,8 +6,8 @@ from typing import Any
 
 from rlzoo.models.malloc import return_freed_memory
 
-# The algorithm objects whose models are on a GPU, or are wide (see `is_wide`). Only these are worth
-# a forced garbage collection, which takes tenths of a second.
+# The algorithm objects whose models are on a GPU or have a large hidden size (see `is_wide`). Only
+# these are worth a forced garbage collection, which takes tenths of a second.
 _large_algorithms: weakref.WeakSet[object] = weakref.WeakSet()
 
 
@@ -37,7 +37,7 @@ def trim_once(phase: str, info: dict[str, Any]) -> None:
 
 
 def free_large_algorithms() -> None:
-    """Immediately frees the large algorithms that the program no longer refers to.
+    """Immediately frees unreferenced algorithm objects that hold large models.
 
     An algorithm and its Trainer refer to each other, so they would stay until Python's next full
     collection.

@@ -27,8 +27,7 @@ from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import RolloutBatch
 from rlzoo.utils.ranks import all_gather, world
 
-# A frozen model's log-probs are requested by the model's name plus this suffix, as in
-# "ref_logprobs".
+# To request a frozen model's log-probs, add this suffix to the model's name, as in "ref_logprobs".
 SUFFIX = "_logprobs"
 # The name of the frozen model whose weights are a moving average of the policy's.
 # `Traits.average_rate` sets how fast the average moves.
@@ -56,7 +55,7 @@ def lasting_weights(model: PreTrainedModel) -> dict[str, Tensor]:
 
 
 def checkpoint_key(name: str) -> str:
-    """Returns the checkpoint key under which an updated frozen model's weights are saved.
+    """Returns the checkpoint key for a frozen model whose weights changed during the run.
 
     Such a model has been moved towards the policy by `move_towards`.
     """
@@ -94,7 +93,7 @@ def advance_average(
 
 
 class FrozenModels(dict[str, PreTrainedModel]):
-    """Models that are not trained, by name, such as the reference or a teacher.
+    """Maps names to models that are not trained, such as the reference or a teacher.
 
     This is deliberately not a ModuleDict: the algorithm's state_dict and its optimizers must not
     contain these models. A checkpoint holds one only if `move_towards` has changed it.
@@ -102,7 +101,9 @@ class FrozenModels(dict[str, PreTrainedModel]):
 
     @cached_property
     def averages(self) -> dict[str, dict[str, Tensor | None]]:
-        """The float32 moving averages from `advance_average`, by model name and weight name.
+        """The float32 moving averages of frozen models' weights, as {model: {weight: tensor}}.
+
+        `advance_average` computes them.
 
         Every model that has been moved towards the policy has an entry, even if it has no averages.
         Such a model differs from the one that a resumed run would build.
@@ -136,7 +137,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
         )
 
     def move_towards(self, name: str, policy: PreTrainedModel, rate: float) -> None:
-        """Moves each weight of a frozen model the fraction `rate` of the way to the policy's.
+        """Moves a frozen model's weights towards the policy's: w += rate * (policy_w - w).
 
         A rate of 1 copies the policy. One tensor is gathered at a time, and all ranks must call
         this method.
@@ -162,7 +163,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
                 averages[key] = advance_average(target, previous, values, rate)
 
     def moved_state(self, name: str) -> dict[str, Tensor]:
-        """Returns a frozen model's weights for a checkpoint, after `move_towards` changed them.
+        """Returns the weights to checkpoint for a frozen model that `move_towards` has changed.
 
         Rank 0 gets the full weights, and all ranks get the buffers. A weight that has a float32
         average is returned in float32. All ranks must call this method.
@@ -175,7 +176,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
         return state | {key: x for key, x in averages.items() if x is not None}
 
     def load_moved_state(self, name: str, state: Mapping[str, Tensor]) -> None:
-        """Restores a frozen model from the result of `moved_state`. All ranks must call it."""
+        """Restores a frozen model's weights, as saved by `moved_state`. All ranks must call it."""
         targets = lasting_weights(self[name])
         for key, target in targets.items():
             overwrite(target, state.get(key))
@@ -187,7 +188,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
         }
 
     def load_moved_models(self, checkpoint: Mapping[str, Any]) -> None:
-        """Loads from a checkpoint the frozen models whose weights `move_towards` had changed.
+        """Restores from a checkpoint the frozen models that had been moved towards the policy.
 
         All ranks must call it.
         """
@@ -211,7 +212,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
     def scores(
         self, names: Iterable[str], policy: PreTrainedModel, batch: RolloutBatch, temperature: float
     ) -> dict[str, Tensor]:
-        """Computes the frozen models' [B, T] log-probs on a microbatch.
+        """Computes each frozen model's [batch, response tokens] log-probs on a microbatch.
 
         Only the log-probs listed in `names` are computed.
 

@@ -22,11 +22,11 @@ JOINT_INPUTS = (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj"))
 
 
 def code_of(function: Any) -> Any:
-    """Returns a function's bytecode in a form for comparison, or None if it is not Python code.
+    """Returns a function's bytecode in a comparable form; None for a non-Python function.
 
     Docstrings and the names of local variables are left out.
     """
-    # The package `kernels` wraps functions in modules, so unwrap them.
+    # The `kernels` package wraps functions in an `nn.Module`, so the function is unwrapped first.
     while isinstance(function, nn.Module):
         function = inspect.getclosurevars(type(function).forward).nonlocals.get("func")
     code = getattr(function, "__code__", None)
@@ -136,7 +136,7 @@ def has_norm_kernel(norm: Any, hidden: Tensor) -> bool:
 
 
 def cast_input(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Casts the shared input of several linear layers once, instead of once for each layer.
+    """Casts the input that several linear layers share, so that it is cast only once.
 
     This is a forward pre-hook. Autocast would repeat the cast in every layer.
     """
@@ -165,7 +165,7 @@ def rotary(
 
 
 class Rotation(torch.autograd.Function):
-    """Applies `rotate` with autograd. The backward pass is the opposite rotation."""
+    """Applies rotary embeddings with autograd. The backward pass is the opposite rotation."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
@@ -198,7 +198,10 @@ def rotate(x: Tensor, cos: Tensor, sin: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def rotate_bfloat16(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
-    """Computes `rotate`, rounding each product and then their sum, as Llama's code does."""
+    """Applies rotary embeddings in bfloat16, with the same rounding as Llama's code.
+
+    This is `rotate` with each product rounded, and then their sum.
+    """
     half = x.shape[-1] // 2
     result = x * cos
     crossed = x * sin

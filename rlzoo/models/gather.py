@@ -33,7 +33,7 @@ def has_shards(model: nn.Module) -> bool:
 
 
 def full_shape(tensor: Tensor) -> torch.Size:
-    """Returns the shape of the full tensor, even if ZeRO-3 shards it or it is packed in 4 bits."""
+    """Returns a tensor's original shape, even under ZeRO-3 sharding or 4-bit packing."""
     unpacked = getattr(tensor, "quant_state", tensor)
     shape: torch.Size = getattr(tensor, "ds_shape", unpacked.shape)
     return shape
@@ -96,7 +96,7 @@ def gather_parameters(
 def gathered_in_place(
     parameters: Iterable[Tensor], modify: bool = False
 ) -> AbstractContextManager[None]:
-    """Returns a context inside which the parameters that ZeRO-3 shards are gathered.
+    """Returns a context manager that temporarily gathers parameters sharded by ZeRO-3.
 
     Args:
         modify: broadcast rank 0's changes to all ranks at the end.
@@ -128,7 +128,7 @@ def finish_prefetches(parameter: Tensor) -> None:
     forward passes outside of its engine. After such a pass, it may be prefetching for a pass that
     never comes. It can then neither gather nor shard those parameters.
     """
-    # This is None until training is set up.
+    # A parameter has no `prefetches` attribute until training is set up.
     prefetches = vars(parameter).get("prefetches")
     while prefetches:
         _, handle = prefetches.popitem()
@@ -136,7 +136,7 @@ def finish_prefetches(parameter: Tensor) -> None:
 
 
 def collect_on_cpu(named: Iterable[tuple[str, Tensor]], keep: bool) -> dict[str, Tensor]:
-    """Copies weights to the CPU while they are gathered.
+    """Copies each weight to the CPU as soon as it is gathered from the ranks.
 
     Args:
         named: an iterator that gathers one weight per step. Gathering is a collective call, so a
@@ -151,7 +151,7 @@ def collect_on_cpu(named: Iterable[tuple[str, Tensor]], keep: bool) -> dict[str,
 
 
 def full_state(module: nn.Module, keep: bool) -> dict[str, Tensor]:
-    """Returns a module's unsharded state_dict on the CPU, with tied weights under each name.
+    """Returns a module's unsharded state_dict on the CPU; tied weights keep all names.
 
     Args:
         keep: False returns an empty dictionary. All ranks must call this function, but only one
@@ -267,7 +267,7 @@ def replaced_forward(module: nn.Module, function: Callable[..., Any]) -> Iterato
             module.forward = original
 
 
-# Functions that check weights for NaN and rounding loss, and convert their precision
+# Functions that check weights for NaN and for updates lost to rounding, and convert their dtype
 
 
 @torch.no_grad()
@@ -297,7 +297,7 @@ def not_finite(named: Iterable[tuple[str, Tensor]]) -> str | None:
 
 
 def lost_update_fraction(parameters: Iterable[Tensor], lr: float) -> float:
-    """Returns the fraction of weights for which a step of size `lr` is lost to rounding.
+    """Returns the fraction of weights in which an update of size `lr` is rounded away.
 
     Adam's steps have about that size. A step is lost if the weight's next representable number is
     more than `2 * lr` away. Of a sharded parameter, only this rank's shard is counted.

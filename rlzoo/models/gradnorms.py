@@ -1,4 +1,6 @@
-"""Gradient norms of a response's log-likelihood, which GVM needs (arXiv:2505.02391 section 3).
+"""Computes the gradient norm of each response's log-likelihood, for the GVM sampler.
+
+See arXiv:2505.02391 section 3.
 
 The norm with respect to the output head has a closed form and needs no backward pass. With last
 hidden states h_t, the head's output z_t, logits y_t = f(z_t) and
@@ -33,8 +35,8 @@ from rlzoo.models.vocabulary import (
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
 
-# If a response's length is at most this many times the hidden size, its gradient norm is computed
-# from [tokens, tokens] Gram matrices. For longer responses, computing the gradient itself is
+# Gram matrices of shape [tokens, tokens] give the gradient norm of responses with up to
+# `MAX_GRAM_LENGTH * hidden size` tokens. For longer responses, computing the gradient itself is
 # cheaper.
 MAX_GRAM_LENGTH = 2
 # A Gram matrix is computed in blocks of this many rows, which skips most of its upper triangle.
@@ -82,7 +84,8 @@ def backward_norms(
     norms = dict[int, float]()
     for i in indices[rank::world_size]:
         sums: dict[int, Tensor] = {}  # summed gradients, by parameter index
-        # Runs one sequence at a time, since a whole episode may not fit in one pass.
+        # A multi-turn episode can have several sequences. They run one at a time, since they may
+        # not fit into one pass together.
         for row in rollouts.rows([i])[0].sequences():
             batch = collate([row]).to(parameters[0].device)
             with torch.enable_grad():
@@ -106,7 +109,9 @@ def head_gradient_norms(
     transform: LogitTransform = PLAIN,
     float32_output: bool = False,
 ) -> Tensor:
-    """Returns || d/dW sum_t log pi(token_t) ||_2 for each response, as [B] float32.
+    """Returns the norm of each response's log-likelihood gradient for the output head.
+
+    The norm is || d/dW sum_t log pi(token_t) ||_2, and the result is [B] float32.
 
     W is the weight of the output head. Responses up to `MAX_GRAM_LENGTH` times the hidden size use
     the Gram form sum_{t,s} (delta_t . delta_s)(h_t . h_s), computed together with the softmax.
@@ -135,7 +140,7 @@ def head_gradient_norms(
 
 
 def matrix_norm(head: Head, hidden: Tensor, tokens: Tensor) -> Tensor:
-    """Returns one response's gradient norm for the output head, by computing the gradient.
+    """Returns one response's output-head gradient norm by computing the gradient itself.
 
     The gradient is computed in slices of the vocabulary.
     """
@@ -152,7 +157,7 @@ def matrix_norm(head: Head, hidden: Tensor, tokens: Tensor) -> Tensor:
 
 
 def gram_norms(head: Head, hidden: Sequence[Tensor], tokens: Sequence[Tensor]) -> Tensor:
-    """Returns each response's gradient norm for the output head, [B], from Gram matrices.
+    """Returns each response's output-head gradient norm, [B], computed from Gram matrices.
 
     It takes one sweep over the tiles of logits.
 

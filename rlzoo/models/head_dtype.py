@@ -1,4 +1,4 @@
-"""Applies the `head_dtype` of an algorithm to all its models."""
+"""Applies an algorithm's `head_dtype` (the output head's precision) to all its models."""
 
 from typing import Protocol
 

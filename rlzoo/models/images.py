@@ -1,4 +1,4 @@
-"""Chooses the class for loading a vision-language model, and records if prompts may have images.
+"""Picks a vision-language model's loading class, and marks models that will get images.
 
 See docs/vision.md.
 """
@@ -27,7 +27,8 @@ FAMILIES = (
     *("gemma3", "gemma4", "idefics3", "internvl", "llava", "mistral3", "qwen2_5_vl", "qwen3_5"),
     *("qwen3_5_moe", "qwen3_vl", "qwen3_vl_moe", "smolvlm"),
 )
-# The name of the model attribute that holds its `rlzoo.data.vision.tower.Tower`, or None.
+# The name of the attribute in which a model keeps its vision tower. The attribute's value is a
+# `rlzoo.data.vision.tower.Tower` or None.
 TOWER = "image_tower_of_run"
 
 
@@ -45,7 +46,7 @@ class ImageBackbone(Protocol):
 
 
 def takes_images(config: PretrainedConfig) -> bool:
-    """Returns whether the model of a configuration has a vision tower."""
+    """Returns whether a model configuration describes a model with a vision tower."""
     is_listed = config.model_type in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES
     return is_listed and getattr(config, "vision_config", None) is not None
 

@@ -1,4 +1,4 @@
-"""Loads the critic from the `init_from` checkpoint, or warns if that critic goes unused."""
+"""Loads the critic from the `init_from` checkpoint, or warns that the run ignores it."""
 
 import logging
 from pathlib import Path

@@ -59,8 +59,9 @@ POSITIONS = (
     "max_target_positions",
     "n_ctx",
 )
-# The most tokens, including padding, in one forward pass of the transformers engine over prompts or
-# tool outputs, or of a reward classifier over texts. A longer sequence gets a pass of its own.
+# The token limit, including padding, for one forward pass; a longer sequence gets its own pass. The
+# transformers engine applies the limit to prompts and tool outputs, and a reward classifier to the
+# texts that it scores.
 PREFILL_TOKENS = 2**14
 
 
@@ -69,7 +70,7 @@ class TokenLimits(NamedTuple):
 
     path: str
     vocabulary: int | None  # rows of the embedding
-    longest: int | None  # most tokens in a sequence
+    longest: int | None  # maximum sequence length in tokens
 
 
 # Functions that find a model's files, load its configuration and explain loading errors
@@ -104,8 +105,9 @@ def weight_files(directory: str) -> list[Path]:
     """Returns the weight files that transformers would load for a model."""
     for name in FILE_NAMES:
         index_name = f"{name}.index.json"
-        # The local cache is asked first whether the model is sharded. Otherwise the hub would have
-        # to confirm that there is no single weight file, and the hub may be unreachable.
+        # Checks the local cache first to see whether the model is sharded. Otherwise a request to
+        # the hub would have to confirm that no unsharded weight file exists, and the hub may be
+        # unreachable.
         is_sharded = is_cached(directory, index_name) and not is_cached(directory, name)
         index = model_file(directory, index_name) if is_sharded else None
         if index is None and (file := model_file(directory, name)):
@@ -149,7 +151,7 @@ def load_config(
 
 
 def explain_errors(source: str, load: Callable[[], T]) -> T:
-    """Calls `load`, and turns its errors into a UserError whose message names `source`.
+    """Calls `load`; re-raises its errors as a UserError that names what was being loaded.
 
     A UserError from `load` passes through unchanged, unless it is an `UnreadableCheckpoint`.
     """
@@ -257,7 +259,7 @@ def read_model(
     model: PreTrainedModel = pair[0]
     info = pair[1]
     family = type(model).__name__
-    # Each value is the shape in the file, followed by the shape in the model.
+    # Maps each mismatched weight's name to [shape in the file, shape in the model].
     mismatched = {name: shapes for name, *shapes in info["mismatched_keys"]}
     problems = {
         "missing": set(info["missing_keys"]) - mismatched.keys(),
@@ -367,7 +369,7 @@ def disable_noise(config: PretrainedConfig) -> None:
 
 
 def longest_sequence(config: PretrainedConfig) -> int | None:
-    """Returns the most prompt and response tokens that a model supports, or None if unlimited.
+    """Returns a model's maximum length (prompt plus response tokens); None if unlimited.
 
     With `dynamic` and `longrope`, all rotary frequencies change once a sequence passes a length.
     This length is then the limit: beyond it, the trainer would score the first tokens of a response
@@ -415,7 +417,7 @@ def check_length(
     max_response_tokens: int,
     longest: int | None = None,
 ) -> None:
-    """Raises a UserError unless the model supports the longest prompt with the longest response.
+    """Raises a UserError if the longest prompt plus response exceeds the context length.
 
     Args:
         longest: tokens of the longest prompt in the data, or an upper bound; None takes

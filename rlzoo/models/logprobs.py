@@ -61,8 +61,8 @@ PACKED = "packed"
 SHARED_PROMPTS = "packed_shared_prompts"
 # For rows with more queries than this, causal sdpa is faster than sdpa with a mask.
 LONG_ROW = 1024
-# `plain_scores` allows at least this many tokens in a block, because it reads the output head's
-# whole weight for each block.
+# `plain_scores` never limits a block to fewer tokens than this, because each block reads the output
+# head's whole weight matrix.
 PLAIN_BLOCK = 64
 # The largest head size that PyTorch's flash attention kernel supports (flash_api.cpp).
 LARGEST_FLASH_HEAD = 256
@@ -92,7 +92,7 @@ def token_scores(
     entropy_gradient: bool = False,
     transform: LogitTransform = PLAIN,
 ) -> TokenScores:
-    """Returns the log-prob and the entropy at M positions. The softmax is computed in float32.
+    """Returns the log-probs and entropies of M tokens, using a float32 softmax.
 
     Args:
         hidden: [M, D] last hidden states at the positions that predict the tokens.
@@ -291,9 +291,9 @@ def packed_attention(
     rows = zip(*(x.split(sizes, dim=2) for x, sizes in parts), strict=True)
     outputs = []
     for q, k, v in rows:
-        # A sequence that reuses another sequence's prompt has fewer queries than keys. If it is
-        # long and the prompt is a small part of it, its queries are zero-padded to the number of
-        # keys, so that sdpa needs no mask.
+        # A sequence that reuses another sequence's prompt has fewer queries than keys. If the
+        # sequence is long and mostly not shared, its queries are zero-padded to the number of keys,
+        # so that sdpa needs no mask.
         shared = k.shape[2] - q.shape[2]
         added = shared if q.shape[2] > max(3 * shared, LONG_ROW) else 0
         q = pad(q, (0, 0, added, 0)) if added else q
@@ -303,14 +303,15 @@ def packed_attention(
 
 
 def sdpa(module: Any, q: Tensor, k: Tensor, v: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-    """Calls transformers' sdpa, with repeated key-value heads on a GPU without flash attention.
+    """Calls transformers' sdpa. On a GPU without flash attention, repeats KV heads first.
 
     Otherwise grouped-query attention would use the math kernel, whose memory is quadratic in the
     length.
     """
     if q.is_cuda and not has_flash_attention(q, v):
         k, v = (repeat_kv(x, q.shape[1] // x.shape[1]) for x in (k, v))
-        # This stand-in has no key-value groups, so transformers does not repeat the heads again.
+        # The real attention module is replaced by an object without `num_key_value_groups`, so that
+        # transformers does not repeat the KV heads a second time.
         module = SimpleNamespace(is_causal=getattr(module, "is_causal", True))
     return sdpa_attention_forward(module, q, k, v, *args, **kwargs)[0]
 
@@ -325,7 +326,7 @@ def use_flash_attention(model: nn.Module, enabled: bool) -> None:
 
 
 def use_block_attention(model: nn.Module, enabled: bool) -> None:
-    """Sets whether `packed_attention` calls `block_attention` in bfloat16.
+    """Sets whether `packed_attention` uses `block_attention` for bfloat16 inputs.
 
     This is off by default. It replaces sdpa for the rows that do not use flash attention.
     """
@@ -417,7 +418,9 @@ def packed_hidden(
     shared: tuple[Tensor, Tensor] | None = None,
     images: ImageBackbone | None = None,
 ) -> Tensor:
-    """Returns [M, D] last hidden states from one forward pass over all tokens except padding.
+    """Runs one padding-free forward pass; returns last hidden states at M positions.
+
+    The result has shape [M, D].
 
     Args:
         input_ids: [B, S], padded on the right.

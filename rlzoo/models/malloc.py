@@ -42,7 +42,7 @@ def users_options() -> set[str]:
 
 
 def set_options(values: Mapping[str, int]) -> None:
-    """Sets these malloc options, except those that the user has set."""
+    """Applies the given malloc options, except those set by the user's environment."""
     if libc := load_glibc():
         for name in values.keys() - users_options():
             libc.mallopt(OPTIONS[name], values[name])
@@ -75,9 +75,9 @@ def restored_malloc() -> Iterator[None]:
     finally:
         if _is_keeping and not was_keeping:
             _is_keeping = False
-            # glibc raises its mmap and trim thresholds by itself only if the user has set no malloc
-            # option. So the raised values are restored only in that case, and otherwise the initial
-            # ones.
+            # If the user has set no malloc option, glibc would have raised its mmap and trim
+            # thresholds by itself, so `RAISED_THRESHOLDS` is applied too. Otherwise only glibc's
+            # initial values are restored.
             set_options(DEFAULTS if users_options() else DEFAULTS | RAISED_THRESHOLDS)
             return_freed_memory()
 

@@ -35,7 +35,7 @@ LAYER = re.compile(r".*?\.\d+\.")
 
 
 def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
-    """Returns a shallow model copy, used to save a state_dict as plain `dtype` weights.
+    """Returns a shallow copy of a model, for saving ordinary weights in `dtype`.
 
     Call its `save_pretrained(state_dict=...)`.
     """
@@ -64,7 +64,7 @@ def saved_config(model: PreTrainedModel) -> PretrainedConfig:
 
 
 def declare_defaults(config: PretrainedConfig) -> None:
-    """Writes a model's default settings into its config, including its base model's.
+    """Stores a model's default rlzoo settings in its config, under `rlzoo_defaults`.
 
     The base model's defaults apply only if the model declares none.
     """
@@ -115,7 +115,7 @@ def layer_name(name: str) -> str:
 
 
 def write_index(folder: Path, files: list[Path], total_size: int) -> None:
-    """Renames several weight files as transformers expects, and writes their index file."""
+    """Renames weight shards to transformers' naming scheme, and writes their index file."""
     weight_map: dict[str, str] = {}
     for number, file in enumerate(files, 1):
         name = f"model-{number:05d}-of-{len(files):05d}.safetensors"
@@ -134,7 +134,7 @@ def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = No
     if not takes_images(model.config):
         return
     for path in filter(None, (origin, model.name_or_path)):
-        # A path is skipped if the model's files are no longer there.
+        # If the model's files are no longer at this path, the path is skipped.
         with suppress(UserError, OSError):
             files = [model_file(model_directory(path), name) for name in PROCESSOR_FILES]
             for file in filter(None, files):

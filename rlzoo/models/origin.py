@@ -27,12 +27,12 @@ class Origin(TypedDict, total=False):
     model_files: dict[str, str] | None
     # The directory or hub name of the tokenizer, if it is not the model's own.
     tokenizer: str | None
-    # The contents of that tokenizer's files, by relative path. Not set for the model's own
-    # tokenizer.
+    # The contents of the tokenizer's files, by relative path. Not set if the tokenizer is the
+    # model's own.
     tokenizer_files: dict[str, str] | None
     template: dict[str, Any] | None  # arguments of the `PromptTemplate`
-    end_ids: list[int]  # tokens that ended a response
-    stop: list[str] | None  # texts that ended a response
+    end_ids: list[int]  # ids of the tokens that ended a response in training
+    stop: list[str] | None  # the stop strings used in training
     max_response_tokens: int | None  # the length limit of a response in training
     # Whether prompts could have images, in which case the policy includes its vision tower.
     images: bool

@@ -92,9 +92,8 @@ def model_directory(path: str, key: str = "model.path") -> str:
             " Convert a GGUF file with"
             f" `python -m rlzoo.models.from_gguf FILE DIRECTORY`.{hidden}"
         )
-    # A name of the form OWNER/NAME is probably a mistyped local path if OWNER is a local folder, so
-    # raise an error. The exception is a folder of downloaded models: then the name is treated as a
-    # hub name.
+    # OWNER/NAME is probably a mistyped local path if OWNER is a local folder, so an error is
+    # raised. But if that folder holds downloaded models, OWNER/NAME is treated as a hub name.
     if local.parent.is_dir() and not any(local.parent.glob("*/config.json")):
         raise UserError(
             f"{key}={path}: there is no folder {path}. For a model on the hub, write"

@@ -87,7 +87,10 @@ def load_policy(
 
 
 def set_checkpointing(policy: PreTrainedModel, enable: bool | Literal["auto"], source: str) -> None:
-    """Enables gradient checkpointing as `load_policy` describes, but never disables it."""
+    """Enables gradient checkpointing if requested; never disables it.
+
+    `load_policy` describes the possible values.
+    """
     if enable == "auto":
         enable = torch.cuda.is_available() and policy.supports_gradient_checkpointing
     if enable and not policy.is_gradient_checkpointing:

@@ -39,15 +39,15 @@ from rlzoo.utils.private_names import require_private
 # blocks of an attention kernel, and reaches positions that bfloat16 cannot represent exactly.
 LONG_ROW = {"cpu": 44, "cuda": 640}
 PROMPT = 12  # tokens
-# This many tokens at the end of each row are scored.
+# Log-probs and entropies are computed for this many tokens at the end of each test sequence.
 RESPONSE = 16
 # A model's sliding attention window is shrunk to this many tokens during the test passes.
 WINDOW = 8
 # Not 1, so that a mistake in applying the temperature is detected.
 TEMPERATURE = 0.8
 
-# Maps each compared quantity, such as "log-probs", to a list of CPU tensors. Each is [n] for
-# scores, or [n, width] for gradients.
+# Maps each compared quantity, such as "log-probs", to a list of CPU tensors. Log-probs and
+# entropies have shape [n], and gradients [n, width].
 Results = dict[str, list[Tensor]]
 
 
@@ -155,7 +155,7 @@ class Probe:
         return collate(batch_rows).to(self.device)
 
     def loss(self, scores: TokenScores, rows: Sequence[Row]) -> Tensor:
-        """Returns a scalar loss: the sum of the scores, with a different weight for each token."""
+        """Returns a test loss: log-probs plus entropies, summed with random per-token weights."""
         scored = torch.cat([row.response[-self.num_scored :] for row in rows])
         weights = 1 + uniform((len(self.tokens),))[scored]
         return (weights.to(self.device) * (scores.logprobs + scores.entropy)).sum()
@@ -218,7 +218,9 @@ def token_errors(actual: Tensor, expected: Tensor) -> Tensor:
 
 
 def projected(gradient: Tensor) -> Tensor:
-    """Projects the gradient of a head's [V, D] weight, which is too large to keep, to [V].
+    """Shrinks the LM head's [V, D] weight gradient to [V] by a random projection.
+
+    The whole gradient is too large to keep.
 
     The [V] gradient of a bias is returned unchanged.
     """
@@ -242,7 +244,7 @@ def detached_head(head: nn.Module) -> nn.Module:
 
 
 def norm_weights(model: PreTrainedModel) -> list[nn.Parameter]:
-    """Returns the trainable, unsharded weights of the normalization layers that can be fused."""
+    """Returns the trainable, unsharded weights of a model's fusable normalization layers."""
     if isinstance(model, FSDPModule):
         return []
     norms = [module for module in model.modules() if hasattr(module, "variance_epsilon")]

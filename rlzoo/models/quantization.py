@@ -25,8 +25,8 @@ Quantization = Literal["nf4", "fp4"]
 # A state_dict key that contains this string belongs to a 4-bit weight's `quant_state` (its scales
 # and other quantization data).
 STATE = ".weight."
-# The layers to leave unquantized, by model family. transformers multiplies by their weights
-# directly instead of calling the layers.
+# The layers to leave unquantized, by model family. transformers uses these layers' weights directly
+# instead of calling `forward`.
 UNQUANTIZED = {
     family: ["x_proj", "dt_proj", "out_proj", "lm_head"] for family in ("mamba", "falcon_mamba")
 }
@@ -127,13 +127,15 @@ def restore_layout(layer: Any) -> None:
     """
     state = layer.weight.quant_state
     if getattr(state, "packing_format_for_cpu", False):
-        # Otherwise `state_dict` would quantize the scales, and so round them once more.
+        # Turns off double quantization. Otherwise `state_dict` would quantize the scales, and so
+        # round them once more.
         state.original_nested = False
         state.state2 = None
         layer.state_dict()
     if state.absmax.dim() == 2:
         state.absmax = state.absmax.T.flatten().float()
-    # Stored as bytes, because `bf16-true` would convert a floating-point tensor.
+    # The packed weight is stored as uint8, because Lightning's `bf16-true` precision would cast a
+    # floating-point tensor.
     layer.weight.data = layer.weight.data.view(torch.uint8)
 
 
@@ -149,7 +151,7 @@ def load_quant_state(layer: Any, state: dict[str, Tensor], prefix: str, *_: Any)
 
 
 def quantize_like(model: nn.Module, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Builds a state_dict for `model` from unquantized weights.
+    """Converts unquantized weights to a state_dict that a 4-bit model can load.
 
     The weights of the model's 4-bit layers are quantized.
     """
@@ -191,7 +193,8 @@ def quantized_forward(layer: Any, x: Tensor) -> Tensor:
     `restore_layout`.
     """
     state = layer.weight.quant_state
-    # After pickling, as by ddp_spawn, a weight moves to its device without its `quant_state`.
+    # Once a model has been pickled (for example by ddp_spawn), moving a weight to a device no
+    # longer moves its `quant_state`.
     if state.absmax.device != x.device:
         state.to(x.device)
     return quantized_linear(x, layer.weight, state, layer.bias)

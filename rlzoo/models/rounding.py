@@ -29,18 +29,19 @@ log = logging.getLogger(__name__)
 # The relative error of a matrix product in each format. For float32 it is the error that
 # accumulates in long sums.
 EPSILON = {"float32": 2**-18, "tf32": 2**-10, "float16": 2**-10, "bfloat16": 2**-7}
-# A difference passes if it is at most this many times the measured rounding error.
+# A difference between two results is accepted if it is at most this many times the measured
+# rounding error.
 ROUNDING_FACTOR = 3.0
 MAX_MEASUREMENTS = 3
 
-# Differences up to these sizes are accepted without measuring the rounding error. `SAME_KERNELS`
-# applies if the two compared passes use the same kernels, and `OTHER_KERNELS` if not. The unit is
-# nats for log-probs; gradient differences are relative.
+# Two results may differ by this much without a measurement of the rounding error. `SAME_KERNELS`
+# applies if both were computed with the same kernels, and `OTHER_KERNELS` if not. Log-prob
+# differences are in nats; gradient differences are relative.
 SAME_KERNELS = 1e-4
 OTHER_KERNELS = 1e-3
-# The tolerance for log-prob differences between trainer and inference engine, by number format.
-# Smaller or equal differences are accepted without measuring the rounding error. The trainer cannot
-# run the engine's kernels. 8-bit formats count as bfloat16.
+# The trainer's and the inference engine's log-probs may differ by this much without a measurement
+# of the rounding error. The trainer cannot run the engine's kernels. The keys are number formats;
+# 8-bit formats count as bfloat16.
 ENGINE_KERNELS = {"float32": OTHER_KERNELS, "tf32": 0.0125, "float16": 0.0125, "bfloat16": 0.1}
 
 CHECKS_VARIABLE = "RLZOO_CHECKS"
@@ -64,7 +65,9 @@ class Tolerance:
         self.measurements: list[NDArray[np.float64]] = []
 
     def limit(self, difference: ArrayLike, repeat: Callable[[], ArrayLike]) -> NDArray[np.float64]:
-        """Returns the largest acceptable difference, in the shape of `difference`.
+        """Returns the largest difference between two results that rounding can explain.
+
+        The result has the shape of `difference`.
 
         Rounding is measured again only while the difference exceeds the limit. So close results
         cost no extra pass, and a single measurement that is small by chance does not fail a check.
@@ -138,7 +141,10 @@ def number_format(model: nn.Module) -> str:
 
 
 def coarsest_format(*formats: torch.dtype | str) -> str:
-    """Returns the name of the format with the largest `EPSILON`, or float32 if none is listed."""
+    """Returns the least precise of the given number formats, or float32 if none is known.
+
+    Precision is judged by `EPSILON`.
+    """
     names = [str(name).removeprefix("torch.") for name in formats]
     return max(["float32", *names], key=lambda name: EPSILON.get(name, 0.0))
 
@@ -151,8 +157,8 @@ def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int)
     """
 
     def perturb(values: Tensor) -> Tensor:
-        # Computed inside the pass, because autocast and the dtype in which FSDP gathers weights are
-        # only visible there.
+        # `epsilon` is looked up during the forward pass, because autocast and the dtype of FSDP's
+        # gathered weights are only visible then.
         epsilon = EPSILON[coarsest_format(number_format(model), values.dtype, *formats)]
         errors = epsilon * uniform(values.shape, seed).to(values.device)
         return (values * (1 + errors)).to(values.dtype)
@@ -163,9 +169,9 @@ def rounding_errors(model: PreTrainedModel, formats: Collection[str], seed: int)
             device = next(model.parameters()).device
             stack.enter_context(torch.autocast(device.type, getattr(torch, coarsest)))
         stack.enter_context(changed_output(model.get_input_embeddings(), perturb))
-        # For comparisons with an inference engine, add noise to the logits too. Otherwise large
-        # logits would round to the same values as without noise. In an engine with another dtype,
-        # they round to different values.
+        # For comparisons with an inference engine, the logits get noise too. With noise only in the
+        # embeddings, large logits would round to the same values as without noise. In an engine
+        # with another dtype, they round to different values.
         if formats:
             stack.enter_context(changed_output(model.get_output_embeddings(), perturb))
         yield

@@ -54,7 +54,9 @@ def save_policy(
     adapter_folder: Path | None = None,
     writes: bool = True,
 ) -> None:
-    """Writes a policy with merged adapters as a Hugging Face directory, and its adapters for peft.
+    """Saves a policy as a Hugging Face model directory, with any LoRA adapters merged.
+
+    The adapters are also saved separately, in peft's format.
 
     All ranks must call it if the weights are sharded. Only the rank that writes raises write
     errors.
@@ -153,7 +155,7 @@ def stored_base(description: Description, weights: NamedWeights, folders: list[P
 
 
 def describe_adapter(description: Description, folder: Path) -> None:
-    """Adds tokenizer and template to the folder of an adapter."""
+    """Saves the tokenizer and the prompt template in a LoRA adapter's folder."""
     embedding = next(description.model.get_input_embeddings().parameters())
     # Skip a tokenizer that has more tokens than the embedding matrix has rows. Otherwise peft would
     # add random rows when it loads the adapter.

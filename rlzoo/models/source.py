@@ -93,7 +93,7 @@ class PolicySource:
         # True if the run is known to resume from a checkpoint, which will overwrite the model's
         # trainable weights.
         self.is_resumed = False
-        self.is_taken = False  # whether `build` has returned `model`
+        self.is_taken = False  # whether `build` has already handed out `self.model`
         if isinstance(policy, str | os.PathLike):
             policy = partial(load_policy, os.fspath(policy), gradient_checkpointing="auto")
         # `policy` may be None, for an algorithm that is only used to call its hooks.
@@ -116,7 +116,7 @@ class PolicySource:
             check_quantization(self.options["quantization"], self.options["lora"])
 
     def add_option(self, name: str, value: Any) -> None:
-        """Sets an argument of `load_policy` to the algorithm's value, unless that is None."""
+        """Passes an algorithm's setting, such as `lora`, to `load_policy`, unless it is None."""
         if value is None:
             return
         if self.options[name] not in (None, value):
@@ -136,7 +136,7 @@ class PolicySource:
             self.factory = partial(self.factory, **{name: value})
 
     def require_images(self) -> None:
-        """Makes the models that are built from now on take images."""
+        """Makes the models that are built from now on accept images as input."""
         if self.options.get("images") is False:
             raise UserError(IMAGES_REFUSED)
         self.set_option("images", True)
@@ -192,7 +192,7 @@ class PolicySource:
         return model
 
     def initial_model(self) -> PreTrainedModel:
-        """Returns a model with the policy's initial weights, for reading only.
+        """Returns a model with the policy's initial weights; the caller must not modify it.
 
         The result may be the policy itself.
         """
@@ -218,14 +218,14 @@ class PolicySource:
     # Policies that are given as a model object or a function
 
     def first_model(self) -> PreTrainedModel:
-        """Returns the user's model object, or the first model that the function returned."""
+        """Returns the user's model object, or the first model built by the user's function."""
         if self.model is None:
             assert self.factory is not None
             self.model = self.check(self.factory())
         return self.model
 
     def another_model(self) -> PreTrainedModel:
-        """Returns one more model, from the user's function or else as a copy of the first.
+        """Builds another model with the user's model function, or else copies the first model.
 
         The first model is copied if there is no function, if the function returns the same object
         again, or if a second call could replace the first model's LoRA adapters.
@@ -250,7 +250,10 @@ class PolicySource:
         return model
 
     def check(self, given: nn.Module) -> PreTrainedModel:
-        """Returns the transformers model in a user's object; raises a UserError if untrainable."""
+        """Returns the transformers model inside a user's model object, such as a PeftModel.
+
+        Raises a UserError if the model cannot be trained.
+        """
         model = loaded.check_model(given)
         is_adapted = has_adapters(model)
         if is_adapted and self.lora is not None:
@@ -289,7 +292,7 @@ class PolicySource:
         if has_adapters(model):
             adopt_adapters(model)
         else:
-            # Drops any leftover settings of adapters that peft has merged in the meantime.
+            # Removes the LoRA settings that remain on a model after peft has merged its adapters.
             vars(model).pop("lora", None)
         if self.path is not None:
             check_when_placed(model, "The policy", self.options["attention"])

@@ -85,7 +85,8 @@ def set_aside(root: Path, names: Sequence[Path]) -> None:
     target = next(itertools.filterfalse(os.path.lexists, candidates))
     for name in names:
         move(root / name, target / name)
-        # Removing the folder fails if it still has other files.
+        # Removes the file's old folder if it is now empty; otherwise `removedirs` raises an
+        # OSError.
         with suppress(OSError):
             os.removedirs((root / name).parent)
     log.warning(

@@ -179,8 +179,8 @@ def generation_eos_ids(path: str) -> list[int]:
 
 # Decoding responses into text, and removing special tokens
 
-# Responses are decoded in batches of this size, because their tokens are held as Python objects
-# meanwhile.
+# Responses are decoded in batches of this size, because decoding holds a batch's token ids in
+# memory as Python objects.
 DECODED_TOGETHER = 64
 # transformers applies `clean_up_tokenization_spaces` to a BPE tokenizer only if this attribute is
 # also set.

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 # under this key, by name.
 SOURCES = "sources"
 NO_TEXTS: dict[str, Any] = {"system": None, "user_prefix": "", "user_suffix": ""}
-# The prompt template settings that affect a prompt, each with its neutral value.
+# The prompt template settings that affect a prompt, each with the value at which it has no effect.
 PLAIN = NO_TEXTS | {
     "apply_chat_template": True,
     "arguments": None,

@@ -25,7 +25,8 @@ NOT_COPIED = {
     "dtype",
     "quantization_config",
 }
-# Keys with these prefixes describe the rotary embedding, and must be added together.
+# Config keys with these prefixes describe the rotary embedding. They are added to config.json as a
+# group, never one by one.
 ROPE = ("rope", "rotary", "partial_rotary")
 # The only fields besides `type` that Phi-3 allows in `rope_scaling`.
 LONGROPE = ("short_factor", "long_factor")
@@ -68,7 +69,7 @@ def add_old_tokenizer_names(folder: Path) -> None:
 def missing_keys(
     new: Json, original: Json, section: str | None = None
 ) -> Iterator[tuple[str | None, Json]]:
-    """Yields each section name of config.json with transformers 4 keys that it lacks.
+    """Yields (section name, keys to add) for transformers 4 keys missing from config.json.
 
     Keys that only make sense together, such as those of RoPE, are yielded in one dictionary.
     """

@@ -40,7 +40,10 @@ CAST_ROWS = 4096
 
 
 class LogitTransform(NamedTuple):
-    """Maps the head's output z to logits: cap * tanh(scale * z / cap), or scale * z uncapped."""
+    """Scales and soft-caps the LM head's output z: logits = cap * tanh(scale * z / cap).
+
+    Without a cap, the logits are scale * z.
+    """
 
     scale: float = 1.0
     cap: float | None = None
@@ -81,7 +84,7 @@ def transform_of(policy: PreTrainedModel) -> LogitTransform:
 def backbone_of(policy: PreTrainedModel) -> nn.Module:
     """Returns the part of a causal language model that computes its last hidden states."""
     base = policy.base_model
-    # This happens if `base_model_prefix` names no attribute, as in Llama 4.
+    # `base_model` is the policy itself if `base_model_prefix` names no attribute, as in Llama 4.
     if base is policy:
         base = getattr(policy, "model", policy)
     return base
@@ -128,11 +131,14 @@ class Tile(NamedTuple):
     scale: float  # > 0
 
     def scaled(self, values: Tensor) -> Tensor:
-        """Returns the float32 logits for some of this tile's values."""
+        """Converts entries taken from this tile's `values` to float32 logits."""
         return values.float() * self.scale
 
     def minus(self, offsets: Tensor, overwrite: bool = True) -> Tensor:
-        """Returns [m, v] float32 logits minus each row's offset; may overwrite the values."""
+        """Returns the tile's float32 logits minus one offset per token position.
+
+        The result is [positions, vocabulary slice]. It may overwrite `self.values`.
+        """
         out = self.values if overwrite and self.values.dtype == offsets.dtype else None
         return torch.add(-offsets[:, None], self.values, alpha=self.scale, out=out)
 
@@ -167,7 +173,7 @@ class Head(NamedTuple):
         return self._replace(weight=self.weight[indices].to(self.dtype), bias=bias)
 
     def parts(self, blocks: Sequence[slice]) -> Iterator[tuple[slice, Self]]:
-        """Splits the vocabulary into slices, and yields each slice with its rows of the head.
+        """Splits the vocabulary into slices; yields each slice with a `Head` for that slice.
 
         The slices are narrow enough to bound the size of each part and of its tiles.
 
@@ -181,7 +187,10 @@ class Head(NamedTuple):
             yield columns, self.part(columns)
 
     def output(self, hidden: Tensor) -> Tensor:
-        """Applies the output layer; returns [tokens, vocabulary]. `hidden` has type `dtype`."""
+        """Applies the output head; returns [tokens, vocabulary].
+
+        `hidden` must already be in `self.dtype`.
+        """
         if not (self.float32_output and self.dtype in HALF):
             return nn.functional.linear(hidden, self.weight, self.bias)
         weight = self.weight.to(self.dtype)
@@ -189,7 +198,7 @@ class Head(NamedTuple):
         return output if self.bias is None else output.add_(self.bias.to(self.dtype))
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """Returns [m, v] float32 logits divided by the temperature."""
+        """Returns float32 logits divided by the temperature, [tokens, vocabulary]."""
         logits = self.transform(self.output(hidden).float())
         return logits if self.temperature == 1 else logits.div_(self.temperature)
 
@@ -244,7 +253,9 @@ class Float32Linear(torch.autograd.Function):
 
 
 def float32_product(hidden: Tensor, weight: Tensor) -> Tensor:
-    """Computes `hidden @ weight.T` from half-precision inputs, as unrounded float32, [m, v].
+    """Computes `hidden @ weight.T` from half-precision inputs, with a float32 result.
+
+    The result is not rounded to half precision. Its shape is [tokens, vocabulary].
 
     A GPU of compute capability 8.0 or higher multiplies in half precision and returns its float32
     sums, as vLLM does with `head_dtype`. Other devices cast the factors, which gives the same
@@ -309,7 +320,7 @@ def times(tile: Tensor, factor: Tensor | float, dtype: torch.dtype) -> Tensor:
 
 
 def slices(length: int, width: int) -> list[slice]:
-    """Cuts range(length) into slices of at most `width` and nearly equal length."""
+    """Cuts range(length) into slices of nearly equal size, each at most `width` long."""
     count = math.ceil(length / width)
     ends = [length * i // max(1, count) for i in range(count + 1)]
     return [slice(*pair) for pair in zip(ends, ends[1:], strict=False)]
@@ -332,8 +343,8 @@ def square_blocks(tokens: Tensor) -> list[slice]:
 class TokenIndex(NamedTuple):
     """The column of each sampled token in a tile of logits."""
 
-    column: Tensor  # [m, 1], clamped to the tile
-    inside: Tensor  # [m, 1] bool, whether the token is in the tile
+    column: Tensor  # [positions, 1] the token's column, clamped to the tile's range
+    inside: Tensor  # [positions, 1] bool, whether the token is in the tile
 
     @classmethod
     def of(cls, tokens: Tensor, columns: slice) -> Self:
@@ -342,11 +353,14 @@ class TokenIndex(NamedTuple):
         return cls(column, column == offset)
 
     def read(self, tile: Tensor) -> Tensor:
-        """Returns the tile's [m] values at the sampled tokens; 0 for tokens outside of it."""
+        """Returns the tile's value at each sampled token, [positions]; 0 if outside the tile."""
         return torch.where(self.inside, tile.gather(1, self.column), 0)[:, 0]
 
     def write(self, tile: Tensor, values: Tensor | float) -> None:
-        """Writes `values`, [m, 1] or a scalar, at the sampled tokens that are in the tile."""
+        """Sets each position's entry for its sampled token, if the tile includes that token.
+
+        `values` is [positions, 1] or a scalar.
+        """
         current = tile.gather(1, self.column)
         tile.scatter_(1, self.column, torch.where(self.inside, values, current).to(tile.dtype))
 
@@ -468,7 +482,9 @@ def logit_gradient(
     grad_entropy: Tensor | None = None,
     entropy: Tensor | None = None,
 ) -> Tensor:
-    """Returns the loss's [m, v] gradient for the linear layer's output, in `head.dtype`.
+    """Returns the loss's gradient with respect to the LM head's output, for one tile.
+
+    The gradient is [positions, vocabulary slice], in `head.dtype`.
 
     It may overwrite the tile.
 
@@ -485,7 +501,8 @@ def logit_gradient(
         pull = pull + grad_entropy[:, None] * (logprobs + entropy[:, None])  # [m, v]
     probs = logprobs.exp_()
     prob, token_pull = (x.expand_as(probs).gather(1, index.column) for x in (probs, pull))
-    # Computed in float32, because the two terms nearly cancel.
+    # The gradient at the sampled token is computed in float32, because it is the difference of two
+    # nearly equal terms.
     at_token = grad_logprobs[:, None] - prob * token_pull
     if isinstance(slope, Tensor):
         probs = probs.mul_(slope)

@@ -1,4 +1,4 @@
-"""Records the rewards that agents give their episodes (docs/agents.md).
+"""Records the episode rewards given by the user's agent program (docs/agents.md).
 
 An agent is a user's program that calls the policy. A number that it returns replaces the scores of
 the reward functions. It can also reward single calls with `set_reward`. The sum of those rewards is
@@ -29,8 +29,9 @@ class AgentOutcome(NamedTuple):
     """
 
     reward: float
-    # If True, the reward functions score the agent program's answer. `reward` is then the sum of
-    # the rewards that the program gave to single calls, and is added to their scores.
+    # If True, the reward functions score the agent program's answer, and `reward` is added to their
+    # scores. `reward` is then the sum of the rewards that the program gave to individual model
+    # calls.
     scores_text: bool = False
     # Whether an error, a limit or a failed environment left the agent program without a result.
     # Unlike `Episode.is_aborted`, it is also True for a failed environment.
@@ -95,7 +96,7 @@ def reward_without_agent(rollouts: Rollouts) -> Tensor:
 def comparable_scores(
     rollouts: Rollouts, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """Fills gaps in the [N] scores, for algorithms that normalize each reward function separately.
+    """Fills gaps in scores, for algorithms that normalize each reward function separately.
 
     As in the weighted sum, the agent's score is 0 where it gave no reward, and the scores of the
     parts are 0 where the agent's reward replaced them. An aborted episode gets the worst score of
@@ -124,7 +125,7 @@ def comparable_scores(
 def restore_only_column(
     rewards: Tensor, scores: Mapping[str, Tensor], weights: Mapping[str, float]
 ) -> dict[str, Tensor]:
-    """Fills the gaps in the score column that is the whole reward; returns all `scores`.
+    """Returns `scores`, with the gaps filled in the column that makes up the whole reward.
 
     That is the column of the only reward function, or else that of the agent.
 

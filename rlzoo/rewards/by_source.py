@@ -66,8 +66,8 @@ class RewardBySource(WeightedReward):
         super().__init__(
             parts, verdict=self.label(source, first.verdict), truncated=first.truncated
         )
-        # A validation over all data sets takes its limit on unverifiable responses from the default
-        # reward.
+        # Validation on the whole data mixture uses the default reward's limit on the share of
+        # unverifiable responses.
         self.max_unverifiable = default.max_unverifiable
         self.streamed = [self.label(s, name) for s, x in members for name in x.streamed]
         self.deferred = [self.label(s, name) for s, x in members for name in x.deferred]
@@ -104,7 +104,10 @@ class RewardBySource(WeightedReward):
         return indices
 
     def subtables(self, table: ScoreTable) -> dict[str | None, tuple[ScoreTable, list[int]]]:
-        """Splits `table` as `split` does, and returns each subtable with its row indices."""
+        """Splits a score table by data set; returns each subtable with its rows in `table`.
+
+        The rows are grouped by `split`.
+        """
         if not table.subtables:
             for source, rows in self.split(table.prompts).items():
                 prompts = [table.prompts[i] for i in rows]

@@ -36,13 +36,14 @@ class CallTimeout(Exception):
 class Stage(IntEnum):
     """When a reward function is called during a rollout step, and with which responses."""
 
-    # Gets a few responses at a time, while others are still being generated.
+    # The reward function gets a few responses at a time, while others are still being generated.
     STREAMED = 0
-    # Gets all responses of this rank, once the inference engine has finished. With `max_staleness`,
-    # it gets finished groups while the engine continues.
+    # The reward function gets all responses of this rank, once the inference engine has finished.
+    # With `max_staleness`, it gets finished groups while the engine continues.
     DEFERRED = 1
-    # Gets whole groups, after the ranks have exchanged their responses. With `max_staleness`, a
-    # rank may score its own groups before the exchange.
+    # The reward function gets whole groups (all responses to a prompt), after the ranks have
+    # exchanged their responses. With `max_staleness`, a rank may score its own groups before the
+    # exchange.
     GROUPED = 2
 
 
@@ -132,8 +133,8 @@ class Part:
         limits_itself = self.declaration.limits_itself
         if limits_itself and self.reward is self.function:
             return call()
-        # A configured function (a `functools.partial`) that enforces its own time limit may use
-        # `signal.alarm`. So run it through `in_background`, whose threads emulate that signal.
+        # A configured reward function (a `functools.partial`) that enforces its own time limit may
+        # use `signal.alarm`. So it runs through `in_background`, whose threads emulate that signal.
         if limits_itself:
             return in_background(call, "rlzoo-reward-part").result()
         if self.num_timeouts >= MAX_TIMEOUTS:
@@ -208,9 +209,10 @@ class ScoreTable:
         self.truncated = [False] * count
         # The token ids of each response, or an empty tensor if they are unknown.
         self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count
-        # The next three lists are filled only for episodes, such as those with tools or an agent.
-        # `messages` holds each conversation after the prompt as chat messages. `transcripts` holds
-        # it as text, except for an agent. `environments` holds each episode's environment object.
+        # The next three lists are filled only for episodes, such as those with tools or a user's
+        # agent program. `messages` holds each conversation after the prompt as chat messages.
+        # `transcripts` holds that conversation as text, but is not filled for agent programs.
+        # `environments` holds each episode's environment object.
         self.messages: list[list[dict[str, Any]] | None] = [None] * count
         self.transcripts: list[str | None] = [None] * count  # the tokens after the prompt, decoded
         self.environments: list[Any] = [None] * count
@@ -219,8 +221,8 @@ class ScoreTable:
         self.failed_episodes = [False] * count
         self.verdicts = torch.full((count,), int(Verdict.UNVERIFIABLE), dtype=torch.int8)
         # Records which reward function decided each response's correctness, as an index into
-        # `WeightedReward.deciding`. The value is infinite until a function has decided, and
-        # `BY_AGENT` if the agent's own reward did.
+        # `WeightedReward.deciding`. The value is infinite until a function has decided. It is
+        # `BY_AGENT` if a reward from the user's agent program decided.
         self.deciders = torch.full((count,), torch.inf, dtype=torch.float32)
         # Marks responses that are excluded from training through no fault of the policy. This
         # happens if a service had an outage, if a reward with the attribute `excludes` gave no
@@ -228,8 +230,8 @@ class ScoreTable:
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
         # Maps each reward function's name to its scores, [N] float32. NaN means that there is no
-        # score. Further columns hold a function's extra metrics, flags for its failures, and the
-        # agent's reward.
+        # score. Further entries hold a function's extra metrics, flags for its failures, and the
+        # reward from the user's agent program.
         self.values: dict[str, Tensor] = {}
         # For each reward function, the number of responses on which it failed.
         self.failed: Counter[str] = Counter()
@@ -240,13 +242,13 @@ class ScoreTable:
         # The prompt id of each response whose reference answer could not be parsed, or whose tests
         # could not be read or run.
         self.unparsed_references: list[str] = []
-        # False once any response has got only a score, which calls it neither correct nor wrong;
-        # see `Rollouts.has_verdicts`.
+        # Becomes False if any response gets a score but is judged neither correct nor wrong; see
+        # `Rollouts.has_verdicts`.
         self.has_verdicts = True
         self.sources_without_verdicts = set[str | None]()
-        # In a data mixture, each data set with its own reward has a separate table. This maps the
-        # data set's name to that table, and to the indices of its responses in the full table. The
-        # other data sets share the table under None.
+        # In a data mixture, each data set with its own reward has a separate table. This dict maps
+        # the data set's name to (its table, the indices of its responses in the full table). Data
+        # sets without their own reward share one table, under the key None.
         self.subtables: dict[str | None, tuple[ScoreTable, list[int]]] = {}
 
     @property
@@ -258,7 +260,10 @@ class ScoreTable:
         return self.excluded if self.excluded.any() else None
 
     def column(self, name: str) -> Tensor:
-        """Returns the unweighted scores of a reward part, [N] float32; all NaN at first."""
+        """Returns one reward function's unweighted score for each response, [N] float32.
+
+        The scores are NaN until they are written.
+        """
         # The dtype must be explicit. With precision=bf16-true, a model pass in another thread
         # changes torch's default dtype.
         unscored = torch.full((len(self.prompts),), torch.nan, dtype=torch.float32)

@@ -77,8 +77,8 @@ def try_sum(
     checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
     is_agent = getattr(environment, "may_give_reward", False)
     if is_agent and len(group_sizes) == 1 and group_sizes[0] > 1:
-        # Also test groups with one response fewer, which occur when an agent's episode ends without
-        # an answer.
+        # Also test groups with one response fewer. They occur when the user's agent program ends an
+        # episode without an answer.
         group_sizes = [group_sizes[0], group_sizes[0] - 1]
     check_parts(reward, checked, environment, group_sizes)
     if len(reward.parts) > 1:

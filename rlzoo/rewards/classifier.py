@@ -23,8 +23,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# Only one call runs at a time. A call changes the settings of its tokenizer and model, and the
-# device has room for only one forward pass.
+# Only one classifier call runs at a time. A call changes the settings of its tokenizer and model,
+# and the device has memory for only one forward pass.
 _one_call = threading.Lock()
 
 
@@ -137,8 +137,8 @@ class Classifier:
             config = AutoConfig.from_pretrained(settings["model"], trust_remote_code=False)
             model = AutoModelForSequenceClassification.from_config(config, trust_remote_code=False)
             widest = max(max(m.weight.shape) for m in model.modules() if isinstance(m, nn.Linear))
-            # A gated MLP holds four tensors at once: the gate, its activation, the other branch and
-            # their product.
+            # A gated MLP holds four tensors at once: the gate projection, its activation, the up
+            # projection, and the product of the last two.
             layer = 4 * PREFILL_TOKENS * widest
             return float((2 if on_gpu else 4) * (model.num_parameters() + layer))
         return 0
@@ -224,7 +224,7 @@ class Classifier:
         device = self.model.device
         outputs = self.model(input_ids=ids.to(device), attention_mask=mask.to(device))
         logits: Tensor = outputs.logits.float().cpu()
-        if logits.shape[1] == 1:  # A single output means a reward model.
+        if logits.shape[1] == 1:  # A model with a single logit is treated as a reward model.
             return logits[:, 0]
         is_multi_label = self.model.config.problem_type == "multi_label_classification"
         shares = logits.sigmoid() if is_multi_label else logits.softmax(1)

@@ -13,14 +13,14 @@ from contextvars import ContextVar
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
-# A waiting call checks at this interval whether it has been abandoned.
+# While a reward call waits, it checks at this interval whether it has been cancelled.
 POLL_SECONDS = 0.05
 
 # Holds the time (`time.monotonic_ns()`) at which a background thread's job began. A thread that is
 # started by another background thread inherits that thread's value.
 _began: ContextVar[int | None] = ContextVar("rlzoo_began", default=None)
-# Holds one function for each reward call that this thread is running. The function returns True
-# once the call is abandoned, because its reward was closed.
+# Holds one check function for each reward call that this thread is running. A check returns True
+# once its call has been cancelled by closing the reward.
 _checks: ContextVar[tuple[Callable[[], bool], ...]] = ContextVar("rlzoo_checks", default=())
 
 
@@ -35,7 +35,7 @@ class Calls:
     """Lets the running calls of a reward be abandoned (cancelled) when the reward is closed."""
 
     def __init__(self) -> None:
-        # Calls that began before this `time.monotonic_ns()` are abandoned.
+        # Reward calls that began before this time (`time.monotonic_ns()`) are cancelled.
         self.abandoned_at = 0
 
     @contextmanager
@@ -55,7 +55,7 @@ class Calls:
             _checks.reset(token)
 
     def abandon(self) -> None:
-        """Cancels this reward's calls that have begun. Does nothing in a background thread.
+        """Cancels the running calls of this reward, unless called from a background thread.
 
         A background thread is exempt because a reward function may close another reward and then
         use it again.
@@ -75,7 +75,7 @@ def raise_if_abandoned() -> None:
 
 
 def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
-    """Wraps a new thread's target, so that it is cancelled with the current reward call."""
+    """Wraps a thread's target so that cancelling the current reward call cancels it too."""
     began = _began.get() or time.monotonic_ns()
     checks = _checks.get()
 

@@ -10,7 +10,9 @@ from rlzoo.rewards.declaration import gives_verdicts, guess_about, is_verifier
 
 
 def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> list[str]:
-    """Returns the names of the reward functions that decide correctness, by priority.
+    """Returns the names of the reward functions ("parts") that decide correctness.
+
+    The names are ordered by priority.
 
     For each response, the first of these parts that scores it decides.
 
@@ -47,9 +49,9 @@ def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
     column and names that column as a parameter.
     """
     verifiers = [name for name in deciding if is_verifier(rewards[name])]
-    # Collect the reward functions that could have been chosen to decide correctness. Leave out
-    # verifiers that were not chosen, because the configs in conf/reward may include a verifier only
-    # for logging.
+    # Collect the reward functions that could have been chosen to decide correctness. An answer
+    # checker such as `math` is left out unless it was chosen, because the configs in conf/reward
+    # may include it just for logging.
     rivals = {
         name: x
         for name, x in rewards.items()

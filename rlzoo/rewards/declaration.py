@@ -32,11 +32,12 @@ class Declaration:
     """
 
     convention: Convention
-    takes_lists: bool  # False if the function takes one response per call
+    # Whether the function takes lists with many responses, instead of one response per call.
+    takes_lists: bool
     by_response: bool
     by_group: bool
-    # Whether the reward compares the responses to one prompt: it sets `by_group` or takes
-    # `group_ids`.
+    # Whether the reward compares responses to the same prompt with each other. This is True if it
+    # sets `by_group` or takes `group_ids`.
     compares: bool
     after_generation: bool
     # Whether the reward's scores mean correct or wrong. None means that the reward does not say.
@@ -46,8 +47,9 @@ class Declaration:
     is_relative: bool
     # Whether the reward takes `is_training`, and so may score differently in a validation.
     knows_validation: bool
-    # Whether a TRL function gets messages (True) or text (False). With None, it gets messages if
-    # the data's prompts have them or the response is an episode, and text otherwise.
+    # Whether a TRL reward function gets chat messages (True) or plain text (False). With None, it
+    # gets messages if the dataset's prompts are chats or the response is a multi-turn episode, and
+    # text otherwise.
     reads_messages: bool | None
     takes_environments: bool
     # Whether the reward gets an episode's whole conversation or its environment, and not only the
@@ -95,8 +97,8 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
     is_relative = bool(declared(reward, "is_relative"))
     by_response = bool(declared(reward, "by_response", not takes_lists))
     limits_itself = bool(declared(reward, "limits_itself"))
-    # Collect the parameter names and also the words in the function's code, because it may read an
-    # argument from `**kwargs`.
+    # Collect the function's parameter names. Add the words in its source code, because the function
+    # may read an argument from `**kwargs`.
     keywords = guess.words | parameters.keys()
     of_episodes = accepted(reward, dict.fromkeys(("messages", "transcripts", "environments")))
     # Functions for TRL and verl get the whole conversation in place of the response.
@@ -142,7 +144,7 @@ def declared(reward: Any, name: str, default: Any = None) -> Any:
 
 
 def layers(reward: Any) -> Iterator[Any]:
-    """Yields a reward, then each function that it wraps by `functools.partial` or `wraps`."""
+    """Yields a reward function, then each function inside its `partial` or `wraps` layers."""
     while reward is not None:
         yield reward
         is_partial = isinstance(reward, partial)
@@ -164,7 +166,7 @@ def is_verifier(reward: Any) -> bool:
 
 
 def guess_about(reward: Any) -> Guess:
-    """Guesses from a reward's parameters and code which data it reads.
+    """Guesses which dataset columns a reward function reads, from its parameters and code.
 
     The `Guess` is empty if the reward is a model or cannot be called.
     """

@@ -25,7 +25,7 @@ def counted_scores(columns: Mapping[str, Tensor], part: str, weight: float) -> T
 
 
 def worst_score(scores: Tensor, weight: float) -> Tensor:
-    """Returns the worst of the [N] scores: the minimum if `weight` > 0, else the maximum.
+    """Returns the lowest of the [N] scores if `weight` is positive, else the highest.
 
     NaN counts as 0.
     """

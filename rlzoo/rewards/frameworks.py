@@ -35,7 +35,8 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# In the dict that a verl function returns, these keys hold the reward, the verdict and the answer.
+# A verl reward function may return a dict. These keys hold the reward, whether the response is
+# correct, and the response's answer.
 VERL_KEYS = ("score", "acc", "pred")
 
 
@@ -71,15 +72,15 @@ class TextForm:
     """Tracks whether a TRL function gets prompts and completions as messages or as text."""
 
     name: str  # the function's name, for log messages
-    # True passes lists of messages, and False passes text. None uses the form of the data's
-    # prompts; see `conversations`.
+    # True passes lists of chat messages, and False passes text. With None, the format follows the
+    # dataset's prompts; see `conversations`.
     as_chats: bool | None
     # Whether `as_chats` is a guess that has not been logged yet. rlzoo guesses if the function does
     # not declare `reads_messages`.
     is_guessed: bool
 
     def call(self, function: Callable[[bool | None], Any]) -> Any:
-        """Calls `function(as_chats)`.
+        """Calls `function` with `as_chats`, which selects chat messages or plain text.
 
         If `as_chats` is a guess and the function fails for lack of chat messages, it is called
         again with True.
@@ -142,7 +143,7 @@ def call_trl(
         "log_metric": log_metric,
     }
     keywords |= named_images(function, prompts)
-    # A data column named `group_ids` takes precedence.
+    # If the dataset has a column named `group_ids`, that column replaces rlzoo's group ids.
     keywords = named_group_ids(function, group_ids) | keywords
     if token_ids:
         keywords["completion_ids"] = [ids.tolist() for ids in token_ids]
@@ -158,7 +159,7 @@ def call_trl(
 
 
 def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dict[str, list[Any]]:
-    """Returns the arguments `images` and `image`, if a function has these parameters.
+    """Builds the keyword arguments `images` and `image`, if the function declares them.
 
     `images` holds the PIL images of each prompt, and `image` the first of them.
     """
@@ -220,7 +221,7 @@ def ground_truth(prompt: Prompt) -> Any:
     """
     column = prompt.row.get("ground_truth")
     default = column if isinstance(column, Mapping | list) else reference(prompt)
-    # SkyRL's data uses the name `reward_spec`.
+    # SkyRL's datasets call the `reward_model` column `reward_spec`.
     nested = prompt.row.get("reward_model") or prompt.row.get("reward_spec")
     return nested.get("ground_truth", default) if isinstance(nested, Mapping) else default
 
@@ -254,8 +255,8 @@ def call_verl(
                 "ground_truth": ground_truth(prompt),
                 "extra_info": {
                     **(row.get("extra_info") or row),
-                    # verl's `num_turns` counts the question and the tool replies too, so it is
-                    # twice the number of answers.
+                    # verl's `num_turns` also counts the question and the tool replies, so it is
+                    # twice the number of assistant messages.
                     "num_turns": 2 * num_answers,
                     "rollout_reward_scores": {},
                 },
@@ -278,7 +279,9 @@ def call_verl(
 
 
 def further_numbers(results: Sequence[Mapping[Any, Any]]) -> dict[str, Tensor]:
-    """Collects the extra metrics in the dicts that a verl function returns, [N] for each key.
+    """Collects the extra metrics from a verl function's result dicts, one tensor per key.
+
+    Each tensor has one value per response.
 
     The keys in `VERL_KEYS` are left out. A column is NaN where a result lacks its key.
     """
@@ -322,7 +325,7 @@ def call_openrlhf(
 
 
 def named_group_ids(function: Callable[..., Any], group_ids: Sequence[int]) -> dict[str, Any]:
-    """Returns the argument `group_ids`, but only if the function names that parameter.
+    """Returns `group_ids` as a keyword argument if the function declares it, else {}.
 
     Other frameworks do not pass it, so a function that forwards its `**kwargs` may not expect it.
     """

@@ -15,7 +15,7 @@ PAIRED = ("```", "$$", "$", "**")
 
 
 def without_stop(text: str, stop_strings: Sequence[str]) -> str:
-    """Cuts a response at its first stop string, such as one that begins a new question.
+    """Cuts a response at its first stop string, for example the start of a new question.
 
     A stop string that closes a part of the response is kept, since rewards look for `</answer>`.
     """
@@ -29,7 +29,7 @@ def without_stop(text: str, stop_strings: Sequence[str]) -> str:
 
 
 def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[list[int]]:
-    """Groups the indices of responses by prompt. `prompts` [N] has each response's prompt."""
+    """Groups response indices by prompt. `prompts[i]` is the prompt of response i."""
     groups: dict[str, list[int]] = {}
     for i in indices:
         groups.setdefault(prompts[i].id, []).append(i)
@@ -37,7 +37,7 @@ def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[lis
 
 
 def number_groups(prompts: Sequence[Prompt]) -> list[int]:
-    """Returns the index of each response's group, given each response's prompt; both [N].
+    """Returns each response's group index. Responses to the same prompt share an index.
 
     The groups are counted from 0.
     """
@@ -54,7 +54,7 @@ def copy_containers(value: Any) -> Any:
 
 
 def copy_prompt(prompt: Prompt) -> Prompt:
-    """Copies a prompt, so that a user's function cannot change it for other responses or steps.
+    """Copies a prompt, so that changes by user code do not affect other responses or steps.
 
     The copy's row contains the images that are embedded in the data.
     """

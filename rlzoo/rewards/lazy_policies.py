@@ -71,7 +71,7 @@ def try_lazy_policies(
 def score_lazy_policies(
     reward: WeightedReward, prompts: Sequence[Prompt], group_size: int, instances: Sequence[Any]
 ) -> dict[str, list[tuple[Prompt, float]]]:
-    """Scores no-effort responses, and returns the prompts on which each kind passes.
+    """Scores no-effort responses, such as a refusal; returns the prompts where each passes.
 
     A response passes if it is graded correct.
 
@@ -83,8 +83,8 @@ def score_lazy_policies(
         return wins
     policies = [*LAZY_POLICIES]
     size = group_size if set(names) & set(reward.grouped) else len(policies)
-    # Score the no-effort responses in groups of `size`. Ordinary made-up responses fill any places
-    # that are left in a group.
+    # Score the no-effort responses in groups of `size`. If they do not fill a group, it is padded
+    # with the synthetic responses from `made_up_table`.
     for start in range(0, len(policies), size):
         table = made_up_table(prompts, size, has_tools=bool(instances))
         if instances:

@@ -13,7 +13,7 @@ from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 
-# The default, if the group sizes of the run are unknown.
+# The default numbers of responses per prompt, used if the run's group sizes are unknown.
 GROUP_SIZES = (8,)
 
 log = logging.getLogger(__name__)
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 def made_up_table(
     prompts: Sequence[Prompt], group_size: int, has_tools: bool, first: int = 0
 ) -> ScoreTable:
-    """Returns a table with a group of made-up responses for each prompt.
+    """Builds a `ScoreTable` with a group of synthetic responses for each prompt.
 
     The responses differ in length, and some of them give the reference answer.
 
@@ -44,7 +44,7 @@ def made_up_table(
 
 
 def set_text(table: ScoreTable, i: int, text: str) -> None:
-    """Writes a made-up response into a table, with one dummy token for each character."""
+    """Stores `text` as response i of a `ScoreTable`, with one dummy token per character."""
     table.texts[i] = text
     table.token_ids[i] = torch.zeros(max(1, len(text)), dtype=torch.long)
     if table.messages[i] is not None:
@@ -52,7 +52,7 @@ def set_text(table: ScoreTable, i: int, text: str) -> None:
 
 
 def scores_all(reward: WeightedReward, name: str, table: ScoreTable) -> bool:
-    """Scores a table of responses with one reward function; returns True if none failed."""
+    """Scores the responses with one reward function; returns True if it failed on none."""
     reward.score(table, range(len(table.prompts)), [name])
     return not table.failed[name]
 
@@ -79,7 +79,7 @@ def try_groups(
     group_sizes: Sequence[int],
     has_tools: bool,
 ) -> None:
-    """Tests a reward part on two whole groups, and warns if other group sizes break it."""
+    """Tests a reward function on two synthetic groups; warns if other group sizes break it."""
     usual, *others = group_sizes
     pair = [*{prompt.id: prompt for prompt in prompts}.values()][:2]
     if len(pair) == 1:
@@ -110,7 +110,7 @@ def try_groups(
 def find_size_problem(
     reward: WeightedReward, name: str, pair: Sequence[Prompt], size: int, has_tools: bool
 ) -> str | None:
-    """Describes how a reward part mishandles groups of `size`, or returns None.
+    """Describes how a reward function mishandles groups of `size`; None if it does not.
 
     A group must get the same scores alone as in a call with another group.
     """
@@ -130,8 +130,8 @@ def find_size_problem(
     if equal(together, torch.cat([first, second])):
         return None
     again = score(pair)
-    # Report no problem if a second call on the same groups gives different scores. The reward is
-    # then random, which may explain the mismatch found above.
+    # Report no problem if scoring the same groups again gives different scores. The reward is then
+    # random, which may explain why the groups scored differently alone and together.
     if again is None or not equal(together, again):
         return None
     return f"scores a made-up group of {size} responses differently beside another group"

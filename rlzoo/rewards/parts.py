@@ -50,7 +50,7 @@ def boxed(prompts: Prompts, texts: Texts, truncated: Truncated) -> list[float]:
 def environment(
     prompts: Prompts, texts: Texts, truncated: Truncated, *, environments: Sequence[Any]
 ) -> list[float]:
-    """Returns the value of `get_reward` from the environment of each response."""
+    """Calls `get_reward` on each response's environment, and returns the results."""
     return [wait_for(instance.get_reward()) for instance in environments]
 
 
@@ -138,7 +138,7 @@ def soft_overlong(
 
 
 def soft_overlong_penalty(lengths: Tensor, max_length: int, buffer: int) -> Tensor:
-    """Returns DAPO's penalty for responses near the length limit, [N] in [-1, 0].
+    """Returns DAPO's overlong penalty for each response, [N] in [-1, 0].
 
     The penalty is 0 up to max_length - buffer tokens, and then falls linearly to -1 at max_length
     (arXiv:2503.14476 Eq. 13).
@@ -210,7 +210,7 @@ def check_script(script: str) -> None:
 
 @by_response
 def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
-    """Gives 1 if the number in the last `#### NUMBER` is spelled like the reference answer.
+    """Gives 1 if the last `#### NUMBER` matches the reference answer as a string.
 
     Other responses get 0. This equals the score of verl's GSM8K examples
     (verl/utils/reward_score/gsm8k.py). Commas do not matter, but `#### $18`, `####18`, `#### 18.`

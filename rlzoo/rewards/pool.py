@@ -1,4 +1,4 @@
-"""A pool of worker processes that grade responses, each with a limit of time and memory.
+"""A pool of worker processes that grade responses under time and memory limits.
 
 Responses come from models and may be hostile. One that exceeds a limit ends its worker process and
 changes no other result. The workers run `rlzoo.rewards.worker`.
@@ -27,8 +27,8 @@ from rlzoo.rewards.worker import MAX_SLOWDOWN, NO_LIMITS
 from rlzoo.utils.signals import stop_signals_blocked
 
 Task = tuple[Any, ...]  # the arguments of one call of the grader module's `grade` function
-# Tasks are sent to workers in batches of up to this size, because a message costs about as much as
-# the shortest task.
+# Tasks are sent to workers in batches of up to this size, because sending one message takes about
+# as long as running the shortest task.
 _BATCH = 16
 # The timeout for starting workers. Imports normally take a second, but much longer on a busy
 # machine with a cold disk cache.
@@ -36,7 +36,7 @@ _START_SECONDS = 120.0
 
 
 def workers_for(processes: int) -> int:
-    """Returns how many workers one training process gets, if `processes` share the machine.
+    """Returns the number of workers per rank, if `processes` ranks share the machine.
 
     They share the available cores equally. Each gets at least 1 worker and at most 16.
     """
@@ -115,8 +115,9 @@ class WorkerServer:
             for name, text in os.environ.items()
             if variables is None or name in variables
         }
-        # -P and -m keep the working directory and rewards/ off sys.path, where rewards/math could
-        # hide Python's `math`. This command also avoids importing the main program again.
+        # The flags -P and -m keep the working directory and rewards/ off sys.path. Otherwise
+        # rewards/math could shadow Python's `math`. This command also avoids importing the main
+        # program again.
         command = [sys.executable, "-P", "-m", "rlzoo.rewards.worker"]
         # Block SIGTERM and the other stop signals while the fork server starts, so that they stay
         # blocked in its workers. Otherwise such a signal would kill a worker and lose its task.
@@ -193,11 +194,13 @@ class WorkerPool:
     variables: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
-        self._lock = threading.Condition()  # notified when a worker is free or a call has ended
+        # Notified when a worker becomes free or a call of `run` ends.
+        self._lock = threading.Condition()
         self._owner = os.getpid()
         self._server: WorkerServer | None = None
         self._workers: list[Worker] = []
-        self._calls: list[TaskBatch] = []  # the running calls, oldest first
+        # The calls of `run` that are in progress, oldest first.
+        self._calls: list[TaskBatch] = []
 
     def run(
         self, tasks: Sequence[Task], on_progress: Callable[[int], None] = lambda done: None
@@ -299,7 +302,7 @@ class WorkerPool:
                 self._lock.notify_all()
 
     def _cancel(self, call: TaskBatch) -> None:
-        """Kills the workers of a cancelled call, so that their results reach no other call."""
+        """Kills the workers of a cancelled `run` call, so no other call gets their results."""
         with self._lock:
             if self._calls == [call]:
                 self._stop()
@@ -311,7 +314,7 @@ class WorkerPool:
         return [worker for worker in self._workers if worker not in busy]
 
     def _read_reports(self, worker: Worker, reports: list[bytes | None]) -> bool:
-        """Reads a worker's results. Returns False if it died before finishing its batch."""
+        """Reads a worker's results. Returns False if the worker died in mid-batch."""
         try:
             while worker.batch and worker.connection.poll():
                 report = worker.connection.recv_bytes()
@@ -333,7 +336,7 @@ class WorkerPool:
         return time.monotonic() + MAX_SLOWDOWN * self.seconds
 
     def _forget_parent(self) -> None:
-        """Drops the workers and calls after a fork, since they belong to the parent process."""
+        """In a forked process, forgets the workers and `run` calls inherited from the parent."""
         if self._owner != os.getpid():
             self._server = None
             self._workers = []

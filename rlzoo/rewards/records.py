@@ -37,7 +37,7 @@ def to_records(table: ScoreTable) -> list[ScoreRecord]:
 
 
 def load_scores(table: ScoreTable, records: Sequence[ScoreRecord], parts: Sequence[str]) -> None:
-    """Restores the scores in `records` into a new table of the same responses.
+    """Copies the scores in `records` into a new `ScoreTable` for the same responses.
 
     Args:
         parts: the names of the reward's parts.

@@ -24,7 +24,7 @@ from rlzoo.utils.thread_device import on_same_gpu
 _GATHER_SECONDS = 0.25
 _REPORT_SECONDS = 0.05  # the interval between updates of the progress bar
 
-# An episode's messages after the prompt, and its environment object.
+# A pair: the messages that follow an episode's prompt, and the episode's environment object.
 Conversation = tuple[list[dict[str, Any]], Any]
 Finished = tuple[int, Tensor, bool, Conversation | None]
 
@@ -44,7 +44,8 @@ class StreamingScorer:
 
     reward: WeightedReward
     decode: Callable[[Tensor], str]  # turns token ids into text
-    prompts: Sequence[Prompt]  # [N] the prompt of each expected response
+    # The prompt of each of the N responses that will be scored.
+    prompts: Sequence[Prompt]
     # A hook that the thread calls once, before it scores any response.
     before_scoring: Callable[[], None] = lambda: None
     # The number of optimizer steps that the generating policy has taken.
@@ -148,11 +149,11 @@ class StreamingScorer:
                 indices = [index for index, *_ in batch]
                 self.reward.score(self.table, indices, self.reward.streamed, report)
         except BaseException as error:
-            # `add` or `scores` raises the error again, in the thread that generates.
+            # `add` or `scores` re-raises this error in the generation thread.
             self._error = error
 
     def _write_texts(self, index: int, text: str, conversation: Conversation | None) -> None:
-        """Stores a response in the table in the form that reward functions read."""
+        """Stores a response's text and messages in `self.table` for the reward functions."""
         table = self.table
         if conversation is None:
             table.texts[index] = without_stop(text, self.stop_strings)
@@ -172,7 +173,7 @@ class StreamingScorer:
             table.transcripts[index] = text.removesuffix(generated[-1]["content"][len(answer) :])
 
     def _next_batch(self) -> list[Finished]:
-        """Waits for the next response, and returns it with all that finish soon after it.
+        """Waits for the next finished response, and batches it with those that follow soon.
 
         The list is empty once all responses have been returned.
         """
@@ -191,7 +192,7 @@ class StreamingScorer:
 
 
 def increments(advance: Callable[[int], None]) -> Callable[[int], None]:
-    """Returns a progress callback that takes totals, and passes their increments to `advance`."""
+    """Wraps `advance`, which takes increments, in a callback that takes running totals."""
     last = 0
 
     def report(done: int) -> None:

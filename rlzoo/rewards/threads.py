@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 class Alarm:
-    """A mixin that marks an exception as raised by the handler of an emulated `signal.alarm`."""
+    """A mixin for exceptions raised by the handler of an emulated `signal.alarm`."""
 
 
 class State(threading.local):
@@ -76,7 +76,7 @@ class Replacements:
                 self.restore()
 
     def restore(self) -> None:
-        """Restores the original functions, even if abandoned calls are still running."""
+        """Undoes the patches of `signal` and `random`, even if abandoned calls still run."""
         with self.lock:
             for (owner, name), original in self.originals.items():
                 if original is None:
@@ -121,14 +121,14 @@ def in_background(
 
 
 def wait_for(result: Any) -> Any:
-    """Returns `result`, or runs it to completion and returns its value if it is a coroutine."""
+    """Runs `result` and returns its value if it is a coroutine; else returns it unchanged."""
     if inspect.iscoroutine(result):
         return LoopThread.shared("rlzoo-reward-loop").submit(result).result()
     return result
 
 
 def event_loop(thread: str, process: int) -> asyncio.AbstractEventLoop:
-    """Returns the event loop of `LoopThread.shared`. Kept for callers of released versions.
+    """Returns the event loop of `LoopThread.shared`. Kept for callers of earlier releases.
 
     Callers of those versions pass their own process id, which is ignored.
     """
@@ -195,8 +195,8 @@ def ring(thread: int, handler: Any) -> None:
     try:
         handler(signal.SIGALRM, None)
     except BaseException as error:
-        # Python can raise an exception in another thread only from a class, without arguments. So
-        # create a subclass that has the error's arguments built in.
+        # To raise an exception in another thread, Python accepts only a class, without arguments.
+        # So create a subclass that has the error's arguments built in.
         base = type(error)
         create = partialmethod(type(error).__init__, *error.args)
         raise_in_thread(thread, type(base.__name__, (base, Alarm), {"__init__": create}))

@@ -1,4 +1,4 @@
-"""A reward that is a weighted sum of parts (docs/rewards.md)."""
+"""A reward that is a weighted sum of several reward functions (docs/rewards.md)."""
 
 import inspect
 import logging
@@ -35,7 +35,8 @@ from rlzoo.utils.targets import Node, build, target_of
 from rlzoo.utils.values import Share, plain_value
 from rlzoo.utils.warn_once import WarnOnce
 
-UNNAMED = ""  # the name of the only part, if a reward is a single function
+# The name under which a reward function is stored if it makes up the whole reward.
+UNNAMED = ""
 # A rollout step with too many unscored responses can stop the run, but only if at least this many
 # are unscored.
 MIN_COUNT = 10
@@ -99,8 +100,8 @@ class WeightedReward:
                 f" Name one of: {', '.join(self.parts) or 'none'}."
             )
         self.verdict = self.deciding[0]
-        # Whether `verdict` is a single name. An automatic choice by `deciding_parts` is always a
-        # list.
+        # Whether `verdict` is a single name, which picks the reward function that decides
+        # correctness. When `deciding_parts` chooses automatically, it always gives a list.
         self.is_verdict_named = isinstance(verdict, str)
         self.truncated = truncated
         self.correct_above = correct_above
@@ -108,11 +109,12 @@ class WeightedReward:
         self.on_verifier_trouble = on_verifier_trouble
         self.max_unverifiable = max_unverifiable
         self.streamed, self.deferred, self.grouped = self.split_stages()
-        # The deciding parts that have returned scores without verdicts while `correct_above` is
-        # None. A score of at least 1 then counts as correct.
+        # Names of reward functions that decide correctness, but have returned scores without
+        # correct/wrong labels. It is filled only if `correct_above` is None; a score of at least 1
+        # then counts as correct.
         self.compared = set[str]()
-        # The reward parts whose scores only rank the responses within a group, as detected by
-        # `try_reward`.
+        # Names of reward functions whose scores only rank the responses within a group.
+        # `try_reward` detects them.
         self.found_relative = set[str]()
         self.warn_once = WarnOnce(log)
         self.tokenizer: Any = None  # the policy's tokenizer, set by `connect`
@@ -145,7 +147,7 @@ class WeightedReward:
 
     @property
     def call_order(self) -> list[str]:
-        """The names of all parts, in the order in which they are called."""
+        """The names of all reward functions, in the order in which they are called."""
         return [*self.streamed, *self.deferred, *self.grouped]
 
     @property
@@ -176,7 +178,10 @@ class WeightedReward:
         truncated: Sequence[bool],
         token_ids: Sequence[Tensor] = (),
     ) -> Scores:
-        """Scores N responses; see `Reward`. A part that needs `token_ids` fails without them."""
+        """Scores N responses with all reward functions; see `Reward`.
+
+        A function that needs `token_ids` fails if they are not passed.
+        """
         table = ScoreTable(prompts)
         table.texts = list(texts)
         table.truncated = list(truncated)
@@ -195,7 +200,7 @@ class WeightedReward:
         names: Sequence[str],
         on_progress: Progress = lambda done: None,
     ) -> None:
-        """Scores the responses at `indices` with the given reward parts, and fills the table.
+        """Scores the responses at `indices` with the named reward functions, filling `table`.
 
         Several threads may call this at once, each with its own table.
 
@@ -225,7 +230,7 @@ class WeightedReward:
     def score_whole_groups(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls a part that needs whole groups, with all groups at once or one per call.
+        """Calls a reward function that needs whole groups: on all at once, or one at a time.
 
         A failed episode is left out, so that it neither votes nor is ranked. But a function for
         another framework that does not ask for groups still gets it, because the function may cut
@@ -254,7 +259,7 @@ class WeightedReward:
             self.write_wrong(table, cut_off, name)
 
     def write_wrong(self, table: ScoreTable, indices: Sequence[int], name: str) -> None:
-        """Marks responses as wrong, and gives them the wrong-answer score of reward `name`."""
+        """Marks responses as wrong, with the score that reward `name` gives a wrong answer."""
         zeros = torch.zeros(len(indices), dtype=torch.float32)
         wrong = zeros + self.parts[name].declaration.wrong
         self.write(table, indices, name, Scores(wrong, zeros.char()))
@@ -262,7 +267,7 @@ class WeightedReward:
     def score_part(
         self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
     ) -> None:
-        """Calls one reward part on the responses at `indices`, and records its scores.
+        """Calls one reward function on the responses at `indices`, and stores its scores.
 
         If a part that scores responses independently fails quickly, it is retried on smaller
         batches, so that the other responses still get a score. Failures are recorded in the table,
@@ -314,7 +319,7 @@ class WeightedReward:
         self.write(table, indices, name, scores)
 
     def transcript(self, table: ScoreTable, i: int) -> str | None:
-        """Returns the text that a verl function gets in place of response `i`, or None.
+        """Returns the text that verl-style rewards get in place of response `i`, or None.
 
         With `whole_text`, that is the prompt and the response. With tools, it is the conversation.
         """
@@ -358,7 +363,7 @@ class WeightedReward:
             table.answers[i] = answer or table.answers[i]
 
     def is_verdict(self, name: str, prompts: Sequence[Prompt], scores: Scores) -> Tensor:
-        """Returns an [N] mask of a reward function's scores that mean correct or wrong."""
+        """Returns an [N] mask of the scores that can be read as "correct" or "wrong"."""
         declaration = self.parts[name].declaration
         if declaration.gives_verdicts is not None:
             return torch.full((len(prompts),), declaration.gives_verdicts)
@@ -367,7 +372,7 @@ class WeightedReward:
         return is_graded(scores.rewards, guess.reads_answer) | has_answer
 
     def suspend(self, table: ScoreTable) -> list[ScoreRecord]:
-        """Saves a partly scored table as N `ScoreRecord`s for `resume`, and logs failures.
+        """Converts the scores so far into N `ScoreRecord`s for `resume`, and logs failures.
 
         It is used for a table whose whole groups have not been scored yet.
         """
@@ -375,7 +380,7 @@ class WeightedReward:
         return to_records(table)
 
     def resume(self, table: ScoreTable, records: Sequence[ScoreRecord]) -> None:
-        """Restores the scores that `suspend` saved into a new table."""
+        """Fills a new `ScoreTable` with the scores that `suspend` has saved."""
         load_scores(table, records, [*self.parts])
 
     def log_failures(self, table: ScoreTable) -> None:
@@ -427,7 +432,7 @@ class WeightedReward:
         return Scores(rewards, table.verdicts, table.answers, parts)
 
     def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
-        """Returns the rewards of `count` responses, [N], from the score columns that exist."""
+        """Returns each response's reward, [N]: the weighted sum of the scores in `columns`."""
         zeros = torch.zeros(count, dtype=torch.float32)
         rewards = columns.get(AGENT, zeros).nan_to_num(0.0)
         for name, part in self.parts.items():
@@ -436,7 +441,7 @@ class WeightedReward:
         return rewards
 
     def recount_failures(self, rollouts: Rollouts) -> None:
-        """Recomputes the rewards of the responses on which a reward part failed.
+        """Recomputes the rewards of the responses on which a reward function failed.
 
         A failure counts as the part's worst score among all `rollouts`. It must be recomputed
         because a group may have been scored in pieces, on several ranks or in several rounds of
@@ -452,7 +457,7 @@ class WeightedReward:
         rollouts.parts = {**rollouts.parts, **failures}
 
     def warn_of_unused_parts(self, table: ScoreTable) -> None:
-        """Warns if the configured reward is unused because the agent program returns rewards.
+        """Warns if the configured reward is unused because the user's agent returns rewards.
 
         Parts that enforce their own time limit, such as the default verifier, cause no warning.
         """
@@ -535,7 +540,7 @@ class WeightedReward:
         )
 
     def message(self, name: str, error: Exception) -> str:
-        """Returns a sentence that says why a part failed to give scores."""
+        """Returns a sentence that says why a reward function failed to give scores."""
         part = self.parts[name]
         if isinstance(error, UserError):
             return str(error)
@@ -548,7 +553,7 @@ class WeightedReward:
         return f"The reward {part.name} raised {describe_raised(error)}."
 
     def close(self) -> None:
-        """Closes the parts, without waiting for the scores of calls in other threads."""
+        """Closes the reward functions, without waiting for calls running in other threads."""
         self.calls.abandon()
         for part in self.parts.values():
             if callable(close := declared(part.reward, "close")):
@@ -558,7 +563,7 @@ class WeightedReward:
 
 
 def make_part(name: str, part: Any) -> Part:
-    """Builds a `Part` from its configuration node."""
+    """Builds a `Part`, a reward function with its weight and settings, from its config."""
     if isinstance(part, Part):
         return part
     if not isinstance(part, Mapping) or "_target_" not in part:
@@ -597,7 +602,7 @@ def to_weighted(reward: Any) -> WeightedReward:
 
 
 def add_rewards(rewards: Sequence[WeightedReward]) -> WeightedReward:
-    """Combines several rewards into one that sums all of their parts."""
+    """Combines several rewards into one that sums all of their reward functions."""
     parts: dict[str, Part] = {}
     # The functions that decide correctness in each of the rewards being combined.
     candidates: dict[str, Any] = {}

@@ -31,7 +31,7 @@ _POLL_SECONDS = 1.0
 
 
 class OutOfMemory(BaseException):
-    """Replaces MemoryError, which math-verify catches and treats as a wrong answer."""
+    """Raised instead of MemoryError, which math-verify would treat as a wrong answer."""
 
 
 def serve(control: Connection, memory_mb: int, grade: Grade) -> None:
@@ -108,7 +108,9 @@ def _work_then_exit(connection: Connection, server: int, memory_mb: int, grade: 
         work(connection, limited(grade, server, memory_mb))
         status = 0
     except (OutOfMemory, BrokenPipeError):
-        pass  # The main program either sees the pipe close, or has already ended.
+        # The worker exits silently. The main program notices the closed pipe, or has itself already
+        # ended.
+        pass
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:

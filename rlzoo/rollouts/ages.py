@@ -8,7 +8,7 @@ from rlzoo.types import Rollouts
 
 
 def at_version(rollouts: Rollouts, version: int) -> Rollouts:
-    """Returns the rollouts with each token's age recomputed as of optimizer step `version`.
+    """Returns the rollouts with token ages (staleness) as of optimizer step `version`.
 
     `version` becomes their `policy_version`.
 
@@ -22,7 +22,7 @@ def at_version(rollouts: Rollouts, version: int) -> Rollouts:
 
 
 def age_columns(rollouts: Rollouts, prefix: str) -> dict[str, float]:
-    """Returns the metrics.csv columns on how stale the generated tokens are, if that is known."""
+    """Returns the token staleness metrics for metrics.csv, if token ages are known."""
     if not rollouts.token_ages or not rollouts.lengths.any():
         return {}
     ages = torch.cat(rollouts.token_ages)[torch.cat(rollouts.masks)]

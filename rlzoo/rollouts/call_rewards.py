@@ -24,7 +24,7 @@ class OpenReward:
 
     @property
     def kind(self) -> tuple[str, ...]:
-        """The names of the reward's classes and functions.
+        """The names of the classes and functions that make up this reward.
 
         A rollout step that uses a new reward with the same names, instead of this one, replaces it
         in the cache.
@@ -85,8 +85,8 @@ class CallRewards:
             entry.is_used = False
 
     def close(self) -> None:
-        # After an error, a thread may still be scoring with the most recent reward, so that
-        # reward's running calls are abandoned.
+        # After an error, a thread may still be scoring with the most recent reward. Abandon any
+        # such calls.
         if self.latest is not None:
             self.latest.calls.abandon()
         self.remove(self.entries)
@@ -105,7 +105,7 @@ class CallRewards:
 
 
 def close_methods(rewards: Iterable[WeightedReward]) -> dict[Callable[[], object], str]:
-    """Maps the `close` method of each object in `rewards` to the object's name."""
+    """Returns {`close` method: name} for the reward objects that make up `rewards`."""
     parts = (part for reward in rewards for part in reward.parts.values())
     return {close: x.name for x in parts if callable(close := declared(x.reward, "close"))}
 

@@ -184,8 +184,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     tokens_per_microbatch = AUTO_TOKENS
     # The estimate of the run's memory use.
     forecast: Forecast | None = None
-    # Whether the memory estimate has the trainer move to CPU memory during generation, either to
-    # fit or to be faster.
+    # Whether to offload the trainer to CPU memory during generation, according to the memory
+    # estimate. Offloading may be needed to fit, or may make the run faster.
     needs_offload = False
     has_images = False  # whether any training or validation prompt has images
     source: PromptSource
@@ -237,7 +237,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             data = settings.pop("source")
         self.model = model
         self.trust_remote_code = trust_remote_code
-        # The sizes may be None here, but `set_sizes` replaces each None before they are used.
+        # The size arguments, such as `prompts_per_epoch`, may be None here. `set_sizes` replaces
+        # each None before the sizes are used.
         self.prompts_per_epoch = cast(int, prompts_per_epoch)
         self.responses_per_prompt = responses_per_prompt
         self.responses_per_step = cast(int, responses_per_step)
@@ -324,7 +325,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     allocator = renamed_attribute("sampler")
 
     def restrict(self, select: Callable[[Array], Array]) -> None:
-        """Limits training to a subset: `select` gets all prompt indices and returns some."""
+        """Limits training to the prompts that `select` picks from all prompt indices."""
         self.order.select = select
 
     def check_replay(self, sampler: Sampler) -> None:
@@ -335,7 +336,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
 
     def use_sampler(self, sampler: Sampler) -> None:
-        """Sets the sampler, and the number of rollout steps that it plans at a time.
+        """Sets the prompt sampler, and how many rollout steps it chooses prompts for at once.
 
         The numbers of prompts and responses that it plans at a time follow from that.
         """
@@ -358,7 +359,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             )
         self.prompts_per_allocation = self.responses_per_allocation // responses_per_prompt
 
-    # Building the components when a Trainer starts
+    # The following methods build the tokenizer, reward and engine when a Trainer starts.
 
     def setup(self, stage: str) -> None:
         """Builds tokenizer, reward and engine for the Trainer's algorithm, and loads the prompts.
@@ -420,8 +421,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         limit = self.params.max_response_tokens
         check_prompts(limits, [*train[:NUM_CHECKED], *val])
         longest = max(int(prompts.hashes.max_tokens.max()) for prompts in (train, val))
-        # For prompts that are not tokenized yet, `longest` is only an upper bound. It is used only
-        # if it is at most `max_prompt_tokens`.
+        # For prompts that are not tokenized yet, `longest` is only an upper bound on their length.
+        # So the length check uses it only if it is within `max_prompt_tokens`.
         is_exact = longest <= self.max_prompt_tokens
         check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
@@ -477,7 +478,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
 
     @property
     def val_params(self) -> SamplingParams:
-        """The sampling parameters for validation and test, also the defaults of benchmarks."""
+        """The sampling parameters for validation and test. Benchmarks use them as defaults."""
         sampling: dict[str, Any] = {
             "temperature": self.val_temperature,
             "top_p": self.val_top_p,
@@ -511,7 +512,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if reserve := capabilities(self.engine).reserve_context:
             reserve(tokens)
 
-    # Providing the data of rollout steps, and shutting down
+    # The following methods provide the data for rollout steps, and shut the components down.
 
     def answers_to_check(self) -> list[Prompt]:
         """Returns the prompts on which the reward is tested before its first use.
@@ -525,7 +526,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         return [*self.train_prompts.create(np.sort(order[:MAX_ANSWERS])), *self.val_prompts]
 
     def group_sizes(self) -> list[int]:
-        """Returns the group sizes with which the reward is tested, the usual one first."""
+        """Returns the group sizes for testing the reward, `responses_per_prompt` first."""
         usual = self.responses_per_prompt
         sizes = [usual, self.val_responses if self.val_prompts else usual]
         least, most = self.sampler.bounds(
@@ -572,7 +573,7 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         load_from_checkpoint = loading_safely(lightning.LightningDataModule)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the data position, response counts per prompt and sampler state to checkpoint.
+        """Returns the state to checkpoint: data position, group sizes and sampler state.
 
         An override must include the result of `super().state_dict()`.
         """

@@ -60,7 +60,7 @@ class ResponseGenerator:
         self._vocabulary = limits_of(self.tokenizer).vocabulary or len(self.tokenizer)
         self._warn_once = WarnOnce(log)
         self._rewards = CallRewards(generator.reward)
-        # Caches the encoder for responses that are given as text, one for each data set.
+        # For each data set, caches the object that tokenizes responses supplied as text.
         self._written_answers: dict[str | None, WrittenAnswers] = {}
         # The step's original responses, followed by the result of each call of `generate` or
         # `from_responses`. The list is empty outside of `extend_rollouts`.
@@ -117,7 +117,7 @@ class ResponseGenerator:
         responses: Iterable[str | TokenIds],
         logprobs: Iterable[Tensor | Sequence[float] | None] | None = None,
     ) -> Rollouts:
-        """Scores responses from elsewhere, such as an expert's, so that they can train.
+        """Scores externally written responses, such as an expert's, for use in training.
 
         `rollouts.is_given` and `batch.given_mask` mark them. They do not count towards the run's
         limits. A response over the length limit is truncated, as a generated one would be.
@@ -146,7 +146,7 @@ class ResponseGenerator:
         return self._complete(prompts, [1] * len(prompts), starts, "given")
 
     def new_prompt(self, parent: Prompt, name: str | int, **changes: Any) -> Prompt:
-        """Returns a modified copy of a prompt, whose responses form a separate group.
+        """Returns a modified copy of a prompt. Responses to the copy form their own group.
 
         Its id is `PARENT/NAME`.
 
@@ -222,7 +222,8 @@ class ResponseGenerator:
         with isolate_rng(include_cuda=False):
             self._wake_engine()
             generator = self._generator_with(reward)
-            # Seeds depend on the prompt's id, so each occurrence of a prompt gets a distinct id.
+            # Seeds depend on the prompt's id. Give each entry a distinct id, so that a repeated
+            # prompt gets different seeds.
             numbered = [replace(prompt, id=f"{i}/{prompt.id}") for i, prompt in enumerate(prompts)]
             round_ = len(self.history)
             request = generator.request(numbered, budgets, stream, own.rollout_step, round_)
@@ -243,7 +244,7 @@ class ResponseGenerator:
         return self.register(rollouts)
 
     def _generator_with(self, reward: Any) -> RolloutGenerator:
-        """Returns a temporary copy of the run's generator, with the reward for one call.
+        """Returns a temporary copy of the run's `RolloutGenerator`, with `reward` if given.
 
         The copy keeps the response lengths of new prompts out of checkpoints.
         """
@@ -255,9 +256,9 @@ class ResponseGenerator:
         reward = self._rewards.get(choice)
         reward.run_length = self._generator.reward.run_length
         reward.warn_once = self._warn_once
-        # Pretend that the reward has been used before. Otherwise each newly built reward, such as
-        # the sum of a list, would repeat the one-time message on how rlzoo interprets the reward's
-        # scores.
+        # rlzoo logs once how it interprets a reward's scores. Mark this reward as already used, or
+        # each newly built reward would repeat that message. A list of rewards, for example, is
+        # summed into a new reward on every call.
         reward.has_totals = True
         return reward
 
@@ -351,7 +352,7 @@ def one_for_each(values: Iterable[Any] | None, name: str, prompts: Sequence[Prom
 
 
 def checked_logprobs(logprobs: Any, token_ids: Tensor, name: str) -> Tensor | None:
-    """Checks the log-probs passed to `from_responses`; returns them as [L] float32, or None."""
+    """Checks a response's log-probs for `from_responses`; returns [L] float32, or None."""
     if not len(token_ids):
         raise UserError(f"{name} has no tokens. Leave it out.")
     if logprobs is None:

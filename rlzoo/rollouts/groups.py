@@ -40,7 +40,7 @@ class Member(NamedTuple):
 
     @property
     def has_failed_episode(self) -> bool:
-        """Whether the response's environment failed, in which case it has no reward."""
+        """Whether the response's environment failed. Such a response has no reward."""
         if self.record.group_size > 0:
             return self.record.has_failed_episode
         # Before the group is scored, UNVERIFIABLE can only mean that the response's episode failed.
@@ -51,8 +51,8 @@ class RankScores(NamedTuple):
     """The scores that one rank has computed for the N responses of its groups."""
 
     scores: Scores
-    # [N] whether the response is excluded through no fault of the policy, as after the outage of a
-    # reward service; see `Rollouts.ungraded_mask`.
+    # For each of the N responses, whether it is excluded from training through no fault of the
+    # policy, for example after a reward service outage; see `Rollouts.ungraded_mask`.
     ungraded: list[bool]
     # [N] the names of the reward functions that failed on each response.
     failed_parts: list[tuple[str, ...]]
@@ -123,7 +123,7 @@ def score_rank_groups(
 
 
 def find_groups(pieces: Sequence[Rollouts]) -> list[list[Member]]:
-    """Collects the responses from all `pieces` into one group per prompt.
+    """Collects the responses of several `Rollouts` objects into one group per prompt.
 
     Only the prompts of the last piece get a group.
 
@@ -181,7 +181,7 @@ def score_members(
 def write_scores(
     pieces: Sequence[Rollouts], groups: Sequence[Sequence[Member]], result: RankScores
 ) -> None:
-    """Writes the scores that one rank has computed for `groups` into `pieces`."""
+    """Writes the scores that one rank has computed for `groups` back into their `Rollouts`."""
     members = [member for group in groups for member in group]
     sizes = [len(group) for group in groups for _ in group]
     scores = result.scores
@@ -227,7 +227,7 @@ def write_ungraded(rollouts: Rollouts, rows: list[int], flags: list[bool]) -> No
 
 
 def count_failures(rollouts: Rollouts, names: Sequence[str]) -> None:
-    """Recounts how often each reward function in `names` failed, in `rollouts.failed`.
+    """Updates `rollouts.failed` with the failure count of each reward function in `names`.
 
     The counts come from the latest scoring.
     """

@@ -40,15 +40,16 @@ Replacement = tuple[int, str | None]
 class RankResult(NamedTuple):
     """The results of one rank's groups in a rollout step."""
 
-    # The responses of the complete groups. Their `group_ids` count the groups of all ranks, not
-    # only of this one.
+    # The responses of the complete groups. Their `group_ids` are indices into the groups of all
+    # ranks, not just this rank's groups.
     rollouts: Rollouts
     unparsed_references: list[str]
     # The indices of the groups that still have an unfinished response.
     open_indices: list[int]
     # The groups with unfinished responses, packed by `pack_groups`.
     open_groups: dict[str, Any]
-    segment_lengths: list[int]  # new tokens of each response in this step
+    # The number of tokens that each response has gained in this rollout step.
+    segment_lengths: list[int]
 
 
 class PartialRollouts:
@@ -264,7 +265,7 @@ def sample_segments(
 
 
 def complete_rollouts(groups: Sequence[Group], results: Sequence[RankResult]) -> Rollouts:
-    """Joins the complete groups of all ranks, in the order in which they started.
+    """Joins the complete groups of all ranks, ordered by when each group started.
 
     Two groups of the same prompt are merged. The sampling time is estimated from the number of
     tokens.

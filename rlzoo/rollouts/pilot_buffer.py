@@ -38,7 +38,7 @@ class PilotBuffer:
         self._saved: dict[str, Any] | None = None
 
     def fill(self, pilots: Rollouts, budgets: Mapping[str, int]) -> Tensor:
-        """Stores up to `budgets[id]` responses per prompt, and returns an [N] mask of them.
+        """Stores up to `budgets[id]` responses per prompt; returns an [N] mask of those stored.
 
         A prompt's earliest responses are the ones that are kept.
         """
@@ -67,7 +67,7 @@ class PilotBuffer:
         return self._pilots
 
     def pieces(self, data: BudgetPosition) -> list[Rollouts]:
-        """Returns the buffered responses as a list of 0 or 1 `Rollouts`, for `score_groups`."""
+        """Returns the buffered `Rollouts` in a list for `score_groups`; [] if there are none."""
         pilots = self.waiting(data)
         return [pilots] if pilots else []
 
@@ -118,7 +118,7 @@ def prompt_ids(rollouts: Rollouts) -> list[str]:
 
 
 def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
-    """Returns the responses that an [N] mask selects.
+    """Returns the responses selected by `mask` [N], which has one entry per response.
 
     Totals of the whole step, such as the sampling time, are reduced to the share of these
     responses.

@@ -35,7 +35,8 @@ class BudgetPosition:
     prompts_per_allocation: int
     responses_per_allocation: int
     rollout_step: int = 0  # the number of rollout steps whose training has begun
-    # The number of later steps whose prompts have already been handed out for generation.
+    # The number of rollout steps that have been given their prompts for generation, but have not
+    # begun training.
     steps_ahead: int = 0
     budgets: dict[str, int] | None = None
     next_prompt: int = 0  # index of the next prompt to hand out, in `allocation_prompts`
@@ -43,10 +44,10 @@ class BudgetPosition:
     # sizes.
     drawn: int = 0
 
-    # Choosing the prompts
+    # The following methods choose the prompts for upcoming rollout steps.
 
     def allocation_prompts(self) -> list[Prompt]:
-        """Returns the prompts whose group sizes the sampler chooses at the same time.
+        """Returns the current batch of prompts, whose group sizes the sampler sets together.
 
         They are in the order of generation.
         """
@@ -68,7 +69,7 @@ class BudgetPosition:
         return self.order.others(used, sources, self.rollout_step)
 
     def spare_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
-        """Returns the extra prompts that an oversampling sampler wants for the upcoming step.
+        """Returns extra prompts for the upcoming rollout step, if the sampler oversamples.
 
         They come from the same data sets as `prompts`, and do not advance the position in the data.
         """

@@ -22,12 +22,13 @@ class ResponseStart(NamedTuple):
     """The tokens, supplied by the algorithm, with which all responses to a prompt begin."""
 
     response: Response  # the given tokens
-    # The number of tokens that the engine may add; 0 if the given tokens are the whole response.
+    # The number of tokens that the engine may add after the supplied ones; 0 if those are already
+    # the whole response.
     max_new_tokens: int
 
 
 def prefix_response(token_ids: Tensor, has_ended: bool) -> Response:
-    """Wraps a prefix as the first part of a response. The loss leaves its tokens out."""
+    """Wraps a prefix as the start of a response. The prefix is masked out of the loss."""
     size = len(token_ids)
     per_token = {"generated": torch.zeros(size, dtype=torch.bool)} if size else {}
     return Response(token_ids, torch.zeros(size), not has_ended, 0, per_token)

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-# Torch functions that copy elements, or write only the elements that they are told to. Names are
-# compared without leading and trailing underscores, so each also covers its in-place form.
+# Names of torch functions that copy elements, or that overwrite only selected elements. Names are
+# compared without leading and trailing underscores, so each name also covers the in-place form.
 COPYING = frozenset(
     {
         *("clone", "contiguous", "copy", "to", "cpu", "cuda", "float", "double", "type", "type_as"),
@@ -27,19 +27,19 @@ COPYING = frozenset(
         *("empty_like", "zeros_like", "ones_like", "full_like"),
     }
 )
-# To detect whether a hook overwrites a reward, each reward is tagged with a unique number, its
-# marker. Markers count down from this value. No hook assigns rewards in this range, and float32
-# represents millions of markers exactly.
+# To detect whether `extend_rollouts` overwrites a reward, each reward is tagged with a unique
+# number, its marker. Markers count down from this value. No such hook assigns rewards in this
+# range, and float32 represents millions of markers exactly.
 FIRST_MARKER = -1000.25
 
 
 def markers_of(positions: Tensor) -> Tensor:
-    """Returns a unique tag for each response's reward, [N], from its position in the step."""
+    """Returns a unique tag for each reward, [N], from its response's index in the step."""
     return FIRST_MARKER - positions.to(torch.float32)
 
 
 class ProvisionalRewards(Tensor):
-    """A reward tensor that tracks which of its elements a hook has overwritten.
+    """A reward tensor that tracks which elements `extend_rollouts` has overwritten.
 
     Each element has a unique tag, its marker, which is passed on to views and copies. All other
     operations return plain tensors.
@@ -124,7 +124,7 @@ def as_plain(value: Any) -> Any:
 
 
 def as_markers(value: Any) -> Any:
-    """Replaces each `ProvisionalRewards` with `markers`, its tensor of per-reward tags.
+    """Replaces each `ProvisionalRewards` by `markers`, the tags that identify its rewards.
 
     Other values stay as they are, since they never equal a marker.
     """

@@ -1,4 +1,4 @@
-"""The queue of rollout steps whose prompts have been chosen, but which have not trained yet.
+"""Queues rollout steps from the choice of their prompts until they are trained on.
 
     setting              steps in the queue                        the worker of a step
     (default)            the next one                              generates when the step is due
@@ -36,15 +36,16 @@ from rlzoo.rollouts.workers import GroupWorker, Report, StepWorker, Worker
 from rlzoo.types import Prompt, Rollouts, join_rollouts
 from rlzoo.utils.ranks import Barrier, all_gather, raise_errors_of_others
 
-# The name of the cost counters for rollout steps that are generated ahead of training. A step's
-# costs stay under this name until it trains.
+# The label under which the run counts the costs of rollout steps that are generated ahead of
+# training. A step's costs keep this label until the step is trained on.
 AHEAD = "ahead"
 
 
 class StepState(Enum):
     WAITING = auto()  # some groups are missing, and no worker is generating them
     RUNNING = auto()  # a worker on each rank generates the missing groups
-    COMPLETE = auto()  # all groups are scored, checked and counted
+    # All groups have been scored and checked, and their costs have been counted.
+    COMPLETE = auto()
 
 
 @dataclass(eq=False)
@@ -58,16 +59,16 @@ class QueuedStep:
     prompts: list[Prompt]  # [P]
     # [P] the number of responses to generate for each prompt, which may be 0.
     budgets: list[int]
-    # The finished groups. Once the step is complete, they are merged into a single item.
+    # The finished groups. Once the step is complete, this list holds a single merged `Rollouts`.
     finished: list[Rollouts] = field(default_factory=list)
-    # The prompt ids of the finished responses whose reference answer could not be parsed.
+    # For each finished response whose reference answer could not be parsed, the id of its prompt.
     unparsed_references: list[str] = field(default_factory=list)
     state: StepState = StepState.WAITING
-    # The name under which the step's responses and tokens are counted. It is "ahead" if the step
-    # starts before training needs it, and always with `max_staleness`. Otherwise it is "train".
+    # The label under which the step's responses and tokens are counted. It is "ahead" if the step
+    # is generated before training needs it, or if `max_staleness` is set. Otherwise it is "train".
     stream: str = AHEAD
-    # The (responses, tokens) that have been added to the run's cost counters for this step while it
-    # is incomplete.
+    # How many (responses, tokens) this step has added to the run's cost counters while it is
+    # incomplete.
     counted: tuple[int, int] = (0, 0)
     # The number of tokens in the groups that had finished before the current worker started.
     kept_tokens: int = 0
@@ -78,7 +79,7 @@ class QueuedStep:
         return self.state is StepState.COMPLETE
 
     def reopen(self) -> None:
-        """Returns the step to the state WAITING, without a worker."""
+        """Resets the step's state to WAITING, and detaches its worker."""
         if self.is_complete:
             self.counted = (sum(map(len, self.finished)), self.finished_tokens)
         self.state = StepState.WAITING
@@ -97,7 +98,7 @@ class QueuedStep:
         return sum(int(part.lengths.sum()) for part in self.finished)
 
     def missing_budgets(self) -> list[int]:
-        """Returns the responses still to generate for each prompt, [P]; 0 for a finished group."""
+        """Returns how many responses each prompt still needs; 0 if its group is finished."""
         done = {part.prompts[i].id for part in self.finished for i in part.group_ids.tolist()}
         pairs = zip(self.prompts, self.budgets, strict=True)
         return [0 if prompt.id in done else budget for prompt, budget in pairs]
@@ -132,8 +133,8 @@ class QueuedStep:
             return
         rollouts = self.merged()
         # If `token_ages` is None, a single policy version generated the step, and a resumed run
-        # must reproduce it exactly. So its groups are dropped only if their failures would stop the
-        # run.
+        # must reproduce that step exactly. So its groups are dropped only if their failures would
+        # stop the run.
         if rollouts.token_ages is None:
             if reward.reason_to_stop(rollouts):
                 self.drop_groups()
@@ -267,7 +268,7 @@ class RolloutQueue:
         self.exchange()
 
     def _serve(self, workers: Sequence[GroupWorker], gives_up: Callable[[], bool]) -> None:
-        """Lets the engine generate until these workers have ended, on all ranks."""
+        """Lets the engine generate until `workers` have ended on all ranks."""
         total = sum(len(request.seeds) for x in workers for request in x.request.requests)
         bar = self.generator.bars.phase("sampling", total, "responses")
         with self.ledger.phase("sampling/train"), bar as advance:
@@ -285,10 +286,10 @@ class RolloutQueue:
                 self.shared.serve(have_ended)
                 raise_errors([worker for worker in workers if worker.future.done()])
             except Exception as error:
-                # Skip the barrier after an out-of-memory error, which ends all ranks wherever they
-                # wait.
+                # Skip the barrier after an out-of-memory error. That error ends all ranks anyway,
+                # no matter what they are waiting for.
                 if not is_out_of_memory(error):
-                    # The other ranks learn of the error in the exchange that follows the barrier.
+                    # After the barrier, the other ranks learn of the error in `exchange`.
                     barrier.wait()
                 raise
             barrier.wait()
@@ -342,7 +343,7 @@ class RolloutQueue:
         self.count_discarded(tokens - step.finished_tokens)
 
     def _recount(self, step: QueuedStep, responses: int, tokens: int) -> None:
-        """Records an incomplete step's current response and token counts in the run's costs."""
+        """Sets the response and token counts of an incomplete step in the run's cost counters."""
         if step.counted != (responses, tokens):
             self.ledger.counts[f"responses/{AHEAD}"] += responses - step.counted[0]
             self.ledger.counts[f"tokens/{AHEAD}"] += tokens - step.counted[1]
@@ -402,7 +403,7 @@ class RolloutQueue:
         self.close()
 
     def close(self) -> None:
-        """Stops all workers. The steps keep the groups that the ranks have exchanged."""
+        """Stops all workers. Each queued step keeps the groups already shared among the ranks."""
         for step in self.steps:
             if step.worker is not None:
                 step.worker.stop()

@@ -1,4 +1,4 @@
-"""Responses that are generated a limited number of tokens at a time, and their groups."""
+"""Data types for responses that are generated in chunks, and for groups of them."""
 
 import itertools
 from collections.abc import Mapping, Sequence
@@ -25,7 +25,8 @@ class PartialResponse(NamedTuple):
 
     seed: int
     token_ids: Tensor = torch.zeros(0, dtype=torch.long)  # [L]
-    logprobs: Tensor = torch.zeros(0)  # [L] nats, under the weights that sampled each token
+    # [L] the log-prob of each generated token, in nats, under the weights that sampled it.
+    logprobs: Tensor = torch.zeros(0)
     # [L] for each token, the number of optimizer steps that the policy had taken when it sampled
     # the token.
     versions: Tensor = torch.zeros(0, dtype=torch.int32)
@@ -67,8 +68,8 @@ class Group(NamedTuple):
 
     prompt: Prompt
     responses: list[PartialResponse]
-    # The number of earlier attempts: dynamic sampling replaces an uninformative group with a new
-    # one, whose `round_` is 1 higher.
+    # The number of earlier attempts to get an informative group. Dynamic sampling replaces an
+    # uninformative group with a new group whose `round_` is 1 higher.
     round_: int = 0
 
     @property
@@ -96,7 +97,8 @@ def next_requests(
         media_hash=prompt.media_hash,
         images=prompt.images,
     )
-    # A new group needs only one request, so that the engine reads the prompt once.
+    # A group without generated tokens needs only one request, so the engine prefills its prompt
+    # once.
     if not group.num_tokens:
         return [(first, group.unfinished(params))]
     requests = []
@@ -108,11 +110,11 @@ def next_requests(
 
 
 def continued_request(request: Request, response: PartialResponse, end: int) -> Request:
-    """Returns a copy of `request` that continues `response` until it has `end` tokens."""
+    """Returns a copy of `request` that extends `response` to a total of `end` tokens."""
     return request._replace(
         token_ids=(*request.token_ids, *response.token_ids.tolist()),
-        # Each continuation gets a new seed, or vLLM would repeat the random numbers with which it
-        # began the response.
+        # Each continuation gets a new seed. Otherwise vLLM would reuse the random numbers from the
+        # start of the response.
         seeds=(derive_seed(response.seed, "segment", response.length),),
         max_tokens=end - response.length,
         continues=None,
@@ -142,7 +144,7 @@ def pack_groups(groups: Sequence[Group]) -> dict[str, Any]:
 
 
 def unpack_column(packed: Any, lengths: list[int]) -> Sequence[Any]:
-    """Splits one field of the result of `pack_groups` into a value for each response."""
+    """Splits one field of the dict from `pack_groups` into one value per response."""
     if isinstance(packed, Tensor):
         return [*packed.cpu().split(lengths)]
     if isinstance(packed, Mapping):

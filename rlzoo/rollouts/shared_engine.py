@@ -1,4 +1,4 @@
-"""Lets several rollout steps generate on one engine, also across updates of its weights.
+"""Lets several rollout steps share one inference engine, even across weight updates.
 
     a thread for each step    submits requests to its `EngineClient`, and gets the responses
     `SharedEngine`            hands the requests of all steps to the engine, older steps first
@@ -39,7 +39,7 @@ CLOSE_SECONDS = 5.0
 # Each rollout step has its own range of this many `Request.priority` values.
 STEP_PRIORITIES = 2**20
 
-# Identifies a response by its request's index and its own index within that request.
+# Identifies a response as (index of its request, index of the response within that request).
 Key = tuple[int, int]
 
 
@@ -164,12 +164,12 @@ class SharedEngine:
             self.pause()
 
     def pause(self) -> None:
-        """Interrupts an engine that runs in another process, and re-raises any error of it."""
+        """Interrupts an engine that runs in another process, and re-raises its error, if any."""
         if (background := self._interrupt()) is not None:
             background.result()
 
     def close(self) -> None:
-        """Interrupts the engine without waiting long, and drops all waiting responses."""
+        """Interrupts the engine, waits briefly for it to stop, and drops all queued responses."""
         if (background := self._interrupt()) is not None:
             wait([background], timeout=CLOSE_SECONDS)
         self.dequeue(math.inf)
@@ -217,9 +217,9 @@ class RunningCalls:
         # running ones.
         self.first_priority = shared.oldest_step * STEP_PRIORITIES
         self.running: dict[Key, OpenResponse] = {}  # keyed by the engine's (request, index)
-        # Maps each finished response's (request, index) in the client to its (request, index) in
-        # the engine, since the two number their requests differently. A later turn of the episode
-        # needs the engine's pair to continue the response.
+        # `EngineClient` and the engine number their requests differently. For each finished
+        # response, this maps the client's (request, index) to the engine's. A later turn of the
+        # episode needs the engine's pair to continue the response.
         self.engine_keys: dict[tuple[EngineClient, Key | None], Key] = {}
         self.num_requests = 0
         self.was_asked = False
@@ -255,7 +255,7 @@ class RunningCalls:
         return [self._start([*group]) for _, group in itertools.groupby(calls, key=shared_prompt)]
 
     def _start(self, calls: Sequence[OpenResponse]) -> Request:
-        """Builds one engine request for responses with the same input, and marks them running."""
+        """Builds one engine request for responses that share an input, and marks them running."""
         for index, call in enumerate(calls):
             self.running[self.num_requests, index] = call
         self.num_requests += 1
@@ -273,7 +273,7 @@ class RunningCalls:
         return request.max_tokens or self.shared.params.max_response_tokens
 
     def add(self, request: int, index: int, segment: Response) -> None:
-        """Appends the engine's new tokens to a response, and delivers it to its client.
+        """Appends new tokens to a response, and delivers the response to its `EngineClient`.
 
         A response that an interruption has left unfinished is queued again instead.
         """
@@ -288,15 +288,16 @@ class RunningCalls:
         if self._was_interrupted and not call.partial.has_ended(params):
             self.shared.enqueue([call])
             return
-        # A later turn may continue this response inside the engine, unless the response was cut at
-        # a stop string. After such a cut, the engine would still hold the removed tokens.
+        # Let a later turn of the episode continue this response inside the engine. That is not
+        # possible if the response was cut at a stop string, since the engine would still hold the
+        # removed tokens.
         if call.partial.length == length:
             self.engine_keys[client, call.key] = (request, index)
         client.deliver(call.key, call.partial)
 
 
 def shared_prompt(call: OpenResponse) -> object:
-    """Returns a key that is equal for responses that can share one engine request.
+    """Returns a grouping key. Responses with equal keys can share one engine request.
 
     These are the responses of the same request that have no tokens yet.
     """

@@ -7,11 +7,12 @@ from typing import NamedTuple
 
 from rlzoo.learning.microbatching import balance
 
-# Large groups are split so that each rank gets about this many slices, or more. More slices balance
-# the ranks better, but each slice prefills its prompt again.
+# Large groups are split into slices (ranges of a prompt's responses), so that each rank gets about
+# this many slices, or more. More slices balance the ranks better, but each slice prefills its
+# prompt again.
 RESPONSE_SLICES = 16
-# If a slice of a group generates at least this many tokens per prompt token, prefilling the prompt
-# again for that slice costs comparatively little.
+# A slice is a range of one prompt's responses. If it generates at least this many tokens per prompt
+# token, prefilling the prompt again for it costs comparatively little.
 LONG_SLICE = 20
 
 
@@ -70,7 +71,8 @@ def split_over_ranks(
     largest = math.fsum(costs) / (num_ranks * RESPONSE_SLICES)
     slices = []
     for prompt, (cost, n) in enumerate(zip(costs, budgets, strict=True)):
-        # Limit the number of slices, so that each generates at least as many tokens as it prefills.
+        # Limit the number of slices that the group is split into, so that each slice generates at
+        # least as many tokens as it prefills.
         most = int(n * response_tokens / max(1, prompt_tokens[prompt]))
         count = math.ceil(cost / largest)
         if splits_long_groups:

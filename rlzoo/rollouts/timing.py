@@ -21,8 +21,8 @@ def timed_generate(
     The clock runs while the engine has unfinished responses and is not waiting for follow-ups.
     """
     call = TimedCall(clock, on_response, follow_ups)
-    # An engine may lack the parameter `follow_ups` (a source of further requests), so it is passed
-    # only if it is set.
+    # An engine may lack the parameter `follow_ups` (a source of further requests). So pass that
+    # argument only if it is not None.
     further = () if follow_ups is None else (call,)
     call.count(requests)
     try:

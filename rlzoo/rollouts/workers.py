@@ -1,4 +1,4 @@
-"""Workers generate and score this rank's share of a rollout step, without communication."""
+"""Workers generate and score this rank's responses, without contacting other ranks."""
 
 import threading
 from collections import deque
@@ -27,7 +27,8 @@ class Report(NamedTuple):
 
     parts: list[RankRollouts]  # the rollouts finished since the last report
     is_done: bool
-    # All tokens that the worker has generated, including those of unfinished responses.
+    # The number of tokens that the worker has generated so far, including those of unfinished
+    # responses.
     num_tokens: int
     # The number of tokens that the engine had to prefill again because it was interrupted. Counted
     # since the last report.
@@ -98,7 +99,7 @@ class StepWorker:
         return [merge_ranks(self.request, parts)]
 
     def stop(self) -> None:
-        """Tells the thread to stop when its next response arrives, and waits briefly for it."""
+        """Tells the worker's thread to stop at its next response, and waits briefly for that."""
         self.is_stopped = True
         wait([self.future], timeout=CLOSE_SECONDS)
 
@@ -188,7 +189,7 @@ class GroupWorker:
         with self.publishing:
             self.is_stopped = True
 
-    # These methods run in the step's generation thread.
+    # These methods run in the thread that generates this rollout step.
 
     def _run(self) -> None:
         scoring = in_background(self._score_all, "rlzoo-step-reward")

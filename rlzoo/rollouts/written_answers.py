@@ -68,7 +68,7 @@ class WrittenAnswers:
         return answers[-1]
 
     def encode_turn(self, prompt: Prompt, message: Message) -> list[int] | None:
-        """Returns the tokens of a message as the chat template writes it after the prompt.
+        """Returns the tokens that the chat template adds for `message` after the prompt.
 
         Returns None if the prompt's tokens did not come from the template, because the algorithm
         chose them.
@@ -94,8 +94,8 @@ class WrittenAnswers:
         token_ids, _ = encoder.tokenize(text, [len(context), len(text)])
         if token_ids[: len(prompt_ids)] == prompt_ids:
             return token_ids[len(prompt_ids) :]
-        # If a token would span the end of the prompt and the start of the answer, tokenize the
-        # answer alone. Qwen's double newline in an empty thinking block is such a token.
+        # Tokenize the answer alone, because one token would span the end of the prompt and the
+        # start of the answer. An example is Qwen's double newline in an empty thinking block.
         return tokenize([target], self.tokenizer)[0]
 
     def encode_verbatim(self, prompt: Prompt, text: str) -> list[int]:

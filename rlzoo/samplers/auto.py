@@ -26,8 +26,8 @@ PRIOR_PRECISION = 0.5
 NEWTON_STEPS = 20
 # A lower bound on a prompt's reward variance, so that its logarithm is finite.
 MIN_VARIANCE = 1e-9
-# For rewards that do not judge correctness, a prompt's predicted reward variance is at least this
-# fraction of the mean prediction for the prompts of the same call.
+# A floor on each prompt's predicted reward variance, as a fraction of the mean over the prompts
+# that are predicted together. It applies to rewards that do not judge correctness.
 MIN_SHARE = 0.1
 # Multiples of this number, modulo 1, cover the unit interval evenly. The sampler uses them in place
 # of uniform random numbers.
@@ -71,7 +71,9 @@ class Auto(Uniform):
         self.memory = AcceptRateEstimates(discount)
         # The probability with which each chosen prompt was selected, by prompt id.
         self.probabilities: dict[str, float] = {}
-        self.sums = np.zeros((2, 3))  # running sums for the metric `plan/gain`; see `updated_sums`
+        # Running sums for the metric `plan/gain`, the estimated cost saving from choosing prompts;
+        # see `updated_sums`.
+        self.sums = np.zeros((2, 3))
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:
         self.difficulty.learn_template(prompts)
@@ -85,8 +87,8 @@ class Auto(Uniform):
         # Scores are rounded, so that the order is the same on every machine.
         order = np.argsort(-score.round(9), kind="stable")
         best = order[:count]
-        # Record the probability with which each chosen prompt was selected. It is conditional on
-        # the highest score among the rejected prompts.
+        # Record each chosen prompt's probability of being selected, given the highest score among
+        # the rejected prompts.
         if count < len(prompts):
             margin = self.power * (np.log(value[best]) - score[order[count]])
             probabilities = -np.expm1(-np.exp(margin.clip(max=99)))
@@ -112,7 +114,9 @@ class Auto(Uniform):
         self.difficulty.observe(observation)
 
     def updated_sums(self, observation: Observation) -> np.ndarray:
-        """Returns the [2, 3] decayed sums of prompt count, reward variance and response length.
+        """Returns decayed running sums of prompt count, reward variance and response length.
+
+        They are the columns of a [2, 3] array.
 
         Row 0 sums over the chosen prompts. Row 1 estimates the sums over all candidates, by
         weighting each chosen prompt with 1 / (its probability of selection).
@@ -168,7 +172,8 @@ class Difficulty:
     def __init__(self) -> None:
         self.prior = np.full(NUM_FEATURES + 2, PRIOR_PRECISION)
         self.prior[0] /= 100
-        # The posterior precision and mean of the logistic regression's weights.
+        # The next two arrays are the posterior precision and the posterior mean of the logistic
+        # regression's weights.
         self.precision = np.diag(self.prior)
         self.weights = np.zeros(NUM_FEATURES + 2)
         # The linear regressions solve the normal equations: `gram` is X^T X plus the prior, and
@@ -178,7 +183,7 @@ class Difficulty:
         self.variance_moment = np.zeros(NUM_FEATURES + 2)
         self.has_verdicts = True  # whether the reward judges correctness
         self.now = 0
-        # The numbers of template tokens before and after the question in a prompt.
+        # How many prompt template tokens come before the question, and how many after it.
         self.template: tuple[int, int] | None = None
         # For each data set of a mixture, the numbers of template tokens before and after the
         # question.

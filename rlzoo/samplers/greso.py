@@ -8,8 +8,8 @@ from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.rng import default_seed, derive_seed
 from rlzoo.utils.values import Seed, ShareAbove0
 
-# A prompt whose responses were all correct or all wrong is reused with a probability that depends
-# on `chances`. This is the lower bound on `chances`, taken from the authors' code.
+# A prompt whose last z groups were all correct, or all wrong, is reused with probability c^z. This
+# is the lower bound on c (`chances`), taken from the authors' code.
 MIN_CHANCE = 0.01
 # Each rollout step raises or lowers the probabilities of reusing a prompt (`chances`) by this
 # amount, as in the paper.
@@ -39,10 +39,11 @@ class GRESO(Uniform):
         # all-wrong group.
         self.chances = dict.fromkeys(self.targets, chance)
         self.seed = default_seed() if seed is None else seed
-        # The number of `choose` calls so far. It is part of the seed of the next call.
+        # Counts the calls of `choose`. The count goes into the random seed with which `choose`
+        # picks prompts.
         self.offered = 0
-        # Maps a prompt id to (kind, z): its last z groups in a row were all correct (kind "right")
-        # or all wrong (kind "wrong").
+        # Maps a prompt id to its current streak. For example, ("right", 3) means that its last 3
+        # groups were all-correct, and ("wrong", 2) that its last 2 were all-wrong.
         self.visits: dict[str, tuple[str, int]] = {}
 
     def choose(self, prompts: Sequence[Prompt], count: int) -> Sequence[int]:

@@ -18,9 +18,9 @@ PRIOR_DECAY = 0.9
 # The upper bound on a + b of the prior Beta(a, b). So the prior never weighs more than this many
 # observed responses.
 MAX_STRENGTH = 100.0
-# The prior on a prompt's accuracy is fitted to four running sums; see `moments`. These are their
-# initial values. They correspond to two prompts with two responses each, whose accuracies follow
-# Beta(1/2, 1/2).
+# The prior on a prompt's accuracy is fitted to four running sums; see `moments`. The sums start as
+# if two prompts had been seen, with two responses each and with accuracies that follow Beta(1/2,
+# 1/2).
 INITIAL_MOMENTS = np.array([4.0, 2.0, 4.0, 1.5])
 
 
@@ -61,7 +61,10 @@ class AcceptRateEstimates:
         self.table[rows] = np.stack([correct, wrong, np.full(len(rows), self.now)], axis=1)
 
     def discounted(self, rows: Sequence[int] | np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the discounted numbers of correct and of wrong responses, [P] each."""
+        """Returns each prompt's counts of correct and of wrong responses, discounted by age.
+
+        Both arrays are [P].
+        """
         correct, wrong, step = self.table[rows].T
         weight = self.discount ** (self.now - step)
         return weight * correct, weight * wrong

@@ -62,11 +62,11 @@ class Dynamic(Uniform):
         if oversample:
             self.max_oversampling = max_rounds
             self.baseline = "kept"
-        # The prompts of the last round whose groups are not mixed: all responses were correct, or
-        # all wrong. If the reward does not judge correctness, all rewards were equal.
+        # The prompts whose responses in the last generation round were all correct or all wrong. If
+        # the reward does not judge correctness, it holds the prompts whose rewards were all equal.
         self._unanimous: set[str] = set()
-        # The number of mixed groups (with both correct and wrong responses) that a rollout step
-        # needs. It stays 0 until `oversample` makes a step try extra prompts.
+        # How many mixed groups (with both correct and wrong responses) a rollout step needs. This
+        # is 0 until a step tries extra prompts, which happens with the `oversample` option.
         self._num_needed = 0
         # Decayed counts of the mixed groups (with both correct and wrong responses) and of all
         # groups. The initial values make the first step expect half of the groups to be mixed.

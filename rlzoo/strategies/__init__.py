@@ -174,7 +174,7 @@ def move_buffers(model: nn.Module, device: torch.device) -> None:
 def load_shards(
     model: nn.Module, weights: dict[str, nn.Parameter], mesh: DeviceMesh, device: torch.device
 ) -> None:
-    """Allocates this rank's shards of a model, and copies its rows of `weights` into them."""
+    """Allocates this rank's shards of a model, and fills them from the full `weights`."""
 
     def allocate(tensor: Tensor) -> Tensor:
         return torch.empty_like(tensor, device=device) if tensor.is_meta else tensor

@@ -82,8 +82,9 @@ class DeepSpeed(DeepSpeedStrategy):
             "gradient_clipping": 0.0,
             "steps_per_print": None,
         }
-        # In stages 2 and 3, gradients are accumulated in float32. In stage 1, this option would
-        # make DeepSpeed choose an optimizer class that `group_updates` cannot patch.
+        # In ZeRO stages 2 and 3, accumulate gradients in float32. Stage 1 is left out: with
+        # `grad_accum_dtype`, DeepSpeed would choose an optimizer class that `group_updates` cannot
+        # patch.
         if stage > 1:
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         self.timeout = timedelta(seconds=timeout)
@@ -121,8 +122,7 @@ class DeepSpeed(DeepSpeedStrategy):
         parameters = [p for p in model.parameters() if p.requires_grad]
         match_sharded_dtype(parameters)
         engine, zero_optimizer, _, _ = deepspeed.initialize(
-            # The local rank replaces the device index that Lightning would pass, since a CPU has no
-            # index.
+            # Lightning would pass the device index, but a CPU has none, so pass the local rank.
             args=Namespace(device_rank=self.local_rank),
             config=self.config,
             model=model,
@@ -131,7 +131,7 @@ class DeepSpeed(DeepSpeedStrategy):
             lr_scheduler=lr_scheduler,
             dist_init_required=False,
         )
-        # DeepSpeed copies the default process group without its time-out, so that is set again.
+        # Set the timeout again, since DeepSpeed drops it when it copies the default process group.
         zero_optimizer.dp_process_group.set_timeout(self.timeout)
         group_updates(zero_optimizer, self)
         return engine, zero_optimizer
@@ -165,8 +165,8 @@ class DeepSpeed(DeepSpeedStrategy):
         zero = dict(config["zero_optimization"])
         zero.pop("offload_optimizer", None)
         for side_model in getattr(self.lightning_module, "frozen", {}).values():
-            # Each frozen model gets its own DeepSpeed engine, without an optimizer, to gather its
-            # shards.
+            # Each frozen model needs its own DeepSpeed engine to gather its sharded weights. This
+            # engine has no optimizer.
             engine = deepspeed.initialize(
                 args=Namespace(device_rank=self.local_rank),
                 config=config | {"zero_optimization": zero},
@@ -289,8 +289,8 @@ def group_updates(optimizer: Any, strategy: DeepSpeed) -> None:
         require_private(optimizer, name, "DeepSpeed")
         updates.originals[name] = getattr(optimizer, name)
         setattr(optimizer, name, method)
-    # Disable the shortcut for DeepSpeedCPUAdam that stage 3 has from DeepSpeed 0.20 on, since it
-    # bypasses the patched `_optimizer_step`.
+    # From DeepSpeed 0.20 on, ZeRO stage 3 has a shortcut for DeepSpeedCPUAdam. Disable the
+    # shortcut, since it bypasses the patched `_optimizer_step`.
     optimizer._grad_scale_for_cpu_adam = lambda *_: None
     optimizer.clips_and_skips = True
     optimizer.group_updates = updates
@@ -308,14 +308,15 @@ class GroupUpdates:
         self.originals: dict[str, Callable[..., Any]] = {}
         # The factor by which clipping scales each parameter group's gradient in the current update.
         self.scales: dict[str, float] = {}
-        # Records the patched methods that DeepSpeed called in this update. The list holds either
-        # "skip", or "step" and then the index of each parameter subgroup, including frozen ones.
+        # Shows which patched methods DeepSpeed called in this update: ["skip"] for a skipped
+        # update, otherwise ["step", 0, 1, ...]. The numbers are the indices of the parameter
+        # subgroups, including frozen ones.
         self.calls: list[str | int] = []
         self.around_step: Callable[[], AbstractContextManager[None]] = nullcontext
 
     @property
     def shards(self) -> list[Any]:
-        """This rank's shard of the float32 master weights, one for each parameter subgroup."""
+        """This rank's shards of the float32 master weights, one per parameter subgroup."""
         name = "fp32_partitioned_groups_flat" if self.stage_3 else "single_partition_of_fp32_groups"
         return list(getattr(self.optimizer, name))
 
@@ -349,7 +350,7 @@ class GroupUpdates:
         return [float(norm) if norm >= 0 else math.inf for norm in norms]
 
     def checked_norms(self, *_: Any) -> Any:
-        """Returns the gradient norms that ZeRO asks for.
+        """Replaces ZeRO's method for computing gradient norms, and returns the norms.
 
         It also computes the clipping factors, and decides whether to skip the update.
 
@@ -374,13 +375,13 @@ class GroupUpdates:
         return list(reported) if self.stage_3 else reported.norm()
 
     def report_overflow(self, has_overflow: bool = False) -> None:
-        """Reports a gradient overflow to DeepSpeed, except for an empty update.
+        """Reports a gradient overflow to DeepSpeed, unless the update had nothing to train on.
 
         DeepSpeed would otherwise print that the gradients of an empty update are not finite.
         """
         module = self.module
-        # In bfloat16, stages 1 and 2 detect an overflow before they compute any norm, so the skip
-        # is recorded here.
+        # In bfloat16, ZeRO stages 1 and 2 detect an overflow before they call `checked_norms`. So
+        # the skipped update is recorded here instead.
         if has_overflow and not self.calls:
             module.update_watch.check({"policy": math.inf}, module.divisor, module.ledger)
             self.calls.append("skip")

@@ -31,8 +31,8 @@ from rlzoo.types.fields import PerToken
 from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.utils.overriding import overrides
 
-# The tested gaps between the log-probs of policy and reference model, in nats. At 5, the KL
-# estimator k3 is 142, which exceeds its usual bound of 10.
+# The checks put the policy's log-probs this many nats away from the reference model's. At 5 nats,
+# the k3 estimator of the KL is 142, above its usual bound of 10.
 DISTANCES = (0.5, 5.0)
 REPLY_TOKENS = 3
 ROUNDING = 1e-5  # the tolerance for rounding errors, relative to a tensor's norm
@@ -56,10 +56,10 @@ def recompute_advantages(step: Step, rollouts: Rollouts) -> list[Tensor]:
 
 
 # --- reference ------------------------------------------------------------------------------------
-# The following checks look for a KL term. Such a term depends only on the policy's log-probs minus
-# the reference's. So the checks shift first one and then the other, and report only an effect that
-# appears both times. This excludes other uses of the reference model, such as the log-ratio of a
-# reward model.
+# The following checks test an algorithm's KL term. A KL term depends only on the difference between
+# the policy's and the reference model's log-probs. So the checks shift the policy's log-probs, then
+# the reference's, and report an effect only if it appears both times. This rules out other uses of
+# the reference model, such as the log-ratio of a reward model.
 
 
 def check_reference(probe: Probe) -> None:
@@ -159,7 +159,7 @@ def credit_after_lowering(step: Step, response: int, policy: float, reference: f
 
 
 class UpdateResults(NamedTuple):
-    """The results of one update: each module's gradient, and the per-token scores it used."""
+    """Each module's gradient in one update, and the update's per-token model outputs."""
 
     gradients: Scores
     scores: Scores
@@ -171,7 +171,9 @@ def check_temperature(probe: Probe) -> None:
     Doubling both leaves every token distribution as it is.
     """
     if any(transform_of(model).cap is not None for model in language_models(probe.algo)):
-        return  # With a soft cap, doubling the head's weights does not double the logits.
+        # Skip models with logit soft-capping: doubling the output head's weights does not double
+        # their logits.
+        return
     plain = update_with_scaled_logits(probe, 1)
     doubled = update_with_scaled_logits(probe, 2)
     if not changed_names(plain.gradients, doubled.gradients):
@@ -236,8 +238,8 @@ def check_masked_tokens(probe: Probe) -> None:
     algo = probe.algo
     step = probe.step
     if algo.extends_rollouts or any(step.rollouts.turns):
-        # Skip the check, since inserting a tool reply shifts token positions. Such positions may be
-        # stored in an episode's turns, or in values that `extend_rollouts` has set.
+        # Skip the check: inserting a tool reply shifts the token positions, and an episode's turns
+        # or the `extend_rollouts` hook may have stored the old positions.
         return
     plain = advantages_with_reply(step, [])
     if plain is None:
@@ -247,8 +249,9 @@ def check_masked_tokens(probe: Probe) -> None:
         first, second = (advantages_with_reply(step, [x] * REPLY_TOKENS) for x in tokens)
     except Exception as error:  # The class under test may raise any exception.
         if overrides(algo, "add_scores"):
-            # Do not report the error, since this check may have caused it: it inserts a tool reply
-            # into the responses, and `add_scores` may have stored values for the original ones.
+            # Do not report the error, since this check may have caused it. The check lengthens each
+            # response by a tool reply, but `add_scores` may have stored values for the original
+            # responses.
             return
         problem = str(error) if isinstance(error, UserError) else describe_error(error)
     else:
@@ -274,7 +277,8 @@ def advantages_with_reply(step: Step, reply: list[int]) -> Tensor | None:
     algo = step.algo
     rollouts = insert_reply(step.rollouts, reply)
     step.snapshot.restore()
-    # The length penalty is turned off, since replies rightly count towards the length limit.
+    # Turn off the length penalty. A tool reply counts towards the length limit by design, so it may
+    # change the penalty.
     algo.overlong_buffer = 0.0
     with seeded_random(0), GeneratorUse() as generators:
         before = state.random_state(algo)

@@ -44,7 +44,7 @@ def other_values(value: object, annotation: object) -> list[Any]:
 
 
 def own_arguments(cls: type[PolicyAlgorithm]) -> dict[str, object]:
-    """Returns the arguments that a user's subclasses declare, with their annotations."""
+    """Returns the type annotations of the constructor arguments of a user's subclasses."""
     arguments: dict[str, object] = {}
     for constructor in (vars(x)["__init__"] for x in cls.__mro__ if "__init__" in vars(x)):
         if is_checked(constructor):
@@ -62,7 +62,7 @@ def inherited_arguments(cls: type[PolicyAlgorithm]) -> set[str]:
 
 
 def values_to_try(subject: Subject, algo: PolicyAlgorithm) -> dict[str, list[Any]]:
-    """Maps each argument to the other values to try.
+    """Maps each constructor argument of a user's algorithm to alternative values to test.
 
     An argument is skipped if `Needs` declares that it has no effect with the current settings.
     """
@@ -86,7 +86,7 @@ def with_argument(subject: Subject, name: str, value: object) -> Subject:
 
 
 def changed_attributes(subject: Subject, other: Subject) -> dict[str, Any]:
-    """Builds the algorithm with both sets of arguments; returns the attributes that differ.
+    """Builds the algorithm from `subject` and from `other`; returns differing attributes.
 
     Only numbers and strings count. The values are those that `other`'s arguments give.
     """
@@ -125,7 +125,9 @@ class ComparingLoop(CheckedLoop):
 
 
 class ArgumentCheck:
-    """Tries other values of a class's arguments, first on one rollout step and then in runs.
+    """Tests whether each constructor argument has an effect, by trying other values.
+
+    It first tries them on one rollout step, and then in training runs.
 
     Attributes:
         suspects: maps each argument that showed no effect on the single step to the values that

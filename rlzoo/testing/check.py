@@ -210,7 +210,7 @@ def run_probes(
     run: CheckedLoop,
     rollouts: Rollouts,
 ) -> None:
-    """Runs the checks of `RUN_CHECKS` and `PROBES` at the start of a run's last step.
+    """Runs `RUN_CHECKS` and `PROBES` at the start of a test run's last rollout step.
 
     `tensors` are the tensor attributes that the algorithm's constructor set.
     """
@@ -223,9 +223,8 @@ def run_probes(
     for law, check in checks:
         if law in findings.skip:
             continue
-        # `check_algorithm` fails if rlzoo has warned of a `Mistake` in the algorithm. But the
-        # checks in `ADVISORY` must never cause a failure, so the warnings that they trigger are
-        # discarded.
+        # Discard the warnings that a check in `ADVISORY` triggers. Those checks must never make
+        # `check_algorithm` fail, and a logged warning of type `Mistake` would do so.
         undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
         with findings.judging(law), undo_warnings:
             check()

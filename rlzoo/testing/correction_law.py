@@ -21,11 +21,12 @@ from rlzoo.testing.probes import Gradient, Losses, Probe, Step, differ
 from rlzoo.testing.state import Snapshot
 from rlzoo.types import RolloutBatch
 
-# A continuity test: changing the importance weights from 1 by the tiny amount `NUDGE` may change
-# the gradient by at most `JUMP` times its norm.
+# The continuity test moves the importance weights away from 1 by the tiny amount `NUDGE`. The
+# gradient may then change by at most `JUMP` times its norm.
 NUDGE = 1e-4
 JUMP = 0.05
-SPREAD = 0.5  # the largest log-weight, in nats, when weights vary between tokens
+# The largest log importance weight, in nats, in the test that gives each token a different weight.
+SPREAD = 0.5
 CONTEXT = "With an engine in half precision, tis_cap multiplies batch.advantages by a weight near 1"
 OPT_OUT = "or pass tis_cap=None"
 
@@ -86,7 +87,7 @@ def check_weighted(step: Step, unweighted: Gradient) -> None:
 
 
 def check_single_correction(step: Step, unweighted: Gradient) -> None:
-    """Raises if the loss may duplicate `tis_cap`'s correction for engine-trainer mismatch."""
+    """Raises if both the loss and `tis_cap` may correct for the engine-trainer mismatch."""
     has_weights = step.algo.logprob_passes.tis_cap is not None
     if not has_weights and differ(unweighted, total_gradient(step.losses(edits=[vary_weights]))):
         raise Undecided(
@@ -96,7 +97,7 @@ def check_single_correction(step: Step, unweighted: Gradient) -> None:
 
 
 def scale_weights(log_weights: Tensor | float, batch: RolloutBatch) -> RolloutBatch:
-    """Shifts the engine's log-probs in a microbatch to produce these log importance weights."""
+    """Shifts the engine's log-probs so that the log importance weights are `log_weights`."""
     return batch.replaced(engine_logprobs=batch.engine_logprobs - log_weights * batch.response_mask)
 
 

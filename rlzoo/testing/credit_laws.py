@@ -74,7 +74,7 @@ def differing_hook(first: Step, second: Step) -> str | None:
 
 
 def results_by_hook(step: Step) -> dict[str, Gradient]:
-    """Collects the selection, shaped reward and advantages of each new response.
+    """Collects each new response's `select` result, shaped reward and advantages.
 
     The results are keyed by the hook's name, and then by (prompt id, index within the group).
     """
@@ -250,6 +250,9 @@ def graded(rollouts: Rollouts, correct: Tensor) -> Rollouts:
 
 
 def total_pushes(step: Step, count: int) -> Tensor:
-    """Returns how strongly the first update raises each response's log-prob, [count]."""
+    """Returns how strongly the step's first update raises each response's log-prob.
+
+    The result has one value for each of the `count` responses.
+    """
     losses = step.losses(shift=on_policy)
     return torch.stack([losses.push(i).sum() for i in range(count)])

@@ -40,7 +40,8 @@ class ImaginedGPU(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        # Each entry holds on to its tensor, so that Python cannot reuse the tensor's id.
+        # Maps id(tensor) to (simulated device, tensor). Keeping the tensor stops Python from
+        # reusing its id.
         self.places: dict[int, tuple[Place, Tensor]] = {}
 
     def put(self, tensors: Iterable[Tensor], place: Place) -> None:
@@ -103,9 +104,9 @@ def check_device(probe: Probe) -> None:
     batch = step.batch(step.rows)
     gpu = ImaginedGPU()
     gpu.put([*batch.tensors().values(), *algo.parameters(), *algo.buffers()], "gpu")
-    # A hook that runs before the loss may move the algorithm's constant tensors to the GPU. So if a
-    # class defines such a hook, the test does not assume that the constants used by that class are
-    # on the CPU.
+    # The test assumes that the algorithm's constant tensors are on the CPU. But a hook that runs
+    # before the loss may move them to the GPU. So if a class defines such a hook, the constants
+    # that this class uses are exempt.
     earlier_hooks = {*HOOKS} - {*MICROBATCH_HOOKS}
     movers = [cls for cls in added_classes(algo) if not earlier_hooks.isdisjoint(vars(cls))]
     may_move = {name for cls in movers for name in names_used_by(cls)}

@@ -73,8 +73,9 @@ class Findings:
         try:
             yield
         except Undecided as reason:
-            # Advisory checks are not reported as undecided. `check_algorithm` returns
-            # `self.unchecked`, and users' tests may assert its exact keys.
+            # If an advisory (warning-only) check is inconclusive, do not record that.
+            # `check_algorithm` returns `self.unchecked`, and users' tests may assert its exact
+            # keys.
             if law not in ADVISORY:
                 self.unchecked[law] = f"{self.unchecked.get(law, '')} {reason}".lstrip()
         except BrokenLaw as message:

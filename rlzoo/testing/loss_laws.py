@@ -131,8 +131,8 @@ def check_token_level(probe: Probe) -> None:
     if probe.algo.logprob_passes.first_undeclared((*LOSS_METHODS, "policy_scores")):
         return
     if any(len(unit) > 1 for unit in step.units) or probe.algo.tis_mode == "geometric_mask":
-        # A run keeps responses whole if `select` groups them, or if importance weights use
-        # `geometric_mask`. So this check is skipped.
+        # Skip the check: training does not split a response if `select` groups it with others, or
+        # if `tis_mode` is "geometric_mask".
         return
     if step.batch(step.rows).has_cuts:
         raise Undecided("@token_level is only checked on responses of one sequence.")

@@ -29,12 +29,13 @@ from rlzoo.testing.state import GENERATORS, Snapshot, attributes, random_state
 from rlzoo.types import RolloutBatch, Rollouts
 from rlzoo.utils.overriding import overrides
 
-# `total_loss` is last, since it calls the others.
+# `total_loss` is last, since it calls the other two hooks.
 LOSS_HOOKS = ("policy_loss", "auxiliary_loss", "total_loss")
-# Two gradients of a response count as equal if they differ by at most this fraction of its norm.
+# Two gradients for the same response count as equal if their difference is at most this fraction of
+# the gradient norm.
 TOLERANCE = 1e-3
-# A gradient difference is also ignored if it is below this fraction of the largest per-response
-# gradient norm.
+# Two gradients also count as equal if their difference is below this fraction of the largest
+# gradient norm of any response.
 FLOOR = 2e-6
 # `off_policy` shifts log-probs by up to this many nats from the old policy's, so that importance
 # ratios and clipping take effect. Most checks use this shift.
@@ -43,8 +44,9 @@ DRIFT = 0.3
 Scores = dict[str, Tensor]
 Edit = Callable[[RolloutBatch], RolloutBatch]
 Shift = Callable[[Scores, RolloutBatch], Scores]
-# Gradients by key. The key (score name, response index) gives the [L] gradient at that response's
-# tokens. The key (module name, None) gives the gradient of that module's flattened parameters.
+# A dict of gradients with two kinds of keys. A key (output name, response index), such as
+# ("logprobs", 3), holds the [L] gradient at that response's tokens. A key (module name, None) holds
+# the flattened gradient of that module's parameters.
 Gradient = dict[tuple[str, int | None], Tensor]
 
 
@@ -89,7 +91,7 @@ class Losses:
         return hook
 
     def push(self, response: int) -> Tensor:
-        """Returns how strongly the update raises each token's log-prob, [L]."""
+        """Returns how strongly the update raises the log-prob of each token of `response`, [L]."""
         return -self.gradients["total_loss"].get(("logprobs", response), torch.zeros(1))
 
 
@@ -144,11 +146,15 @@ class Step:
         self.with_pass = passes.with_gradient(self.units, self.credit)
         self.rows = [i for unit in self.units for i in unit]
         self.snapshot = Snapshot(algo)
-        # Maps (score name, response index) to the [L] values of that response's first forward pass.
+        # Caches each response's per-token model outputs, [L], from its first forward pass. A key is
+        # (output name, response index), such as ("logprobs", 3).
         self._pinned: dict[tuple[str, int], Tensor] = {}
 
     def advantages(self, response: int) -> Tensor:
-        """Returns a response's advantages, [L], with 0 on tokens the policy did not generate."""
+        """Returns a response's per-token advantages, [L].
+
+        They are 0 on tokens that the policy did not generate.
+        """
         return (self.credit.advantages[response] * self.rollouts.masks[response]).float().flatten()
 
     @property
@@ -247,7 +253,10 @@ class Step:
     def _pin(
         self, scores: Scores, rows: Sequence[int], batch: RolloutBatch, losses: Losses
     ) -> Scores:
-        """Replaces each response's scores by those from its first forward pass, as [B, T]."""
+        """Replaces each response's model outputs by those cached at its first forward pass.
+
+        The results are [B, T].
+        """
         pinned = {}
         for name, values in padded_scores(scores, batch).items():
             pinned[name] = values.detach().clone()
@@ -268,7 +277,10 @@ class Step:
     def _by_response(
         self, values: Tensor, rows: Sequence[int], batch: RolloutBatch
     ) -> Iterator[tuple[int, Tensor]]:
-        """Splits [B, T] values into (response index, [L]), with 0 outside the response mask."""
+        """Splits [B, T] values into one (response index, per-token values) pair for each row.
+
+        The values are [L], and 0 outside the response mask.
+        """
         for row, i in enumerate(rows):
             own = values.new_zeros(len(self.rollouts.responses[i]))
             own[self._positions(i, row, batch)] = values[row, batch.response_mask[row]]
@@ -371,7 +383,7 @@ class Probe:
         return self.step_with(self.rollouts)
 
     def step_with(self, rollouts: Rollouts, seed: int = 0) -> Step:
-        """Repeats the step from the initial state, with other responses or another seed."""
+        """Repeats the rollout step from the saved algorithm state, with `rollouts` and `seed`."""
         self.snapshot.restore()
         self.algo.seed += seed
         with seeded_random(seed):

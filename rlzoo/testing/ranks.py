@@ -25,11 +25,13 @@ STRATEGIES: dict[str, Callable[..., Any]] = {
     "fsdp": FSDP,
     "deepspeed_zero1": partial(DeepSpeed, stage=1),
     "deepspeed_zero2": partial(DeepSpeed, stage=2),
-    # With the default threshold, ZeRO stage 3 would shard no weight of the tiny policy.
+    # With the default `persistence_threshold`, ZeRO stage 3 would not shard any weight of the tiny
+    # test policy.
     "deepspeed_zero3": partial(DeepSpeed, stage=3, persistence_threshold=0),
 }
 TIMEOUT = 180.0  # seconds that a rank waits for the other
-# The final weights may differ by this fraction of how far training has moved them.
+# The final weights of a two-rank run and a one-process run may differ by this fraction of the
+# distance that training moved them.
 TOLERANCE = 2e-3
 NOT_IMPORTABLE = "Other processes cannot import the class or an argument. Define it in a module."
 
@@ -129,7 +131,8 @@ def run_rank(rank: int, port: int, pickled: bytes, strategies: Sequence[str], fo
     with quiet_process():
         for name in strategies:
             outcome = train_rank(subject, name, folder)
-            # The result is renamed into place, since the process may be killed while it writes.
+            # Write to a temporary file and then rename it, since the process may be killed while it
+            # writes.
             unfinished = folder / f"rank{rank}"
             unfinished.write_bytes(pickle.dumps(outcome))
             unfinished.rename(folder / f"{name}.rank{rank}")

@@ -11,7 +11,8 @@ from rlzoo.testing.findings import BrokenLaw, Undecided
 from rlzoo.testing.runs import NUM_STEPS, CheckedLoop, Subject
 from rlzoo.testing.state import Weights, differing_attributes, distance
 
-# After a resume, the final weights may differ by this fraction of how far training has moved them.
+# The final weights of a resumed run and an uninterrupted run may differ by this fraction of the
+# distance that training moved them.
 RESUME_TOLERANCE = 1e-5
 
 
@@ -57,8 +58,8 @@ def check_resume(run: CheckedLoop, subject: Subject, folder: Path) -> None:
             f"A resume does not restore {unsaved}. That changes no weight in {NUM_STEPS} steps,"
             " but may do so later."
         )
-    # Runs with LoRA are exempt: its dropout also uses the global random generator, but rlzoo seeds
-    # that dropout.
+    # Runs with LoRA are exempt from this check. LoRA's dropout also uses the global random
+    # generator, but rlzoo seeds that dropout.
     if run.has_random_updates and not lora_of(run.algo.policy):
         raise Undecided(
             "The loss uses a global random generator, which no checkpoint holds. Apart from its"

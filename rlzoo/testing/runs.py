@@ -28,12 +28,13 @@ from rlzoo.samplers import Sampler, round_to_total
 from rlzoo.testing import state
 from rlzoo.types import Rollouts, Update
 
-NUM_STEPS = 5  # Weights are compared after this many rollout steps.
+# The test runs train for this many rollout steps before their weights are compared.
+NUM_STEPS = 5
 # The resume check restarts from a checkpoint saved after this step. The number is odd, since many
 # methods alternate between two kinds of steps.
 SAVED_STEP = 3
-# These group sizes add up to 24, which has many divisors. If code wrongly assumes equal groups, its
-# reshape then usually succeeds, so the checks can explain the mistake.
+# The unequal group sizes of the test runs. They add up to 24, which has many divisors. So a reshape
+# that wrongly assumes equal groups usually does not crash, and the checks can explain the mistake.
 GROUP_SIZES = (7, 3, 5, 4, 2, 3)
 # Adam's usual epsilon of 1e-8 would magnify rounding errors and hide the scale of the gradient, so
 # a larger one is used.
@@ -56,7 +57,7 @@ class UnequalGroups(Sampler):
 
 
 def arbitrary_reward(completions: list[Any], answer: list[str], **columns: Any) -> list[float]:
-    """Gives rewards that make all-correct, all-wrong and mixed groups with any policy.
+    """Gives rewards so that any policy gets all-correct, all-wrong and mixed groups.
 
     The all-correct and all-wrong groups come from the `family` column of the default data.
     """
@@ -112,7 +113,7 @@ def checksum(weights: state.Weights) -> int:
 
 
 class Probed(Exception):
-    """Raised to end a test run once its final checks are done, since they modify the algorithm."""
+    """Ends a test run after its final checks, because those checks modify the algorithm."""
 
 
 class CheckedLoop(RolloutLoop):

@@ -58,7 +58,7 @@ def comparable_attributes(algo: PolicyAlgorithm) -> dict[str, object]:
 
 
 def differing_attributes(first: dict[str, Any], second: dict[str, Any]) -> list[str]:
-    """Returns the names of the attributes in which two `comparable_attributes` results differ."""
+    """Compares two results of `comparable_attributes`; names the attributes that differ."""
     names = sorted(first.keys() | second.keys())
     return [f"self.{x}" for x in names if first.get(x) != second.get(x)]
 

@@ -18,8 +18,9 @@ if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
-# The name of an optional microbatch tensor, [4, Q], with the positions of Q training sequences; see
-# `Sequences`. It is absent if every row is just a prompt followed by its response.
+# The name of an optional microbatch tensor that locates the training sequences within the rows. Its
+# shape is [4, number of sequences]; see `Sequences`. The tensor is absent if every row is just a
+# prompt followed by its response.
 CUTS = "cuts"
 
 
@@ -28,8 +29,11 @@ class BatchRow(NamedTuple):
 
     prompt_ids: Sequence[int]
     response_ids: Tensor  # [L] int64
-    tokens: Mapping[str, Tensor | float] = {}  # name -> [L] float32, or one value for all tokens
-    generated: Tensor | None = None  # [L] bool, True on tokens that the policy generated
+    # Per-token values by name. Each is [L] float32, with one entry per response token, or a single
+    # value for all tokens.
+    tokens: Mapping[str, Tensor | float] = {}
+    # [L] bool, one per response token: True if the policy generated it.
+    generated: Tensor | None = None
     media_hash: str = ""  # hash of the prompt's images
     # The token ranges of the training sequences into which a multi-turn episode is split. Empty if
     # prompt and response form a single sequence.
@@ -68,11 +72,14 @@ class BatchRow(NamedTuple):
 
 
 class Sequences(NamedTuple):
-    """Where a microbatch's Q training sequences lie in `input_ids`. Each field is [Q] int64."""
+    """The positions of a microbatch's training sequences in `input_ids`.
+
+    Each field is an int64 tensor with one entry per sequence.
+    """
 
     # The index of each sequence's first token in the flattened `input_ids`, ascending.
     starts: Tensor
-    lengths: Tensor  # tokens, prompt included
+    lengths: Tensor  # the number of tokens, prompt included
     prompt_lengths: Tensor
     # For each sequence, the index of the first sequence with the same prompt (`input_key`).
     prompt_rows: Tensor
@@ -86,8 +93,10 @@ class Credit(NamedTuple):
     up to 2**24.
     """
 
-    advantages: Tensor | Sequence[Tensor]  # [N], one per rollout, or N x [L], one per token
-    # Extra values by name, each [N] or N x [L], such as the critic's returns.
+    # Either one advantage per response, [N], or one per token, N x [L].
+    advantages: Tensor | Sequence[Tensor]
+    # Extra values for the loss by name, such as the critic's returns. Each has one value per
+    # response, [N], or one per token, N x [L].
     targets: Mapping[str, Tensor | Sequence[Tensor]] = {}
 
 
@@ -149,7 +158,8 @@ class RolloutBatch:
     response_mask: Tensor  # [B, T] bool, tokens that the policy generated, end-of-sequence included
     weights: Tensor  # [B, T] float32 loss weights, 0 outside the response
     advantages: Tensor  # [B, T] float32
-    engine_logprobs: Tensor  # [B, T] float32 nats
+    # [B, T] float32, the inference engine's log-probs in nats
+    engine_logprobs: Tensor
     ALWAYS = tuple(__annotations__)  # the names of the tensors above, which every microbatch has
 
     rewards: Tensor
@@ -324,7 +334,7 @@ class Update:
 def collate(
     rows: Sequence[BatchRow], pad_token_id: int = 0, divisor: float = 1.0, names: Iterable[str] = ()
 ) -> RolloutBatch:
-    """Pads rows into a microbatch. Without rows, it has one dummy row that is fully masked.
+    """Pads rows into a microbatch. An empty `rows` gives one fully masked dummy row.
 
     Args:
         divisor: the number by which the optimizer step's summed loss is divided; see
@@ -337,7 +347,7 @@ def collate(
     count = max(1, len(rows))
     width = max((len(row.response_ids) for row in rows), default=1)
     total = max((len(row.prompt_ids) + len(row.response_ids) for row in rows), default=2)
-    # An episode whose agent never called the policy may have no tokens at all.
+    # An episode may have no tokens at all, if the user's agent program never called the policy.
     total = max(1, total)
     row_names = (name for row in rows for name in row.tokens)
     per_token = dict.fromkeys(("weights", "advantages", "engine_logprobs", *names, *row_names))

@@ -89,7 +89,7 @@ def unwrap(value: Any, choice: int | None) -> Any:
 
 
 def keep_mark(old: Tensor | None, new: Tensor) -> Tensor:
-    """Returns a replacement tensor, `new`, cast to the `DiscreteFloats` subclass of `old`.
+    """Casts `new` to the `DiscreteFloats` subclass of `old`, the tensor that it replaces.
 
     This applies only if `new` is a float tensor.
     """

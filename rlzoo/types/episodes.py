@@ -1,4 +1,4 @@
-"""The statistics of a response that was made with tools or by an agent."""
+"""Statistics of a response that was made with tools or by the user's agent program."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Episode(NamedTuple):
-    """Statistics of one response's tool use, or of its agent's run."""
+    """Statistics of one response's tool use, or of one run of the user's agent program."""
 
     turns: int = 1  # how many times the policy answered
     calls: int = 0  # tool calls
@@ -20,12 +20,14 @@ class Episode(NamedTuple):
     # The number of training sequences that were built from the LLM requests of the user's agent
     # program. None without such a program.
     sequences: int | None = None
-    # The exception that aborted the user's agent program or an unfinished game.
+    # The exception that aborted the episode, if the episode is a run of the user's agent program or
+    # an unfinished game.
     error: str | None = None
-    # The limit that stopped the user's agent program or the game: the name of its setting, or
-    # "context" if a request was too long for the context.
+    # Which limit cut short the user's agent program or a game. It is the name of the limit's
+    # setting, or "context" if an LLM request exceeded the context length.
     limit: str | None = None
-    retries: int = 0  # LLM requests that the agent program's client sent again
+    # The number of LLM requests that the client of the user's agent program retried.
+    retries: int = 0
     # The number of LLM requests from the user's agent program that got an error response.
     refused_calls: int = 0
     # The number of tool calls that were not run, because the episode had reached
@@ -34,7 +36,7 @@ class Episode(NamedTuple):
 
     @property
     def is_aborted(self) -> bool:
-        """Whether an exception or a limit cut the episode short, possibly by the policy's fault.
+        """Whether an exception or a limit cut the episode short. The policy may be at fault.
 
         This applies to agent programs and games. A failure of the environment does not count.
         """

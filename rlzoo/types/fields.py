@@ -54,7 +54,10 @@ class Declaration(ABC):
 
     @abstractmethod
     def join(self, values: Sequence[Any], sizes: Sequence[Sizes]) -> Any:
-        """Joins the values of several `Rollouts`, whose response lengths are in `sizes`."""
+        """Joins this field's values from several `Rollouts`.
+
+        `sizes` holds the response lengths of each `Rollouts`.
+        """
 
     @abstractmethod
     def item(self, value: Any, i: int) -> Any:
@@ -62,13 +65,13 @@ class Declaration(ABC):
 
     @abstractmethod
     def from_items(self, items: Sequence[Any], sizes: Sizes) -> Any:
-        """Builds the field from the results of `item`.
+        """Builds the field's value from per-response values, as `item` returns them.
 
         An item is None if its response has no value.
         """
 
     def pack(self, value: Any) -> Any:
-        """Converts the value to the form in which it is pickled and sent to other ranks."""
+        """Converts the field's value to the form that is pickled and sent to other ranks."""
         return value
 
     def unpack(self, packed: Any, sizes: Sizes) -> Any:
@@ -160,11 +163,11 @@ class Tensors(Declaration):
 
     @abstractmethod
     def filled(self, sizes: Sizes) -> Any:
-        """Returns the field's value for responses that lack it."""
+        """Returns a default value for responses that have no value in this field."""
 
     @abstractmethod
     def concatenate(self, values: Sequence[Any]) -> Any:
-        """Concatenates the values of several `Rollouts` in order."""
+        """Concatenates this field's values from several `Rollouts`, in order."""
 
     def join(self, values: Sequence[Any], sizes: Sequence[Sizes]) -> Any:
         if all(value is None for value in values):
@@ -208,7 +211,7 @@ class PerResponse(Tensors):
 
 @dataclass(frozen=True)
 class PerToken(Tensors):
-    """A field with one number per token, as a list of N tensors [L].
+    """A field with one number per token, stored as a list with one [L] tensor per response.
 
     With `fill=None`, a response without values has an empty tensor.
 
@@ -257,7 +260,7 @@ class PerToken(Tensors):
 
 
 class PerTokenOrResponse(PerToken):
-    """A field that is either a list of N tensors [L] or a single tensor [N].
+    """A field with one number per token (N tensors [L]) or per response (one tensor [N]).
 
     In the single tensor, a response without a value has 0.
     """
@@ -277,7 +280,7 @@ class PerTokenOrResponse(PerToken):
 
 @dataclass(frozen=True)
 class ObjectPerResponse(Declaration):
-    """A field with one object, or None, per response, as a list of N.
+    """A list field that holds one object, or None, for each response.
 
     Args:
         type_: str, or a NamedTuple whose fields JSON can hold.
@@ -305,7 +308,7 @@ class ObjectPerResponse(Declaration):
 
 
 class TuplePerResponse(ObjectPerResponse):
-    """A field with a tuple of NamedTuples, or None, per response, as a list of N.
+    """A list field that holds a tuple of NamedTuples, or None, for each response.
 
     A rollout file has its column only if at least one response has a tuple.
     """
@@ -356,7 +359,7 @@ def dtype_of(name: str) -> torch.dtype:
 
 
 def read_declarations(cls: type) -> dict[str, Declaration]:
-    """Returns the declaration of each field of a dataclass, by the field's name.
+    """Maps each field name of a dataclass to the `Declaration` in the field's annotation.
 
     Raises:
         TypeError: a field has no declaration.

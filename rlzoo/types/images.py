@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from PIL.Image import Image
 
-# The placeholder for an image in a prompt's text, whichever image token the model uses.
+# Marks where an image goes in a prompt's text. The marker is the same for all models, whatever
+# their own image token is.
 IMAGE = "<image>"
 SMALLER_IMAGES = "Scale the images down with data.template.max_image_pixels, such as 262144."
 
@@ -37,11 +38,12 @@ class Images(NamedTuple):
     files: tuple[ImageFile, ...]
     # An image with more pixels than this is scaled down.
     max_pixels: int | None = None
-    # The directory or hub name of the model whose processor counted the image tokens.
+    # The directory or hub name of the model whose processor was used to count the images' tokens.
     model: str = ""
     # The prompt's token ids with a single placeholder per image, as vLLM takes them.
     unexpanded_ids: tuple[int, ...] = ()
-    # How many more tokens `Prompt.token_ids` has than `unexpanded_ids`.
+    # The number of tokens that expanding the image placeholders adds: len(`Prompt.token_ids`) -
+    # len(`unexpanded_ids`).
     num_added_tokens: int = 0
 
     def open(self) -> list[Image]:

@@ -18,8 +18,8 @@ import xxhash
 from rlzoo.types.cells import parse_literal
 from rlzoo.types.images import Images
 
-# The keys in `Prompt.row` (the prompt's data row) for the numeric tolerance and for the accepted
-# answers. That row is saved with the rollouts.
+# A prompt's data row (`Prompt.row`) stores the numeric tolerance and the accepted answers under
+# these keys. The row is saved with the rollouts.
 TOLERANCE = "answer_tolerance"
 ACCEPTED = "any_of_answers"
 SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
@@ -72,7 +72,7 @@ def text_hash(text: str) -> int:
 
 
 def row_key(question: str | bytes, row_hash: int = 0, media_hash: str = "") -> int:
-    """Computes `Prompt.row_key` for a data row that has not been made into a `Prompt` yet."""
+    """Computes the hash `Prompt.row_key` from a raw data row, without building a `Prompt`."""
     key: int = xxhash.xxh3_64_intdigest(normalize_spaces(question)) ^ row_hash
     return key ^ text_hash(f"media {media_hash}") if media_hash else key
 
@@ -172,8 +172,8 @@ class Prompt:
         """
         question = self.question
         if self.turns and not self.is_text and self.turns[0].get("role") == "system":
-            # Remove the system message from the start of `question`. There, each chat message has a
-            # prefix such as "user: ", unless the chat has only one message.
+            # Remove the system message from the start of `question`. In `question`, each chat
+            # message has a role prefix such as "user: ", unless the chat has only one message.
             system = f"system: {str(self.turns[0].get('content')).strip()}\n\n"
             question = question.removeprefix(system)
             if len(self.turns) == 2:
@@ -182,7 +182,7 @@ class Prompt:
 
     @property
     def full_question(self) -> str:
-        """The question with the text that an environment has added to it."""
+        """The question, followed by any observation that the environment has added."""
         return self.question + (self.observation or "")
 
     @property

@@ -37,13 +37,13 @@ class RolloutFields:
     """The fields of `Rollouts`, and generic operations on all of them, such as slicing."""
 
     prompts: Annotated[list[Prompt], PerStep()]  # P distinct prompts
-    # [N] index into prompts
+    # [N] for each response, the index of its prompt in `prompts`.
     group_ids: Annotated[Tensor, PerResponse("int64", key=None, column=None)]
     responses: Annotated[  # N x [L] token ids
         list[Tensor],
         PerToken("int64", saved_as="int32", key="token_ids", column="response_ids", in_batch=False),
     ]
-    # N x [L] nats, as the engine reports them
+    # N x [L] the inference engine's log-prob of each response token, in nats.
     engine_logprobs: Annotated[
         list[Tensor], PerToken("float32", key="logprobs", column="sampler_logprobs")
     ]
@@ -56,8 +56,8 @@ class RolloutFields:
     # rlzoo.rewards.base.Verdict.
     verdicts: Annotated[Tensor, PerResponse("int8", key="verdict", column=None)]
     # The number of optimizer steps that the policy had taken when it generated these responses. If
-    # `token_ages` is set, this is the version from which those ages are counted, and tokens may be
-    # older.
+    # `token_ages` is set, some tokens may come from older weights, and their ages count back from
+    # this step.
     policy_version: Annotated[int, PerStep(key="policy_version", column="policy_version")]
     rollout_step: Annotated[int, PerStep(column="rollout_step")]
     # Whether truncated responses are excluded (`reward.truncated=drop` or `algo.overlong_filter`).
@@ -65,15 +65,15 @@ class RolloutFields:
     # False if the reward gives only a score, and calls no response correct or wrong. Algorithms
     # that need correctness then treat a reward of 1 or more as correct.
     has_verdicts: Annotated[bool, PerStep(combine=all)] = True
-    # In a mixture of data sets, the names of those whose reward is only a score and does not mark
-    # responses as correct or wrong.
+    # In a mixture of data sets, the names of the data sets that have no correctness labels: their
+    # reward only gives a score.
     sources_without_verdicts: Annotated[frozenset[str | None], StepSet()] = frozenset()
     # How many tokens were sampled in a near tie with another token, so that rounding errors could
     # have changed the choice. It is 0 with vLLM, which does not count them.
     num_near_ties: Annotated[int, StepTotal()] = 0
-    # For each reward function, the number of responses on which it raised, timed out or returned an
-    # invalid value. Those that still train get that function's worst score, or 0 if that is worse;
-    # see `counted_scores`.
+    # Maps each reward function to the number of responses on which it raised, timed out or returned
+    # an invalid value. If such a response is still trained on, it gets the function's worst score,
+    # or 0 if 0 is worse; see `counted_scores`.
     failed: Annotated[Mapping[str, int], StepTotal()] = field(default_factory=dict)
     # The number of responses whose reference answer cannot be parsed.
     num_unparsed_references: Annotated[int, StepTotal()] = 0
@@ -83,23 +83,25 @@ class RolloutFields:
     rounds: Annotated[int, PerStep()] = 1
     # Whether the responses were read from a file instead of generated.
     replayed: Annotated[bool, PerStep()] = False
-    # Optimizer steps between generation and training. It is 0 if `token_ages` counts them instead.
+    # The number of optimizer steps between generating these responses and training on them. It is 0
+    # if `token_ages` tracks this delay per token instead.
     lag: Annotated[int, PerStep()] = 0
-    # N x [L] token ages: how many optimizer steps before `policy_version` each token was sampled.
-    # This field is set if tokens can be stale: with `max_staleness`, partial rollouts, experience
-    # replay, or older pilots (responses that estimated a prompt's difficulty). A response that the
-    # algorithm supplies with log-probs counts as stale too.
+    # N x [L] each token's age: how many optimizer steps before `policy_version` the token was
+    # sampled. This field is set if tokens can be stale: with `max_staleness`, partial rollouts,
+    # experience replay, or older pilots (trial responses that estimated a prompt's difficulty). If
+    # the algorithm supplies a response together with its log-probs, that response also counts as
+    # stale.
     token_ages: Annotated[list[Tensor] | None, PerToken("int32", key=None)] = None
-    # True if all earlier rollout steps were empty, with no responses to train on. Only partial
-    # rollouts set it.
+    # True if no earlier rollout step had responses to train on. Only runs with partial rollouts set
+    # this field.
     follows_empty_steps: Annotated[bool, PerStep()] = False
     # [N] the answer extracted from each response, if any
     answers: Annotated[
         Sequence[str | None], ObjectPerResponse(str, key="answer", column="answer_read")
     ] = ()
-    # N x [L] False on tokens that the policy only reads, such as tool replies, the chat template
-    # around them, and a prefix that the algorithm supplied. None means that the policy generated
-    # all tokens.
+    # One token mask per response, N x [L], True where the policy generated the token. It is False
+    # on tokens that the policy only reads, such as tool replies, the chat template around them, and
+    # a prefix that the algorithm supplied. None means that the policy generated all tokens.
     generated: Annotated[list[Tensor] | None, PerToken("bool", fill=True, in_batch=False)] = None
     # [N] statistics of each response's tool use, if any.
     episodes: Annotated[
@@ -116,8 +118,8 @@ class RolloutFields:
     sampler_mask: Annotated[Tensor | None, PerResponse("bool", fill=True, temporary=True)] = None
     # [N] True on the rollouts that are selected for training; set by `training_groups`.
     selected: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
-    # The number of prompt tokens saved by prefix sharing, which computes a prompt once for several
-    # responses in a training pass. Set by `prepare_updates`.
+    # The number of prompt tokens that prefix sharing saves. With prefix sharing, a training pass
+    # computes a prompt once for several responses. Set by `prepare_updates`.
     shared_tokens: Annotated[int, PerStep()] = 0
     # [N] each response's mean advantage times its weight; see `response_advantages`.
     advantages: Annotated[
@@ -125,9 +127,9 @@ class RolloutFields:
     ] = None
     # [N] True on rollouts that need a forward pass in training. None until that is known.
     needs_forward: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
-    # Per-token outputs of the trainer's models by name, each N x [L]: old_logprobs, ref_logprobs,
-    # values or an algorithm's own score. A name is absent if it was not computed, and the tensor of
-    # a rollout that was not scored is empty.
+    # Per-token outputs of the trainer's models, by name: old_logprobs, ref_logprobs, values or an
+    # algorithm's own score. Each entry is N x [L], one tensor per response. An output that was not
+    # computed has no entry, and a response that was not scored has an empty tensor.
     scores: Annotated[
         dict[str, list[Tensor]],
         Named(PerTokenOrResponse("float32", fill=None), key=None, column=None),
@@ -138,11 +140,11 @@ class RolloutFields:
     # This step's responses together with those from experience replay, if there are any; set by
     # `prepare_updates`.
     with_stored: Annotated[Self | None, PerStep(temporary=True)] = None
-    # [N] the turns of each episode, in order, one for each time that the policy answered. None for
-    # a plain response, which is not an episode.
+    # [N] each episode's turns in order; a turn is one answer of the policy. The entry is None for
+    # an ordinary response that is not an episode.
     turns: Annotated[Sequence[tuple[Turn, ...] | None], TuplePerResponse(Turn)] = ()
-    # [N] the data needed to score each response again when its group changes. None if no reward
-    # function compares responses.
+    # [N] the data needed to recompute each response's reward when its group changes. None if no
+    # reward function compares the responses of a group.
     score_records: Annotated[
         Sequence[ScoreRecord | None],
         ObjectPerResponse(ScoreRecord, key="score_record", column=None),
@@ -152,35 +154,36 @@ class RolloutFields:
     ungraded_mask: Annotated[
         Tensor | None, PerResponse("bool", key="ungraded", column="ungraded")
     ] = None
-    # [N] the diagnostic counts of each pilot (a trial response that estimates a prompt's
-    # difficulty). They are added to the totals of the rollout step that trains on the pilot. None
-    # for other responses.
+    # [N] the diagnostic counts, such as reward failures, of each pilot. A pilot is a trial response
+    # that estimates a prompt's difficulty; other responses have None. The counts are added to the
+    # totals of the rollout step that trains on the pilot.
     pilot_counts: Annotated[
         Sequence[ResponseCounts | None], ObjectPerResponse(ResponseCounts, key=None, column=None)
     ] = ()
     # The data that `rlzoo.loop.replay` needs to repeat this step's training from saved rollouts.
     # Set by `prepare_updates`.
     training_record: Annotated[dict[str, Any] | None, PerStep(temporary=True)] = None
-    # [N] the rewards after the algorithm's `shape_rewards` hook. None if the hook returned the
-    # rewards as they were, unless the algorithm has `extend_rollouts`.
+    # [N] the rewards after the algorithm's `shape_rewards` hook. None if the hook left the rewards
+    # unchanged and the algorithm has no `extend_rollouts` hook.
     shaped_rewards: Annotated[Tensor | None, PerResponse("float32", temporary=True)] = None
 
     # This field and the following ones serve the algorithm hook `extend_rollouts`. This mask, [N],
     # is True on responses that the hook added. It is None if the algorithm has no such hook.
     added_mask: Annotated[Tensor | None, PerResponse("bool", key=None, column="added")] = None
-    # N x [L] True on tokens that the algorithm supplied through `from_responses`, instead of
-    # sampling them.
+    # One token mask per response, N x [L]. It is True on tokens that were not sampled, but supplied
+    # by the algorithm through `from_responses`.
     given_tokens: Annotated[list[Tensor] | None, PerToken("bool")] = None
-    # N x [L] True on tokens that the algorithm supplied without log-probs. Their `engine_logprobs`
-    # are 0.
+    # One token mask per response, N x [L], True on tokens that the algorithm supplied without
+    # log-probs. The `engine_logprobs` of these tokens are 0.
     lacks_logprobs: Annotated[list[Tensor] | None, PerToken("bool")] = None
     # [N] an id for each response, unique within the run. It stays the same when `extend_rollouts`
     # slices or joins the rollouts.
     serial_numbers: Annotated[
         Tensor | None, PerResponse("int64", fill=-1, key=None, column=None)
     ] = None
-    # [N] True if `extend_rollouts` set the response's reward. Such a reward is kept when the group
-    # is scored again. None if no reward function compares responses.
+    # [N] True if the `extend_rollouts` hook set the response's reward. Such a reward is kept when
+    # the group's rewards are recomputed. None if no reward function compares the responses of a
+    # group.
     has_assigned_reward: Annotated[Tensor | None, PerResponse("bool", column=None)] = None
     # The names of the entries that `extend_rollouts` added to `scores`.
     attached: Annotated[frozenset[str], StepSet()] = frozenset()
@@ -233,7 +236,10 @@ class RolloutFields:
         return replace(self, **{name: type(getattr(self, name))() for name in totals})
 
     def batch_values(self) -> dict[str, list[Tensor]]:
-        """Returns the per-token fields that go into a microbatch, by name, each N x [L]."""
+        """Returns the per-token fields that go into a microbatch, by field name.
+
+        Each is N x [L], one tensor per response.
+        """
         return {
             name: value
             for name, declared in FIELDS.items()
@@ -249,7 +255,7 @@ AnyRollouts = TypeVar("AnyRollouts", bound=RolloutFields)
 def collect_per_token(
     values: Sequence[Mapping[str, Tensor]], sizes: Sequence[int]
 ) -> dict[str, Any]:
-    """Converts N per-response dicts of token values into one dict of N x [L] lists.
+    """Converts N dicts of per-token tensors, one per response, to a dict of N x [L] lists.
 
     Args:
         sizes: [N] the length of each response, used to fill in a value that it lacks and others

@@ -22,7 +22,7 @@ from rlzoo.types.turns import Span, sequence_spans
 if TYPE_CHECKING:
     from torch import Tensor
 
-# Values of rlzoo.rewards.base.Verdict
+# These constants repeat values of the enum rlzoo.rewards.base.Verdict.
 CORRECT = 1
 UNVERIFIABLE = 2
 
@@ -87,7 +87,7 @@ class Rollouts(RolloutFields):
 
     @property
     def masks(self) -> list[Tensor]:
-        """N x [L] bool, True on generated tokens and False on others, such as replies of tools."""
+        """Token masks, N x [L] bool: True on generated tokens, False on others (tool replies)."""
         import torch
 
         if self.generated is not None:
@@ -127,7 +127,7 @@ class Rollouts(RolloutFields):
 
     @property
     def is_stored(self) -> Tensor:
-        """[N] bool, responses that the algorithm's `stored_responses` has added."""
+        """[N] bool, True on responses replayed by the algorithm's `stored_responses` hook."""
         return self.truncated.new_zeros(len(self)) if self.stored_mask is None else self.stored_mask
 
     @property
@@ -168,7 +168,7 @@ class Rollouts(RolloutFields):
 
     @property
     def has_unknown_logprobs(self) -> bool:
-        """Whether any response was given through `from_responses` without log-probs."""
+        """Whether the algorithm supplied any response without log-probs (`from_responses`)."""
         return any(mask.any() for mask in self.lacks_logprobs or ())
 
     # --- selecting, joining and storing responses -------------------------------------------
@@ -202,7 +202,9 @@ class Rollouts(RolloutFields):
         return merge_groups(parts)
 
     def store(self, i: int) -> StoredResponse:
-        """Returns response i as a dictionary, which `stored_responses` can return in a later step.
+        """Returns response i as a dictionary, for experience replay in a later step.
+
+        The hook `stored_responses` can return such dictionaries.
 
         Its tensors are copies, since a view would keep the tokens of the whole step in memory and
         in checkpoints.
@@ -220,7 +222,10 @@ class Rollouts(RolloutFields):
 
     @property
     def forward_indices(self) -> list[int]:
-        """Indices of the rollouts that need a training pass, or of all if that is not yet known."""
+        """Indices of the rollouts that need a forward pass in training.
+
+        While `needs_forward` is not yet known, these are all rollouts.
+        """
         if self.needs_forward is None:
             return list(range(len(self)))
         return [i for i, is_needed in enumerate(self.needs_forward.tolist()) if is_needed]
@@ -247,7 +252,7 @@ class Rollouts(RolloutFields):
         return sequence_spans(self.turns[i], len(self.responses[i]))
 
     def sequence_lengths(self, i: int) -> list[int]:
-        """Returns the length of each sequence of rollout i. They sum to `num_tokens`."""
+        """Returns the lengths of rollout i's training sequences. They sum to `num_tokens`."""
         # Positions are relative to the start of the response, so the prompt begins at a negative
         # position.
         first = -len(self.prompt_ids(i))
@@ -255,7 +260,10 @@ class Rollouts(RolloutFields):
         return lengths or [self.num_tokens(i)]
 
     def rows(self, indices: Iterable[int] | None = None) -> list[BatchRow]:
-        """Returns some rollouts, or all, as the rows that `collate` takes, without their scores."""
+        """Converts the rollouts at `indices` (default: all) to input rows for `collate`.
+
+        The rows leave out `scores`.
+        """
         per_token = self.batch_values()
         rows = []
         for i in range(len(self)) if indices is None else indices:

@@ -1,11 +1,11 @@
-"""The data of a response that is kept so that its group can be scored again later, on any rank."""
+"""The data needed to recompute a group's rewards later, on any rank, kept per response."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 
 class ScoreRecord(NamedTuple):
-    """A response's text and its scores from the per-response (not group-level) reward functions.
+    """A response's text, and its scores from reward functions that score single responses.
 
     A group can then be scored again when it grows, without calling those functions again. The
     record has only types that a checkpoint can hold.
@@ -22,9 +22,9 @@ class ScoreRecord(NamedTuple):
     # Whether the response is correct, wrong or unverifiable, as a value of
     # `rlzoo.rewards.base.Verdict`.
     verdict: int = 0
-    # The index of the reward function that marked the response as correct or wrong, among the
-    # functions that can do so. It is infinite if none did, and `BY_AGENT` if the reward comes only
-    # from the user's agent program.
+    # Which reward function marked the response as correct or wrong. The value is an index into the
+    # reward functions that can judge correctness. It is infinite if none of them decided, and
+    # `BY_AGENT` if the reward comes only from the user's agent program.
     decider: float = float("inf")
     # False if the reward gives only a score, and does not mark the response as correct or wrong.
     is_judged: bool = True

@@ -17,7 +17,7 @@ from rlzoo.errors import UserError
 from rlzoo.utils.introspection import DEFAULTS, RECORD, checked
 
 SOURCE_COLUMN = "data_source"  # verl uses the same column name
-# Other libraries use these names for a source's `weight`.
+# Other libraries use these names for a data set's `weight` in a mixture.
 OTHER_NAMES = ("fraction", "ratio", "probability", "share")
 SPLITS = {"train", "val", "valid", "validation", "dev", "eval", "test"}
 SUFFIXES = re.compile(r"(\.(jsonl?|ndjson|parquet|pq|[ct]sv|arrow|txt|gz|bz2|xz|zst))+$")
@@ -52,8 +52,8 @@ class Source:
     def __init__(
         self,
         data: Any,
-        # This type has no bounds on purpose. `checked_weight` validates the weight, so that the
-        # error can name the data set.
+        # The annotation has no range constraint on purpose. `checked_weight` validates the weight
+        # instead, so that its error can name the data set.
         weight: SupportsFloat | None = None,
         *,
         reward: Any = None,
@@ -87,7 +87,7 @@ def checked_weight(weight: Any, name: str | None) -> float:
 
 
 def checked_weights(weights: Mapping[str, Any]) -> dict[str, float] | None:
-    """Validates and returns the weight of each source, or None if no source has one."""
+    """Validates and returns the mixture weight of each data set; None if none has a weight."""
     missing = [name for name, weight in weights.items() if weight is None]
     if len(missing) == len(weights):
         return None
@@ -103,7 +103,7 @@ def checked_weights(weights: Mapping[str, Any]) -> dict[str, float] | None:
 
 
 def named_sources(items: Mapping[Any, Any] | Sequence[Any]) -> dict[str, Arguments]:
-    """Returns the arguments of each source, by the source's name.
+    """Maps the name of each data set in a mixture to its `Source` arguments.
 
     Args:
         items: each is a `Source`, a mapping of its arguments, or its data. In a mapping, a number
@@ -169,7 +169,7 @@ def path_of(data: Any) -> str | None:
 
 
 def default_names(paths: Sequence[str | None]) -> list[str]:
-    """Names each source after its file, without the suffix.
+    """Names each data set of a mixture after its file, without the file extension.
 
     Parent folders are added as far as needed to tell names apart. A source without a path gets a
     number.

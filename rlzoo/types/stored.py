@@ -21,7 +21,8 @@ class StoredResponse(TypedDict):
 
     prompt_id: str
     token_ids: Tensor  # [L] int32
-    logprobs: Tensor  # [L] float32 nats, under the policy that generated the response
+    # [L] float32, each token's log-prob in nats, under the policy that generated the response.
+    logprobs: Tensor
     policy_version: int
     reward: float
     parts: dict[str, float]

@@ -12,7 +12,7 @@ TokenIds = Sequence[int] | Tensor  # [L]
 
 
 def as_token_ids(value: object, name: str, vocabulary: int) -> Tensor:
-    """Converts token ids to a tensor, [L] int64 on the CPU.
+    """Converts token ids to a 1-D int64 tensor on the CPU.
 
     Raises a UserError that names the argument if the value is not a sequence of valid token ids.
     """

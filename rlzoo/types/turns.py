@@ -32,8 +32,8 @@ class Turn(NamedTuple):
     start: int
     stop: int
     context: int | None = None
-    # The reward for this turn alone. The episode's reward includes it, unless the user's agent
-    # program returns a number as the reward, or the episode is aborted.
+    # The reward for this turn alone. It is normally included in the episode's reward. It is not if
+    # the episode is aborted, or if the user's agent program returns a number as the reward.
     reward: float | None = None
     # The environment's state when the turn began.
     state: str | None = None
@@ -56,8 +56,8 @@ def sequence_spans(turns: Sequence[Turn] | None, size: int) -> tuple[Span, ...]:
 
     The result is () if all tokens simply continue the prompt.
     """
-    # Maps each position at which a turn's input begins (`Turn.context`) to the start of the first
-    # turn with that input position.
+    # Turns whose input begins at the same position (`Turn.context`) form one sequence. This maps
+    # that position to the `start` of the sequence's first turn.
     starts: dict[int, int] = {}
     for turn in turns or ():
         if turn.context is not None:
@@ -89,7 +89,7 @@ def turns_fit(turns: Sequence[Turn], generated: Sequence[bool]) -> bool:
 def turn_tokens(
     prompt_ids: Sequence[int], response_ids: Sequence[int] | Tensor, turn: Turn
 ) -> tuple[list[int], list[int]]:
-    """Returns the token ids that a turn read, and those that it generated."""
+    """Returns the token ids of a turn's input, and those that the policy generated in it."""
     part = response_ids[turn.context or 0 : turn.stop]
     ids: list[int] = part.tolist() if hasattr(part, "tolist") else [*part]
     if turn.context is None:

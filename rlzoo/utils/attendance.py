@@ -12,13 +12,13 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # public, but
 # How long a rank with an error waits for the other ranks to reach their next `all_gather`.
 PATIENCE_SECONDS = 30.0
 POLL_SECONDS = 0.02
-# When a rank stops taking part, it writes this value to the process group's store in place of its
-# `all_gather` count.
+# When a rank stops taking part in `all_gather` calls, it writes this value to the process group's
+# store, in place of its call count.
 LEFT = -1
 
 
 class Attendance:
-    """Shares how many `all_gather` calls each rank has entered, via the process group's store."""
+    """Shares each rank's count of entered `all_gather` calls via the process group's store."""
 
     def __init__(self) -> None:
         # The store is None except while a run with several ranks is training.

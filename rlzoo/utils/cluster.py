@@ -22,8 +22,8 @@ STORE_TIMEOUT = 120.0
 TORCHRUN = ("TORCHELASTIC_RUN_ID", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 # The default parent of run directories. It must match `run_dir` in conf/train.yaml.
 OUTPUTS = Path("outputs")
-# A sweep job's folder name holds at most this many bytes of its overrides. File systems allow 255,
-# and loggers append to the name.
+# A sweep job's folder is named after its config overrides, which are cut to this many bytes. File
+# systems allow 255 bytes, but loggers append to the name.
 MAX_JOB_NAME = 200
 # The names that `run_name` has returned in this process.
 _chosen_names: list[str] = []
@@ -119,7 +119,8 @@ def in_slurm_shell() -> bool:
     Lightning checks for the same two job names.
     """
     named = os.environ.get("SLURM_JOB_NAME") in ("bash", "interactive")
-    # The job name "bash" does not prove that a shell is interactive: `srun bash job.sh` has it too.
+    # The job name "bash" does not prove that a shell is interactive, since `srun bash job.sh` gets
+    # the same name.
     started = "SLURM_STEP_ID" in os.environ and slurm_tasks() > 1
     return "SLURM_PTY_PORT" in os.environ or (named and not started)
 
@@ -174,7 +175,7 @@ def unused_name() -> str:
 
 
 def remove_unused(folder: Path) -> None:
-    """Removes a run directory, its day's folder and outputs/, each only if it is empty."""
+    """Removes a run directory, its parent date folder and outputs/, each only if empty."""
     with contextlib.suppress(OSError):
         for path in (folder, *folder.parents[:2]):
             path.rmdir()
@@ -365,7 +366,7 @@ def port_in_use(port: str) -> str:
 
 
 def job_name(number: int, overrides: str) -> str:
-    """Returns a sweep job's folder name, which is made from its overrides.
+    """Builds the folder name of a job in a Hydra sweep from the job's overrides.
 
     If they are not a valid folder name, they are cleaned up and prefixed with the job's number.
     """

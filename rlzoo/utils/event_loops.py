@@ -15,8 +15,8 @@ from rlzoo.utils.thread_device import current_gpu, select_gpu
 
 T = TypeVar("T")
 
-# The shared loops, by name and process id. The id is needed because a forked process inherits none
-# of the threads.
+# Maps (name, process id) to a shared event loop. The key has the process id because a forked
+# process does not inherit the loops' threads.
 _shared: dict[tuple[str, int], Any] = {}
 _lock = threading.Lock()
 
@@ -35,7 +35,7 @@ class LoopThread:
 
     @classmethod
     def shared(cls, name: str) -> Self:
-        """Returns this process's loop with this name, and creates it if missing or closed.
+        """Returns this process's loop called `name`, creating it if it is missing or closed.
 
         The loop outlives a run, because asyncio locks and clients that a program keeps are bound to
         the loop that first used them.

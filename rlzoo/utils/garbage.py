@@ -35,7 +35,7 @@ def command_process() -> Iterator[None]:
 
 @contextmanager
 def large_imports() -> Iterator[None]:
-    """Pauses garbage collection during the block, and freezes all objects if it imported anything.
+    """Pauses garbage collection in the block; calls `gc.freeze` if modules were imported.
 
     It does nothing outside a `command_process`.
     """
@@ -76,8 +76,9 @@ def has_user_modules() -> bool:
 
 
 def flush_open_files() -> None:
-    """Flushes all open buffered files, because a frozen file object is never closed."""
+    """Flushes all open buffered files, because `gc.freeze` keeps them from being closed."""
     for thing in gc.get_objects():
         if type(thing) in BUFFERED_FILES:
-            with suppress(ValueError, OSError):  # The file is closed, or its reader is gone.
+            # Ignore files that are already closed, and pipes whose reader is gone.
+            with suppress(ValueError, OSError):
                 thing.flush()

@@ -16,22 +16,23 @@ class Excess(NamedTuple):
 
     # The text that follows the input's name in an error message: "has more than ...".
     description: str
-    # True if the input is nested too deeply, False if it is too large. A data row counts as invalid
-    # in the first case, and as too long in the second.
+    # True if the input is nested too deeply, False if it is too large. A data row that is nested
+    # too deeply counts as invalid; one that is too large counts as too long.
     is_nesting: bool
 
 
 class InputLimits(NamedTuple):
     """The maximum nesting depth, number of values and size for one kind of input."""
 
-    subject: str  # What an error calls the limited thing, such as "a row".
+    # The input's name in error messages, such as "a row".
+    subject: str
     depth: int  # levels of nested lists and objects
     values: int  # total elements in all lists and objects
     size: int  # bytes in a file, or characters of a text
     unit: str = "bytes"
 
     def excess(self, depth: int = 0, values: int = 0, size: int = 0) -> Excess | None:
-        """Returns the first limit that these amounts exceed, if any."""
+        """Checks a depth, a size and a value count; returns the first exceeded limit, or None."""
         if depth > self.depth:
             return self.too_deep()
         if size > self.size:
@@ -52,8 +53,8 @@ ROW = InputLimits("a row", MAX_DEPTH, 5_000_000, 256_000_000)
 # These limits apply to each value in a data row that is tokenized or searched. They allow about 5
 # million tokens.
 TEXT = InputLimits("a text", MAX_DEPTH, 200_000, 20_000_000, "characters")
-# If a line or JSON document exceeds these limits, the file reader stops at once and does not search
-# for its end.
+# Limits for one line or JSON document of a file. Once they are exceeded, the file reader stops at
+# once, without searching for the end of the line or document.
 DOCUMENT = InputLimits("what is read at once", MAX_DEPTH, 20_000_000, 512_000_000)
 # The limits for settings are low, because OmegaConf needs many stack frames per level and Hydra
 # parses values slowly.
@@ -74,7 +75,7 @@ class OverLimit(ValueError):
 def find_excess(
     value: Any, limits: InputLimits, size_of: Callable[[Any], int] = len
 ) -> Excess | None:
-    """Returns the first limit that a value exceeds, or None. It does not use recursion.
+    """Checks a nested value without recursion; returns the first exceeded limit, or None.
 
     Args:
         size_of: a function that returns the size of a string or of bytes.

@@ -23,7 +23,8 @@ RECORD = "_constructor_arguments"
 # The name of the instance attribute that lists the omitted constructor arguments; see
 # `defaulted_arguments`.
 DEFAULTS = "_default_arguments"
-# The name of the attribute that marks a constructor that validates its arguments; see `is_checked`.
+# The name of a marker attribute. A constructor has it if it validates its arguments; see
+# `is_checked`.
 IS_CHECKED = "checks_arguments"
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -84,7 +85,7 @@ def merged(own: list[Parameter], parent: list[Parameter]) -> list[Parameter]:
 def reachable_kind(
     parameter: Parameter, by_position: bool, by_name: bool
 ) -> inspect._ParameterKind | None:
-    """Returns how a parent constructor's argument can be passed to the subclass.
+    """Returns how a subclass accepts a parent's argument: by position, by keyword or both.
 
     The result is the parameter's kind, or None if the subclass cannot pass it on.
     """
@@ -173,8 +174,8 @@ def wrap_constructor(
         except TypeError:
             call = None
         if call is None:
-            # The arguments do not match. Calling the constructor raises a TypeError that names the
-            # class.
+            # The arguments do not fit the signature. Call the constructor anyway, so that it raises
+            # a TypeError that names the class.
             constructor(self, *args, **kwargs)
             return
         prepare(self, constructor, call)
@@ -189,7 +190,8 @@ def convert_call(
     instance: object, constructor: Callable[..., None], call: inspect.BoundArguments
 ) -> None:
     call.arguments.update(check_arguments(type(instance), constructor, call.arguments))
-    # Dataclasses are skipped, so that their only attributes are their fields.
+    # Do not add the `DEFAULTS` attribute to a dataclass, which should have no attributes besides
+    # its fields.
     if not dataclasses.is_dataclass(instance):
         is_unset = vars(instance).setdefault(DEFAULTS, {})
         for name in call.signature.parameters:
@@ -233,12 +235,15 @@ def check_argument(label: str, annotation: Any, value: object) -> Any:
 
 @weak_cache
 def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
-    """Returns each named argument's type and bounds, without `Declaration` metadata."""
+    """Maps each named argument to its annotation, keeping type and bounds.
+
+    `Declaration` metadata, which describes a setting without limiting its value, is removed.
+    """
     return {name: without_declarations(x) for name, x in whole_annotations(constructor).items()}
 
 
 def declared_by(function: Callable[..., Any], kind: type[Declared]) -> dict[str, Declared]:
-    """Returns the `Annotated` metadata of type `kind` in a function's signature, by argument."""
+    """Maps a function's arguments to their `Annotated` metadata of class `kind`, if any."""
     return {
         name: declaration
         for name, annotation in whole_annotations(function).items()
@@ -296,7 +301,9 @@ def running_calls(instance: object) -> Iterator[tuple[Callable[..., None], dict[
 
 
 def running_arguments(instance: object) -> dict[str, Any]:
-    """Returns the named arguments, with defaults, of all running `__init__` calls of `instance`.
+    """Collects the named arguments of the instance's `__init__` calls on the call stack.
+
+    Default values are included.
 
     As in Lightning's `save_hyperparameters`, a subclass's value replaces that of its parent.
     """
@@ -308,7 +315,7 @@ def running_arguments(instance: object) -> dict[str, Any]:
 
 def record_arguments(instance: object, arguments: Mapping[str, Any]) -> None:
     """Stores constructor arguments on an instance, keeping any that a subclass stored first."""
-    # A dataclass needs no record, because its fields are its arguments.
+    # Nothing is stored on a dataclass, because its fields already hold the arguments.
     if dataclasses.is_dataclass(instance):
         return
     record = vars(instance).setdefault(RECORD, {})

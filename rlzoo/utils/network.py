@@ -26,7 +26,7 @@ def set_gloo_interface(main_address: str) -> None:
     if os.environ.get("GLOO_SOCKET_IFNAME") or is_loopback(main_address):
         return
     route_address = None
-    # If the address is unreachable, the process group reports that later.
+    # An unreachable `main_address` is ignored here, because the process group reports it later.
     with suppress(OSError):
         route_address = source_address(main_address)
     interface = choose_interface(interface_addresses(), host_addresses(), route_address)
@@ -38,7 +38,9 @@ def set_gloo_interface(main_address: str) -> None:
 def choose_interface(
     interfaces: Mapping[str, str], name_addresses: Sequence[str], route_address: str | None
 ) -> str | None:
-    """Returns the interface for gloo, or None if gloo's default works or nothing better exists.
+    """Chooses the network interface for gloo.
+
+    Returns None if gloo's default works, or if there is no better interface.
 
     Args:
         interfaces: the interface name for each IP address of this machine.
@@ -51,8 +53,8 @@ def choose_interface(
         return None
     if route_address is not None and route_address in usable:
         return usable[route_address]
-    # Fall back to the first usable interface. The main machine needs this, because its route to
-    # itself goes through the loopback interface.
+    # Fall back to the first usable interface. The machine at MASTER_ADDR needs this fallback,
+    # because its route to itself goes through the loopback interface.
     return next(iter(usable.values()), None)
 
 

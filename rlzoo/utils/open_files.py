@@ -1,4 +1,4 @@
-"""Raises this process's limit on open files, which network connections count towards."""
+"""Raises this process's limit on open files. Network connections count as open files."""
 
 import resource
 from contextlib import suppress
@@ -13,7 +13,7 @@ def allow_open_files(count: int) -> int:
     if soft == resource.RLIM_INFINITY or soft >= count:
         return count
     wanted = count if hard == resource.RLIM_INFINITY else min(count, hard)
-    # macOS has an additional limit below the hard limit.
+    # The call may fail on macOS, which has a further limit below the hard limit.
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         return wanted

@@ -1,4 +1,4 @@
-"""Distinguishes failures of a network, a server or the machine from errors the policy caused.
+"""Distinguishes outages (network, server or machine failures) from the policy's errors.
 
 Exception classes are recognized by name, so that no client library has to be imported.
 """
@@ -8,10 +8,12 @@ from collections.abc import Callable, Mapping
 
 # The HTTP statuses for a timeout, a rate limit and server errors.
 TEMPORARY_STATUSES = frozenset({408, 429, *range(500, 600)})
-# Failed authentication (401), payment (402) and proxy authentication (407) are outages too. The
-# other statuses below 500, such as 400, 403 and 404, can be caused by the policy's text.
+# The HTTP statuses that count as an outage: the temporary ones, and failed authentication (401),
+# payment (402) and proxy authentication (407). The other statuses below 500, such as 400, 403 and
+# 404, can be caused by text that the policy generated.
 HTTP_STATUSES = TEMPORARY_STATUSES | {401, 402, 407}
-# The gRPC status codes that correspond to `HTTP_STATUSES`, as gRPC's gateways map them.
+# The gRPC status codes that count as an outage. gRPC's HTTP gateways map them to statuses in
+# `HTTP_STATUSES`.
 GRPC_CODES = frozenset(
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "UNAUTHENTICATED"}
     | {"INTERNAL", "UNKNOWN", "UNIMPLEMENTED", "DATA_LOSS"}

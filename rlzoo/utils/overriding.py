@@ -51,7 +51,7 @@ def overrides(owner: object, hook: str) -> bool:
 
 
 def added_classes(owner: object) -> list[type]:
-    """Returns the subclasses and mixins that an object's class adds to its base class."""
+    """Returns the classes in an object's MRO that are not in its base class's MRO."""
     classes = class_of(owner).__mro__
     base = next(filter(is_base_class, classes), object)
     return [cls for cls in classes if cls not in base.__mro__]

@@ -60,7 +60,7 @@ def record(folder: Path, name: str, digest: str = ANY_CONTENT) -> None:
 
 
 def append_entry(folder: Path, digests: dict[str, list[str]], name: str, digest: str) -> None:
-    """Appends a line to the folder's list of rlzoo's files, unless it would change nothing.
+    """Appends a file's name and hash to `.rlzoo-files`, unless that would change nothing.
 
     Args:
         digests: the result of `read_record`. If the record is new, these are the files of an
@@ -98,12 +98,12 @@ def is_unedited(folder: Path, name: str) -> bool:
 
 
 def foreign_files(folder: Path, names: Iterable[str]) -> list[str]:
-    """Returns the `names` in `folder` that rlzoo did not write, or that were edited since.
+    """Returns the existing files among `names` that were edited, or not written by rlzoo.
 
     An edit is noticed only in a file that was recorded with a content hash.
     """
-    # Look for the files before reading the list of rlzoo's files, because another rank may list and
-    # write a new file in between.
+    # Check which files exist before reading `.rlzoo-files`. In the opposite order, another rank
+    # could register and write a new file between the two steps.
     existing = [name for name in names if has_content(folder / name)]
     digests = read_record(folder) if existing else {}
     doubtful = [name for name in existing if ANY_CONTENT not in digests.get(name, [])]
@@ -132,7 +132,7 @@ def require_own(folder: Path, names: Iterable[str], setting: str | None = None) 
 
 
 def reserve(folder: Path, name: str) -> Path:
-    """Marks a file or folder as rlzoo's before the caller writes it, and returns its path.
+    """Registers a file or folder as written by rlzoo, and returns the path to write to.
 
     Raises:
         UserError: the name already exists, and rlzoo did not write it.
@@ -144,7 +144,9 @@ def reserve(folder: Path, name: str) -> Path:
 
 @contextmanager
 def own_write(folder: Path, name: str) -> Iterator[Path]:
-    """Works like `atomic_write`, and also lists the file and its content hash as rlzoo's.
+    """Yields a temporary path for an atomic write; registers the file as written by rlzoo.
+
+    The file's content hash is stored too.
 
     Raises:
         UserError: the file exists, and rlzoo did not write it or it has been edited since.
@@ -162,7 +164,7 @@ def write_text(folder: Path, name: str, text: str) -> None:
 
 
 def remove_own(folder: Path, name: str) -> None:
-    """Removes a file if rlzoo wrote it, and notes that in the folder's list of rlzoo's files."""
+    """Deletes a file if rlzoo wrote it, and notes the deletion in `.rlzoo-files`."""
     if not foreign_files(folder, [name]):
         digests = read_record(folder)
         (folder / name).unlink(missing_ok=True)

@@ -18,7 +18,7 @@ def changed_library(library: str, change: str) -> UserError:
 
 
 def require_private(owner: object, name: str, library: str) -> None:
-    """Raises a UserError unless an object or class of a library has the attribute."""
+    """Raises a UserError if `owner`, a library object or class, lacks the attribute `name`."""
     if not hasattr(owner, name):
         kind = owner if isinstance(owner, type) else type(owner)
         raise changed_library(library, f"{kind.__name__} has no {name}")

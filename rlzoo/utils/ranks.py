@@ -59,8 +59,8 @@ def _exchange(item: Any, name: str) -> list[Any]:
         with rank_status.waiting(name):
             dist.all_gather_object(items, item, group=gloo_group())
     except BaseException:
-        # After a failed exchange the ranks are out of sync, so the others must not wait for this
-        # one.
+        # After a failed `all_gather` the ranks are out of sync, so the other ranks must not wait
+        # for this rank.
         attendance.leave()
         raise
     return items
@@ -108,7 +108,8 @@ def begin_attendance() -> None:
     rank, size = world()
     if size > 1:
         assert dist.group.WORLD is not None
-        # A random id keeps this run's keys unique, because the store may outlive a run.
+        # A random id makes this run's keys in the process group's key-value store unique, because
+        # that store may outlive a run.
         run_id = all_gather(secrets.token_hex(8))[0]
         attendance.begin(dist.group.WORLD.get_group_store(), run_id, rank, size)
 
@@ -250,20 +251,24 @@ def exchange_timeout(group: ProcessGroup) -> timedelta:
 
 @dataclass
 class RankStatus:
-    """What this rank is doing, for the heartbeat thread to report.
+    """This rank's current activity, which the heartbeat thread reports.
 
     The main thread writes it. A thread that generates in the background also records progress.
     """
 
-    # A progress counter, which increases with every phase, exchange and completed piece of work.
+    # A progress counter. It increases with every phase of the run, `all_gather`, barrier and
+    # completed piece of work.
     count: int = 0
-    # How many exchanges between ranks this rank has entered so far.
+    # How many `all_gather` calls and barriers this rank has entered so far.
     exchanges: int = 0
-    # The name of the exchange in which this rank is waiting, or "" if it is not waiting.
+    # Where this rank is waiting for the others: the name of the function that called `all_gather`,
+    # or "Barrier". It is "" if the rank is not waiting.
     exchange: str = ""
-    # The phases that are in progress, with the innermost last.
+    # The names of the timed phases of the run that are in progress. Phases can be nested; the
+    # innermost comes last.
     phases: list[str] = field(default_factory=list)
-    # This function is called when a phase begins or ends, and after each piece of work.
+    # A callback that runs when a timed phase of the run begins or ends, and whenever
+    # `record_progress` is called.
     listener: Callable[[], None] = lambda: None
 
     def record_progress(self) -> None:

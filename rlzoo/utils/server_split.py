@@ -10,8 +10,8 @@ from rlzoo.utils.targets import Node, ancestors
 # These engine settings apply only to servers that rlzoo starts itself.
 OF_OWN_SERVERS = ("tensor_parallel", "dtype", "options")
 
-# The fraction of GPU memory that a vLLM server uses by default. The rest is needed to sync the
-# weights.
+# The fraction of GPU memory that a vLLM server uses by default. The remaining memory is needed to
+# sync the weights.
 SERVER_SHARE = 0.92
 
 
@@ -63,14 +63,14 @@ def visible_gpus() -> list[str]:
 
 
 def uses_servers(engine: Node | None) -> bool:
-    """Returns whether the engine settings describe `engine=vllm_server` or a subclass of it."""
+    """Returns whether the engine settings select `VLLMServerEngine` or a subclass of it."""
     if not engine or "addresses" not in engine:
         return False
     return "VLLMServerEngine" in ancestors(engine["_target_"])
 
 
 def configured_split(engine: Node | None) -> ServerSplit | None:
-    """Returns the servers that the engine settings ask rlzoo to start, or None."""
+    """Returns the number and size of the vLLM servers that rlzoo should start, or None."""
     if engine is None or not uses_servers(engine) or not engine.get("servers"):
         return None
     return ServerSplit(engine["servers"], engine.get("tensor_parallel") or 1)

@@ -12,7 +12,7 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 
 @contextmanager
 def stop_signals_blocked() -> Iterator[None]:
-    """Blocks the stop signals in this thread.
+    """Blocks the stop signals (SIGINT, SIGTERM, SIGHUP, SIGUSR1) in this thread.
 
     Child processes and their children inherit the mask.
     """
@@ -24,7 +24,7 @@ def stop_signals_blocked() -> Iterator[None]:
 
 
 def take_stop_signals() -> bool:
-    """Consumes the pending blocked stop signals, and returns whether there were any."""
+    """Consumes blocked stop signals such as SIGTERM; returns whether any were pending."""
     pending = signal.sigpending().intersection(STOP_SIGNALS)
     for number in pending:
         signal.sigwait([number])

@@ -71,7 +71,8 @@ def ancestors(target: str | type) -> list[str]:
 
 def build(node: Node, /, *args: Any, **kwargs: Any) -> Any:
     """Calls Hydra's `instantiate`, but re-raises a constructor's UserError without wrapping it."""
-    # Imported lazily, so that a program that passes objects does not load Hydra.
+    # Imported lazily, so that Hydra is not loaded by programs that pass Python objects in place of
+    # config nodes.
     from hydra.errors import InstantiationException
     from hydra.utils import instantiate
 

@@ -1,4 +1,4 @@
-"""Bounded types for settings in signatures, and error messages for values that do not fit.
+"""Types with bounds for annotating settings, and error messages for invalid values.
 
 `convert_value` checks a value against such a type. Constructors apply it to their arguments
 (`rlzoo.utils.introspection.checked`), and `rlzoo.config.schema` applies it to a configuration
@@ -28,7 +28,7 @@ from pydantic_core import SchemaError
 
 
 class Hint(NamedTuple):
-    """`Annotated` metadata with a sentence that is appended to the error for an invalid value."""
+    """`Annotated` metadata that adds a sentence of advice to an invalid value's error."""
 
     text: str
 
@@ -44,7 +44,8 @@ class WrongValueError(ValueError):
     """
 
 
-# The escaped form of `${` in a setting, such as a prompt text. See `rlzoo.config.texts`.
+# An escaped `${`, which OmegaConf does not read as an interpolation. It is used in settings such as
+# prompt texts; see `rlzoo.config.texts`.
 ESCAPED = "$\N{WORD JOINER}{"
 # Marks a string as the path of a file or folder, in which ~ means the home folder.
 IS_PATH = "path"
@@ -72,15 +73,15 @@ Device = Annotated[
     StringConstraints(pattern=r"^(auto|cpu|cuda(:\d+)?)$"),
     Hint("It is auto, cpu, cuda or cuda:NUMBER"),
 ]
-# These are Lightning's names for the precisions.
+# The values of the `precision` setting, as Lightning spells them.
 Precision = Literal[
     "32-true", "bf16-mixed", "bf16-true", "64-true", 32, "32", 64, "64", "bf16", None
 ]
 PathText = Annotated[str, MinLen(1), IS_PATH]
 
-# pydantic must not convert values, such as a string to a number or 1 to true; `equal_values` has
-# the conversions that are allowed. Values are validated as JSON, so that a list is accepted for a
-# tuple.
+# Strict mode stops pydantic from converting values, such as a string to a number or 1 to true. The
+# allowed conversions are in `equal_values`. Values are validated as JSON, so that a list is
+# accepted for a tuple.
 STRICT = ConfigDict(strict=True, allow_inf_nan=False, arbitrary_types_allowed=True)
 
 # The types of settings that several algorithms share.
@@ -88,7 +89,7 @@ FixedRate = Annotated[float, Ge(0), IS_RATE]
 PositiveRate = Annotated[float, Gt(0), IS_RATE]
 # "auto" is explained in `rlzoo.learning.auto_lr`.
 LearningRate = FixedRate | Literal["auto"]
-# The advantage that a response gets if it is the only one in its group.
+# The choices for the advantage of a response that is alone in its group: 0, or its reward.
 Singleton = Literal["zero", "reward"]
 # `clip_low` must be below 1, because 1 - clip_low has to stay positive.
 ClipLow = Annotated[
@@ -116,8 +117,8 @@ FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
     "scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
 }
 
-# A list with at most this many items is treated as part of the settings. A longer list is assumed
-# to hold numbers or data set rows.
+# When settings are recorded, a list of at most this many items is kept item by item. A longer list
+# is assumed to hold numbers or data set rows.
 MAX_ITEMS = 16
 # Matches a placeholder such as `<function my_reward>`, which `described` writes in place of an
 # object.
@@ -144,7 +145,9 @@ def convert_value(annotation: Any, value: object) -> Any:
 
 
 def convert_argument(annotation: Any, value: object) -> Any:
-    """Works like `convert_value` for values from Python code, such as NumPy numbers or paths.
+    """Validates and converts a Python argument, such as a NumPy number or a path.
+
+    It applies `convert_value`.
 
     Objects are returned unchecked, unless the argument takes only numbers; the code that uses them
     must check them. If the argument accepts objects, only numbers are checked.
@@ -165,7 +168,8 @@ def convert_argument(annotation: Any, value: object) -> Any:
         # With `lossless`, tuples stay tuples.
         return plain_value(value, lossless=True)
     except TypeError:
-        # Tensors, enums and NumPy booleans have no lossless form, so use their plain value.
+        # `lossless=True` fails for tensors, enums and NumPy booleans, so return them converted to
+        # plain Python values.
         return plain
 
 
@@ -190,7 +194,7 @@ def with_integers(value: object) -> object:
 
 
 def takes_only_numbers(annotation: Any) -> bool:
-    """Returns whether an annotation allows only a number, a boolean, None or literal words."""
+    """Returns whether an annotation allows only numbers, booleans, None or literal strings."""
     has_numbers = any(mentions(annotation, kind) for kind in (int, float, bool))
     others = (str, Any, Sequence, Mapping, list, tuple, dict)
     return has_numbers and not any(mentions(annotation, kind) for kind in others)
@@ -226,8 +230,8 @@ def fits(annotation: Any, value: object) -> bool:
         return any(fits(part, value) for part in parts)
     is_list = typing.get_origin(plain) in (Sequence, list) or Ellipsis in parts
     if is_list and parts and isinstance(value, list) and not all(fits(parts[0], x) for x in value):
-        # An item of the list has the wrong type. The check by pydantic below could miss that: it
-        # accepts 1.0 for `Literal[1]`.
+        # An item of the list has the wrong type. The pydantic check below could miss this, because
+        # pydantic accepts 1.0 for `Literal[1]`.
         return False
     if plain is typing.SupportsFloat:
         return isinstance(value, typing.SupportsFloat)
@@ -250,7 +254,7 @@ def metadata(annotation: Any) -> tuple[Any, ...]:
 
 
 def without_hints(annotation: Any) -> Any:
-    """Returns T for `Annotated[T, ...]` if all its metadata are `Hint`s.
+    """Unwraps `Annotated[T, ...]` to T if its metadata are only `Hint`s (error advice).
 
     Other annotations are returned unchanged.
     """
@@ -283,8 +287,8 @@ def describe_type(annotation: Any) -> str:
         limits = [text for item in inner[1:] if (text := describe_bound(item))]
         return ", ".join([describe_type(inner[0]), *limits])
     if origin in (Union, types.UnionType):
-        # torch's optimizers also accept a tensor for a number, which the message should not
-        # mention.
+        # If a union allows a float, describe only its plain types. torch's optimizers also accept a
+        # tensor for a number, but the error message should not mention tensors.
         if float in inner:
             inner = tuple(part for part in inner if part in NAMES)
         texts = dict.fromkeys(map(describe_type, inner))
@@ -325,7 +329,7 @@ NAMES = {
 
 
 def describe_bound(item: object) -> str | None:
-    """Describes a bound in words, or returns None for other metadata."""
+    """Describes a bound such as `Ge(1)` as "at least 1"; returns None for other metadata."""
     match item:
         case Ge(ge=low):
             return f"at least {low:,}"
@@ -447,7 +451,7 @@ def plain_value(value: Any, *, lossless: bool = False) -> Any:
         return value
     if isinstance(value, os.PathLike):
         return os.fspath(value)
-    # This includes NumPy's numbers.
+    # `Real` also matches NumPy's numbers.
     if isinstance(value, Real) and not isinstance(value, Enum):
         return int(value) if isinstance(value, Integral) else float(value)
     convert = partial(plain_value, lossless=lossless)
@@ -482,7 +486,7 @@ def plain_equivalent(value: Any) -> Any:
 
 
 def described(value: Any) -> Any:
-    """Converts a value to plain types, with a text such as `<function my_reward>` for each object.
+    """Converts a value to plain types; objects become placeholders such as `<function f>`.
 
     An array counts as one object. So does a list of more than `MAX_ITEMS` items, such as the rows
     of a data set, unless all items are numbers.
@@ -499,7 +503,7 @@ def described(value: Any) -> Any:
 
 
 def has_items(value: object) -> bool:
-    """Returns whether a value is a sequence or an array, and not a NumPy or torch scalar."""
+    """Returns whether a value is a sequence or an array. NumPy and torch scalars are not."""
     is_array = hasattr(type(value), "tolist") and getattr(value, "shape", None) != ()
     return is_array or isinstance(value, Sequence)
 

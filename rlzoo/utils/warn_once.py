@@ -13,7 +13,7 @@ class WarnOnce:
 
     def __init__(self, log: logging.Logger) -> None:
         self.log = log
-        # Maps each kind of warning that has been logged to its message.
+        # Maps the key (`kind`) of each logged warning to its message.
         self.kinds: dict[Hashable, str] = {}
 
     def __call__(self, message: str, kind: Hashable = None) -> None:
@@ -23,8 +23,8 @@ class WarnOnce:
             kind: a key that groups messages which differ only in details. It defaults to the
                 message.
         """
-        # When several runs are compared in a study, `kind` identifies the same warning across the
-        # runs.
+        # Attach `kind` to the log record, so that a comparison of several runs can recognize a
+        # warning that they share.
         extra = {"kind": kind}
         kind = message if kind is None else kind
         if kind not in self.kinds:

@@ -20,7 +20,8 @@ def weak_cache(function: Function) -> Function:
         try:
             results = caches.setdefault(owner, {})
         except TypeError:
-            # This object cannot be weakly referenced, so its results are not cached.
+            # The first argument cannot be weakly referenced, so the result of this call is not
+            # cached.
             results = {}
         if arguments not in results:
             results[arguments] = function(owner, *arguments)

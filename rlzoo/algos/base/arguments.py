@@ -23,7 +23,7 @@ from rlzoo.utils.values import FACTORY_ARGUMENTS, described, plain_value
 
 # In saved hyperparameters, this placeholder replaces a function or an object.
 NOT_SAVED = "<not saved>"
-# Only training needs these arguments, so a checkpoint can be loaded without their values. The
+# Only training needs these arguments, so they may be missing when a checkpoint is loaded. The
 # constructor still asks for `teachers` if `teacher_coef` is above 0.
 NEEDED_TO_TRAIN = ("optimizer", "scheduler", "teachers")
 
@@ -33,7 +33,7 @@ class UnknownArgument(UserError, TypeError):
 
 
 def refuse_unknown(algorithm: type, names: Iterable[str]) -> None:
-    """Raises an UnknownArgument with advice for each of `names`, unless `names` is empty."""
+    """Raises an UnknownArgument with advice for each argument in `names`, if there are any."""
     problems = [
         f"{algorithm.__name__} has no argument {name}. {advice(algorithm, name)}" for name in names
     ]
@@ -96,7 +96,9 @@ def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_factory(algorithm: type, name: str, factory: object) -> None:
-    """Raises a UserError if an optimizer's or scheduler's `partial` has an out-of-range setting.
+    """Checks the keywords of an optimizer or scheduler given as a `functools.partial`.
+
+    Raises a UserError if a value is out of range.
 
     Other libraries accept more than torch does. Adafactor accepts None for `lr` and a pair for
     `eps`, and the schedules of transformers accept a float as their number of steps.
@@ -149,7 +151,10 @@ def own_defaults(algorithm: type) -> dict[str, Any]:
 
 
 def inherited_names(algorithm: type) -> set[str]:
-    """Returns the names of the arguments that a class takes only via `*args` or `**kwargs`."""
+    """Returns the names of the arguments that a class inherits via `*args` or `**kwargs`.
+
+    Arguments that its own constructor lists are left out.
+    """
     own = {parameter.name for parameter in next(constructors(algorithm))}
     return constructor_signature(algorithm).parameters.keys() - own
 

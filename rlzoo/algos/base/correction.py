@@ -17,7 +17,7 @@ HALF_PRECISION = ("bfloat16", "float16")
 
 
 def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
-    """Returns whether `tis_cap=auto` may correct for an engine in half precision.
+    """Returns whether `tis_cap=auto` may use importance weights for an fp16 or bf16 engine.
 
     It may if the algorithm uses advantages and the trainer's old log-probs, so that the importance
     weights cost no extra forward pass, and does not declare that it ignores `tis_cap`.
@@ -54,7 +54,7 @@ def resolve_auto_cap(algo: ScoringAlgorithm, engine_dtype: str, prefetches: bool
 def loss_with_correction_check(
     passes: LogprobPasses, compute_loss: Callable[[], LossOutput], batch: RolloutBatch
 ) -> LossOutput:
-    """Computes the loss of a microbatch, and checks once that it uses the importance weights.
+    """Computes a microbatch's loss, and checks once that the loss uses importance weights.
 
     The check runs on the first microbatch that has such weights. Any correction is computed from
     the engine's log-probs, so a loss that does not depend on them gets a warning.

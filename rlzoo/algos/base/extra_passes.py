@@ -22,8 +22,8 @@ class ExtraPasses:
         # This rank's token counts since the last call of `record`. The keys are columns of the
         # run's cost log, `ledger.csv`.
         self.counts = Counter[str]()
-        # A stack with one number for each active `with counting(...)` block. The number says how
-        # many forward passes are still expected as normal training; only later passes count as
+        # A stack with one number for each active `with counting(...)` block: how many normal
+        # training forward passes the block still expects. Only passes beyond that number count as
         # extra.
         self._num_planned: list[float] = []
 
@@ -52,7 +52,7 @@ class ExtraPasses:
             self.counts["backward/extra"] += tokens
 
     def record(self, ledger: Ledger) -> None:
-        """Moves the counts of all ranks to the run's cost counters. All ranks must call it."""
+        """Moves all ranks' token counts to the run's cost counters. All ranks must call it."""
         for counts in all_gather(self.counts):
             ledger.counts.update(counts)
         self.counts = Counter()

@@ -25,7 +25,10 @@ def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
 
 @honors_override("pass_flops")
 def pass_flops(algo: PolicyAlgorithm, lengths: Tensor, responses: Tensor) -> float | None:
-    """Returns the FLOPs of one pass of the policy and any separate critic; see `policy_flops`."""
+    """Returns the FLOPs of one training pass of the policy and any separate critic.
+
+    See `policy_flops`.
+    """
     flops = policy_flops(algo.policy, lengths, responses)
     if flops is None or not algo.traits.has_separate_critic:
         return flops

@@ -41,7 +41,7 @@ class LRChoice:
         self.default_factory: OptimizerFactory | None = None
 
     def choose(self, optimizer: OptimizerFactory | None, lr: LearningRate | None) -> None:
-        """Builds the optimizer factory from the constructor's arguments `optimizer` and `lr`."""
+        """Builds the optimizer factory from the algorithm's arguments `optimizer` and `lr`."""
         self.use(self.optimizer_with_lr(optimizer, lr))
         if optimizer is None and lr is None and vars(self.algo)[RECORD]["lr"] is None:
             self.default_factory = self.algo.optimizer_factory

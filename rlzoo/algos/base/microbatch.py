@@ -16,7 +16,7 @@ from rlzoo.types import RolloutBatch, Update
 
 
 class TrainedAlgorithm(ScoringAlgorithm, Protocol):
-    """The members of `PolicyAlgorithm` that a training pass uses."""
+    """The attributes and methods of `PolicyAlgorithm` that a training pass uses."""
 
     logprob_passes: LogprobPasses
     means: WeightedMeans
@@ -47,9 +47,10 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
     with counting_extra():
         loss = loss_with_correction_check(algo.logprob_passes, compute_loss, batch)
     algo.means.update(loss.metrics, batch.weights.sum())
-    # `batch.divisor` is the weighted count of tokens or of responses, depending on `aggregation`,
-    # over all microbatches and ranks. The factor `world_size` cancels the strategy's average over
-    # ranks. So the loss of an optimizer step is one weighted mean.
+    # Makes the loss of an optimizer step one weighted mean over all microbatches and ranks.
+    # `batch.divisor` is that mean's denominator: the weighted count of tokens or of responses,
+    # depending on `aggregation`. The factor `world_size` cancels the strategy's averaging over
+    # ranks.
     scale = algo.trainer.world_size / batch.divisor if batch.divisor else 0.0
     return loss.loss_sum * scale
 

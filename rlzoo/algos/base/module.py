@@ -199,7 +199,8 @@ class PolicyModule(lightning.LightningModule):
         # True from the start of a Trainer's run until the models are built. While it is True,
         # accessing `self.policy` builds the models on demand.
         self._may_build_early = False
-        # The floating-point buffers as they were before a strategy converted their dtype.
+        # The models' floating-point buffers, saved before the Lightning strategy converts their
+        # dtype.
         self.float_buffers: dict[str, Tensor] = {}
         # If set, this function returns a checkpoint's weights, to load once the models are built.
         self.restored_weights: Callable[[], dict[str, Tensor]] | None = None
@@ -275,15 +276,16 @@ class PolicyModule(lightning.LightningModule):
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         upgrade_checkpoint(checkpoint)
-        # Restore the state of `lr="auto"` only when a Trainer resumes. Under `load_from_checkpoint`
-        # there is no Trainer, and the search for the learning rate starts again.
+        # With `lr="auto"`, restore the learning-rate search only when a Trainer resumes.
+        # `load_from_checkpoint` has no Trainer, so the search then starts again.
         if self.auto_lr is not None and self._trainer is not None:
             self.auto_lr = AutoLR(**checkpoint.get("auto_lr", {}))
         self.policy_origin = checkpoint[ORIGIN]
         if self.is_built and self._trainer is not None:
             self.fuses_bfloat16_norms = checkpoint["fuses_bfloat16_norms"]
-            # DeepSpeed and FSDP restore a checkpoint after `on_fit_start` has set up the
-            # normalization layers, so the checkpoint's choice of kernel is applied here.
+            # Apply the checkpoint's choice of fused or unfused normalization layers. This is needed
+            # because DeepSpeed and FSDP restore a checkpoint after `on_fit_start` has set up those
+            # layers.
             self._switch_bfloat16_norms()
         saved = checkpoint.get(QUANTIZATION, {}).get("type")
         if self.is_built and saved != quantization_of(self):
@@ -374,7 +376,7 @@ class PolicyModule(lightning.LightningModule):
             choice.fix(choice.default(count_base_parameters(self.policy), choice.declared))
 
     def _allow_unused_towers(self) -> None:
-        """Tells DDP not to wait for gradients of a vision or audio tower that text never uses."""
+        """Tells DDP not to wait for gradients of a vision or audio encoder unused by text."""
         strategy = getattr(self._trainer, "strategy", None)
         if not isinstance(strategy, DDPStrategy) or isinstance(strategy, DeepSpeedStrategy):
             return
@@ -395,8 +397,9 @@ class PolicyModule(lightning.LightningModule):
         if self.restored_weights is not None:
             load_full_state(self, self.restored_weights())
         if self.loop is not None:
-            # If the run offloads the trainer, move the weights into ordinary CPU tensors, so that
-            # their GPU memory can be freed later. The strategy moves them to the GPU again.
+            # If the run offloads the training weights to the CPU, move them into ordinary CPU
+            # tensors now, so that their GPU memory can be freed later. The Lightning strategy moves
+            # them back to the GPU.
             self.loop.release_offload()
 
     # Hidden from type checkers: with `__getattr__` they would accept any attribute name.
@@ -437,7 +440,8 @@ class PolicyModule(lightning.LightningModule):
         default their mean; see docs/extending.md.
         """
         settings |= dict(zip(OPTIONS, args, strict=False))
-        # Lightning cannot infer a batch size from an `Update`, so it defaults to 1.
+        # Lightning cannot infer a batch size from rlzoo's batch type, `Update`, so `batch_size`
+        # defaults to 1.
         settings["batch_size"] = settings.get("batch_size") or 1
         metrics = None if self.loop is None else self.loop.step_metrics
         has_logger = settings.get("logger") is not False
@@ -458,8 +462,8 @@ class PolicyModule(lightning.LightningModule):
             model.to(self.device)  # type: ignore[arg-type]
         self._switch_bfloat16_norms()
         if self.device.type == "cpu" and is_wide(self.policy):
-            # Register the cleanup for the end of the run again, in case a subclass has overridden
-            # `configure_callbacks`, which normally registers it.
+            # `configure_callbacks` normally registers the end-of-run cleanup. Register it again, in
+            # case a subclass has overridden that method.
             release_at_end(self.trainer)
             limit_kernel_caches()
             keep_freed_memory()
@@ -545,6 +549,6 @@ class PolicyModule(lightning.LightningModule):
             super().lr_scheduler_step(scheduler, metric)
 
 
-# `__init_subclass__` maps the hook names of earlier rlzoo versions only in subclasses. This call
-# covers the class itself.
+# Maps the hook names of earlier rlzoo versions to the current ones for `PolicyModule` itself.
+# `__init_subclass__` does this only for subclasses.
 update_algorithm(PolicyModule)

@@ -93,8 +93,8 @@ def warn_of_unmet_needs(algo: Any) -> None:
     """Warns of each argument that has no effect. Call it while the algorithm's constructor runs."""
     arguments: dict[str, Any] = {}
     for _, named in running_calls(algo):
-        # If several constructors have the same argument, the base class's value wins, since that is
-        # the value that the subclass passed on.
+        # If several constructors in the class hierarchy take the same argument, use the value that
+        # the subclass passed on to its base class.
         arguments = named | arguments
     class_name = type(algo).__name__
     problems = {}
@@ -110,7 +110,7 @@ def warn_of_unmet_needs(algo: Any) -> None:
 
 
 def warn_if_set(algorithm: type, values: Mapping[str, Any], problems: Mapping[str, str]) -> None:
-    """Warns of each ineffective argument that was set to a non-default value other than None.
+    """Warns that each argument in `problems` has no effect, unless it is default or None.
 
     Args:
         problems: maps each argument's name to the text that follows "has no effect with".

@@ -23,17 +23,17 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-# The methods that compute the loss. If all of them are marked `zero_without_advantage`, a response
-# with an advantage of 0 has a loss of 0, apart from the KL penalty, the entropy bonus and a
-# distillation loss.
+# The methods that compute the loss. If all of them are marked `@zero_without_advantage`, an
+# advantage of 0 implies a loss of 0. The KL penalty, the entropy bonus and a distillation loss are
+# exceptions.
 LOSS_METHODS = (
     *("training_step", "total_loss", "policy_loss", "auxiliary_loss"),
     # These two methods are deprecated, but a subclass may still override them.
     *("microbatch_loss", "correct_off_policy"),
 )
 SCORE_METHODS = ("policy_scores", "score_batch")
-# The cap on importance weights in rollout steps with `Rollouts.has_old_tokens`, such as those with
-# partial rollouts. It applies only if `algo.tis_cap` is None.
+# The cap on importance weights in rollout steps that contain tokens sampled by older model weights,
+# as with partial rollouts. It applies only if `algo.tis_cap` is None.
 OLD_TOKENS_CAP = 2.0
 
 
@@ -123,7 +123,7 @@ class LogprobPasses:
         return "old_logprobs" in self.read_scores and updates_per_step(self.algo) > 1
 
     def unscored_updates(self, first: bool) -> int:
-        """Returns how many updates reuse their training forward pass for the old log-probs.
+        """Returns how many updates take the old log-probs from their own training forward pass.
 
         These are the first updates of the rollout step: all of them, none, or only the first one if
         no other score is read.
@@ -141,11 +141,11 @@ class LogprobPasses:
         return not is_packed(self.algo.policy)
 
     def first_undeclared(self, methods: Sequence[str]) -> str | None:
-        """Returns the first name in `methods` whose method lacks `@token_level`, or None."""
+        """Returns the name of the first method that lacks the `@token_level` mark, or None."""
         return next((x for x in methods if not hasattr(getattr(self.algo, x), "token_level")), None)
 
     def training_cuts(self, rollouts: Rollouts, groups: Sequence[Sequence[int]]) -> Cuts:
-        """Returns where the updates may split long episodes across microbatches.
+        """Returns the points at which long episodes may be split across training microbatches.
 
         Warns once if an episode exceeds a microbatch and cannot be split.
         """
@@ -250,7 +250,10 @@ class LogprobPasses:
     def groups_to_score(
         self, rollouts: Rollouts, groups: Sequence[Sequence[int]], credit: Credit
     ) -> Sequence[Sequence[int]]:
-        """Returns the groups that need a no-grad forward pass, given their advantages."""
+        """Returns the response groups that need a no-grad forward pass before training.
+
+        The choice depends on their advantages.
+        """
         if rollouts.is_first:
             return groups
         algo = self.algo

@@ -291,9 +291,9 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             "max_response_tokens": max_response_tokens,
             "pad_token_id": pad_token_id,
         }
-        # Arguments that the user left at None take their values from the data module; this set
-        # holds their names. They have placeholder values until `rlzoo.config.assembly.connection`
-        # copies the real ones.
+        # The names of the arguments that the user left at None, and that therefore come from the
+        # data module. These arguments hold placeholders until `rlzoo.config.assembly.connection`
+        # copies the real values.
         self.from_data = {name for name, value in of_data.items() if value is None}
         self.temperature = 1.0 if temperature is None else temperature
         self.max_response_tokens = 128 if max_response_tokens is None else max_response_tokens
@@ -341,7 +341,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return overrides(self, "extend_rollouts")
 
     def estimate_added(self) -> AddedResponses | None:
-        """Estimates an upper bound on the responses that `extend_rollouts` generates.
+        """Estimates the maximum number of responses that `extend_rollouts` generates.
 
         The number is given per original response.
 
@@ -506,7 +506,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         return {}
 
     def add_scores(self, rollouts: Rollouts) -> None:
-        """Adds per-token values that need more input than the prompt and response.
+        """Adds per-token values that cannot be computed from the prompt and response alone.
 
         The default adds none.
 
@@ -625,7 +625,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     def on_fit_start(self) -> None:
         super().on_fit_start()
-        # A subclass may have added frozen models after `configure_model`.
+        # Apply `head_dtype` again, since a subclass may have added frozen models after
+        # `configure_model`.
         apply_head_dtype(self)
         frozen = list(self.frozen.values())
         context = self.trainer.precision_plugin.forward_context
@@ -635,7 +636,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             vision("training").prepare_models(self, self.policy, self.frozen, context, path)
         if self.teachers is not None:
             self.teachers.connect(self.trainer.datamodule.tokenizer)
-        # With "auto", the size depends on each machine's memory, so all ranks take the smallest.
+        # With `tokens_per_microbatch="auto"`, the value depends on each machine's memory, so all
+        # ranks take the smallest.
         self.tokens_per_microbatch = min(all_gather(self.tokens_per_microbatch))
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:

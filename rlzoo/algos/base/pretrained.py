@@ -23,7 +23,7 @@ from rlzoo.utils.ranks import all_gather, world
 
 
 class Algorithm(Protocol):
-    """The members of `PolicyModule` that saving uses."""
+    """The attributes of `PolicyModule` that are needed to save its policy."""
 
     policy: PreTrainedModel
     policy_source: PolicySource

@@ -22,7 +22,10 @@ class RunWarnings(WarnOnce):
             self.kinds.setdefault(message if kind is None else kind, message)
 
     def logged_kinds(self) -> list[str]:
-        """Returns the kinds of the logged warnings for a checkpoint, which keeps only strings."""
+        """Returns the kinds of warning logged so far, for saving in a checkpoint.
+
+        A checkpoint keeps only strings, so other kinds are left out.
+        """
         return sorted(kind for kind in self.kinds if isinstance(kind, str))
 
     def silence(self, kinds: Iterable[str]) -> None:

@@ -1,4 +1,4 @@
-"""All methods that rlzoo replaces in a Trainer and its parts, each with the reason.
+"""All of rlzoo's patches to Lightning's Trainer and its parts, each with its reason.
 
 A method is replaced only where Lightning has no hook for the job. It is replaced on the instance,
 never on its class, and the replacement calls Lightning's own method. Replacements are partials, not
@@ -51,8 +51,8 @@ def run_with_checkpointing(
 ) -> Any:
     unwrap_method(trainer, "_run")
     connector = trainer._checkpoint_connector
-    # Wrapped because no hook runs after the last `on_save_checkpoint`, and sharded strategies
-    # bypass CheckpointIO.
+    # Wrapped because Lightning has no hook after the last `on_save_checkpoint` call. A CheckpointIO
+    # plugin is no substitute, since sharded strategies bypass it.
     wrap_method(connector, "dump_checkpoint", dump_checkpoint, trainer, preparer)
     # Wrapped because the ranks must agree on which checkpoint to resume from, and no hook gets the
     # checkpoint's path before the file is read.
@@ -83,14 +83,17 @@ def meet_before_collectives(trainer: Trainer) -> None:
     collectives come after the last hook of rlzoo's loop, so no hook can do the exchange.
     """
     epoch_loop = trainer.fit_loop.epoch_loop
-    # Exchange errors before `advance`, which broadcasts whether SIGTERM was received.
+    # Check whether another rank has failed before calling `advance`, which broadcasts whether
+    # SIGTERM was received.
     wrap_method(epoch_loop, "advance", call_unless_others_failed)
-    # Exchange errors before `val_loop.run`, which sets up the validation data loader.
+    # Check whether another rank has failed before calling `val_loop.run`, which sets up the
+    # validation data loader.
     wrap_method(epoch_loop.val_loop, "run", call_unless_others_failed)
-    # Exchange errors before `validation_step`, which broadcasts buffers or gathers sharded weights.
+    # Check whether another rank has failed before calling `validation_step`, which broadcasts
+    # buffers or gathers sharded weights.
     wrap_method(trainer.strategy, "validation_step", call_unless_others_failed)
-    # Exchange errors before `_store_dataloader_outputs`, which averages the logged scores over the
-    # ranks.
+    # Check whether another rank has failed before calling `_store_dataloader_outputs`, which
+    # averages the logged scores over the ranks.
     wrap_method(epoch_loop.val_loop, "_store_dataloader_outputs", call_unless_others_failed)
 
 

@@ -67,8 +67,8 @@ class Distillation(PolicyAlgorithm):
         top_k_of: Annotated[Literal["teacher", "student"], Needs("top_k")] = "teacher",
         **shared: Any,
     ) -> None:
-        # `uses_advantages` must be set before `super().__init__`, because that calls
-        # `check_options`, which reads it.
+        # Set `uses_advantages` before calling `super().__init__`, whose `check_options` call reads
+        # this attribute.
         if divergence != "sampled":
             self.uses_advantages = self.keeps_policy_gradient
             self.traits = self.traits._replace(compares_distributions=True)

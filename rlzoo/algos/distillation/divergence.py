@@ -26,7 +26,7 @@ class TeacherStates(NamedTuple):
     """A model's last hidden states at m positions, and the head that turns them into logits."""
 
     hidden: Tensor  # [m, D] last hidden states
-    head: Head | None = None  # None stands for the policy's head
+    head: Head | None = None  # None means the policy's LM head
 
 
 class Comparison(NamedTuple):
@@ -71,7 +71,7 @@ def token_divergence(
 
 
 def keep_top(logprobs: Tensor, top: Tensor) -> Tensor:
-    """Reduces a distribution to its k `top` tokens plus one entry for all remaining tokens.
+    """Keeps the log-probs of the k tokens in `top`, and merges all others into one entry.
 
     Returns [M, k + 1] log-probs.
     """

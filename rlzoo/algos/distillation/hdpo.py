@@ -35,9 +35,9 @@ class HDPO(OPSD):
 
     traits = Traits(uses_rewards=True)
     keeps_policy_gradient = True
-    # HDPO keeps the policy gradient, so the clip settings apply with every `divergence`. The
-    # inherited `policy_loss` declares them as unused unless `divergence="sampled"`, so it is
-    # replaced.
+    # Use the base algorithm's `policy_loss`, because HDPO keeps the policy gradient and so clips
+    # with every `divergence`. The inherited version declares the clip settings unused unless
+    # `divergence="sampled"`.
     policy_loss = PolicyAlgorithm.policy_loss
 
     def __init__(
@@ -62,7 +62,10 @@ class HDPO(OPSD):
 
     @learns_from("groups")
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: GRPO's, plus `teacher_coef` times those of OPSD."""
+        """Returns per-token advantages: GRPO's, plus `teacher_coef` times OPSD's.
+
+        The shape is N x [L]: one tensor per response.
+        """
         by_reward = group_advantages(rollouts.rewards, rollouts.group_ids)
         taught = super().compute_advantages(rollouts)
         return [a + self.teacher_coef * t for a, t in zip(by_reward, taught, strict=True)]

@@ -41,13 +41,13 @@ log = logging.getLogger(__name__)
 
 HINT = "\n\nThis is a correct solution:\n\n{}\n\nAnswer the question in your own words."
 MAX_PROMPT_TOKENS = 2**20
-# The argument `reference` chooses the teacher's weights. This maps each of its values to a model
-# name for `self.logprobs`.
+# Maps each value of the argument `reference`, which chooses the teacher's weights, to the model
+# name that `self.logprobs` takes.
 TEACHER_NAMES = {"current": "policy", "initial": "ref", "average": AVERAGE}
 
 
 class HintedPrompt(NamedTuple):
-    """A prompt's tokens without and with the hint."""
+    """A prompt's tokens, without and with the hint that the teacher sees."""
 
     plain: Sequence[int]
     hinted: Sequence[int]
@@ -105,7 +105,8 @@ class OPSD(Distillation):
             needs_reference_model=reference == "initial",
             average_rate=teacher_rate if reference == "average" else None,
         )
-        # The current step's prompts with hints, keyed by the values in `batch.teacher_index`.
+        # The current step's prompts with the teacher's hint added, keyed by the values in
+        # `batch.teacher_index`.
         self._hinted_prompts: dict[int, HintedPrompt] = {}
         if reference == "average":
             refuse_average_with(self.policy_source.options.get("lora", lora))
@@ -202,7 +203,10 @@ class OPSD(Distillation):
         return {name: TeacherInput.of(batch, batch.teacher_index != NO_TEACHER, rows)}
 
     def add_scores(self, rollouts: Rollouts) -> None:
-        """Computes `hinted_logprobs` of the responses that have a hint, for the advantages."""
+        """Computes `hinted_logprobs`, the teacher's log-probs of the responses with a hint.
+
+        The advantages are computed from them.
+        """
         if self.traits.compares_distributions:
             return
         prompts = self._encode_hints(rollouts)
@@ -217,7 +221,10 @@ class OPSD(Distillation):
         write_scores(rollouts, "hinted_logprobs", zip(hinted, logprobs, strict=True))
 
     def teacher_logprobs(self, rows: Sequence[BatchRow]) -> list[Tensor]:
-        """Returns the teacher's log-probs [L] for each hinted sequence; 0 for tool outputs."""
+        """Returns the teacher's per-token log-probs, [L], for each sequence with a hint.
+
+        Tokens of tool outputs get 0.
+        """
         contexts = [
             Prompt("", "", "", token_ids=(*x.prompt_ids,), media_hash=x.media_hash, images=x.images)
             for x in rows
@@ -228,7 +235,7 @@ class OPSD(Distillation):
         return [x if row.generated is None else x * row.generated for x, row in pairs]
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[list[Tensor]]:
-        """Returns N x [L] advantages: each token's log-prob with the hint minus that without.
+        """Returns per-token advantages, N x [L]: log p(token | hint) - log p(token | no hint).
 
         The advantages are 0 if the loss is a divergence of distributions.
         """
@@ -271,7 +278,7 @@ def count_equal(first: Sequence[int], second: Sequence[int]) -> int:
 
 
 def hint_advantages(rollouts: Rollouts) -> list[Tensor]:
-    """Returns each token's log-prob with the hint minus that without it, N x [L].
+    """Returns log p(token | hint) - log p(token | no hint) for each token, N x [L].
 
     A response without a hint gets zeros.
     """

@@ -1,4 +1,4 @@
-"""Runs a teacher on the microbatch responses that are assigned to it.
+"""Runs each teacher on its assigned responses within a microbatch.
 
 These passes serve the losses that compare full next-token distributions.
 """
@@ -32,7 +32,7 @@ class TeacherInput(NamedTuple):
 
     @classmethod
     def of(cls, batch: RolloutBatch, is_scored: Tensor, rows: list[BatchRow] | None = None) -> Self:
-        """Builds the input that scores the tokens in the [B, T] mask `is_scored`.
+        """Builds a teacher's input; the [B, T] mask `is_scored` marks the tokens to score.
 
         Without `rows`, the teacher reads the whole microbatch.
         """
@@ -41,7 +41,10 @@ class TeacherInput(NamedTuple):
 
 
 def sequences_by_teacher(batch: RolloutBatch) -> Iterator[tuple[int, BatchRow]]:
-    """Yields (teacher index, sequence) for each sequence of a microbatch with response tokens."""
+    """Yields (teacher index, sequence) for each sequence in a microbatch.
+
+    Sequences without response tokens are skipped.
+    """
     batch = batch.replaced(**{name: x.cpu() for name, x in batch.tensors().items()})
     input_ids, (sequences, positions) = sequence_inputs(batch)
     is_generated = torch.zeros_like(input_ids, dtype=torch.bool)
@@ -65,7 +68,9 @@ def sequences_by_teacher(batch: RolloutBatch) -> Iterator[tuple[int, BatchRow]]:
 def teacher_states(
     algo: PolicyAlgorithm, name: str, inputs: TeacherInput, is_extra: bool = False
 ) -> TeacherStates:
-    """Runs "policy", "ref" or another model of `algo.frozen` on a teacher's input.
+    """Runs a model on a teacher's input, and returns its last hidden states and LM head.
+
+    `name` is "policy", "ref" or another key of `algo.frozen`.
 
     If the model is sharded, all ranks must call it.
 

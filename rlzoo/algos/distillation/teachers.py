@@ -34,8 +34,8 @@ SAME_END = (
 )
 # A teacher is a directory, a hub name, a server's address, or a function that builds the model.
 Teacher = PathText | PolicyFactory
-# Either a single teacher, or a mapping that picks each prompt's teacher by the prompt's value in a
-# data column.
+# Either a single teacher, or a mapping from a data column's values to teachers. Each prompt's value
+# in that column then selects its teacher.
 TeacherModels = Teacher | Mapping[str, PathText] | None
 
 
@@ -192,7 +192,10 @@ class Teachers:
                 )
 
     def add_advantages(self, credit: Credit, rollouts: Rollouts) -> Credit:
-        """Adds coef * (teacher's log-prob - policy's) to the selected responses' advantages."""
+        """Adds coef * (teacher log-prob - policy log-prob) to the per-token advantages.
+
+        This applies to the responses that are selected for training.
+        """
         assert rollouts.selected is not None, "set by training_groups"
         policy = rollouts.scores["old_logprobs"]
         teacher = rollouts.scores["teacher_logprobs"]

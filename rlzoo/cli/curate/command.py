@@ -27,7 +27,7 @@ REPORT = "report.markdown"
 
 
 def curate(cfg: DictConfig) -> None:
-    """Runs the rows of `cfg.data` through the stages of `cfg.curate` and saves those that remain.
+    """Filters the data set `cfg.data` with the stages in `cfg.curate` and saves the result.
 
     Raises:
         UserError: a setting, the data or the run directory has a problem that the user can correct.
@@ -51,8 +51,8 @@ def curate(cfg: DictConfig) -> None:
             if isinstance(stage, PassRate):
                 stage.source_rows = source_rows
         records = stage_records(cfg)
-        # A curation stage must not add a column with one of these names. They come from the data
-        # source's schema, because `rows` lacks the columns that hold long texts or lists.
+        # Column names that a curation stage must not give to a new column. They are read from the
+        # original data's schema, because `rows` lacks the columns that hold long texts or lists.
         reserved = [*source_rows.schema.names, RECORDED]
         folder = reserve(run_dir, STAGES)
         remaining, results = run_stages(rows, stages, folder, records, reserved)

@@ -66,18 +66,19 @@ NGRAM = 5  # words in an n-gram
 # A question is a copy if it contains at least this share of an evaluation question's n-grams.
 COPIED = 0.5
 # A training question counts as a rewording of an evaluation question if both have the same
-# reference answer and similar texts. Texts are similar if they share enough n-grams, for example
-# from a formula: at least this fraction of the evaluation question's n-grams. They are also similar
-# if they reach all of SAME_NUMBERS, SAME_WEIGHT and MIN_WEIGHT.
+# reference answer and similar texts. This constant sets the n-gram test for similarity: the
+# training question must contain at least this share of the evaluation question's n-grams, for
+# example from a formula. Alternatively, the texts may pass the word-overlap test, by reaching all
+# three thresholds below.
 PARTLY_COPIED = 0.2
-# For a rewording that is found by its words and not by n-grams, at least this share of the two
-# questions' numbers must occur in both.
+# To count as a rewording by word overlap rather than by n-grams, two questions must have at least
+# this share of their numbers in common.
 SAME_NUMBERS = 0.75
-# For a rewording that is found by its words, the common words must make up at least this share of
-# each question's total word weight. A word's weight is its inverse document frequency.
+# To count as a rewording by word overlap, two questions must share words that make up at least this
+# fraction of each question's total word weight. A word's weight is its inverse document frequency.
 SAME_WEIGHT = 0.2
-# For a rewording that is found by its words, the weights (inverse document frequencies) of the
-# common words must sum to at least this. The probability of sharing such rare words by accident is
+# To count as a rewording by word overlap, two questions must share words whose inverse document
+# frequencies sum to at least this value. The probability of sharing such rare words by accident is
 # e^-15.
 MIN_WEIGHT = 15.0
 
@@ -129,7 +130,7 @@ def words(question: str) -> list[str]:
 
 
 def numbers_in_digits(tokens: Sequence[str]) -> Iterator[str]:
-    """Yields the tokens, with spelled-out numbers below 1,000 (except "one") as digits.
+    """Yields the tokens, converting number words below 1,000 (except "one") to digits.
 
     For example, "two hundred five" becomes 205.
     """
@@ -212,7 +213,7 @@ def row_hashes(rows: Dataset) -> Array:
     )
 
 
-# The stages in this section remove questions that repeat an earlier row.
+# The curation stages in this section remove questions that repeat an earlier row.
 
 
 def exact_duplicates(rows: Dataset) -> list[str | None]:
@@ -362,7 +363,7 @@ def keep_different_questions(
 
 
 def differ_in_rest(first: str, second: str, together: int, likeness: float) -> bool:
-    """Returns whether two texts share some sentences, while their other sentences are dissimilar.
+    """Returns whether two texts have some sentences in common but are otherwise dissimilar.
 
     An example is one passage with two different questions about it. `together` and `likeness` are
     the arguments of `near_duplicates`.
@@ -398,8 +399,8 @@ def first_of_group(
     """
     pairs = []
     for start, end in bands:
-        # One hash per row. Two rows get the same hash if they have the same `exact` value and the
-        # same MinHash values in this band (a range of the MinHash columns).
+        # One hash per row. Two rows get the same hash if they agree in `exact` (the hash of their
+        # numbers, operators and answer) and in the MinHash columns of this LSH band.
         keys = exact.copy()
         with np.errstate(over="ignore"):
             for column in sketches[:, start:end].T:
@@ -424,7 +425,9 @@ class Match(NamedTuple):
     """An evaluation question that a training question repeats."""
 
     prompt: Prompt  # the question of the evaluation set
-    is_copy: bool  # True for a copy (see COPIED), False for a rewording
+    # True if the training question copies the evaluation question, False if it rewords it. COPIED
+    # sets the threshold.
+    is_copy: bool
 
 
 class Features(NamedTuple):
@@ -458,7 +461,7 @@ def short_sentences(question: str) -> set[str]:
 
 
 class EvaluationIndex:
-    """Finds training questions that repeat an evaluation question, of which there are Q.
+    """An index of Q evaluation questions, for finding training questions that repeat them.
 
     Args:
         prompts: [Q] the evaluation questions.
@@ -490,10 +493,12 @@ class EvaluationIndex:
         )
         self.num_ngrams, self.num_numbers, self.weights = (
             np.asarray(matrix.sum(1)).ravel() for matrix in (by_ngram, by_number, by_weight)
-        )  # each has one entry per evaluation question
+        )  # each of these three arrays has one entry per evaluation question
 
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
-        """Returns three 0/1 matrices [questions, features]: for n-grams, numbers and words.
+        """Returns three 0/1 matrices that mark each question's n-grams, numbers and words.
+
+        Each has the shape [questions, features].
 
         A matrix has a column only for the features that occur in an evaluation question.
         """
@@ -667,9 +672,10 @@ def confirm_matches(
         replace(p, question=split_question(p.question, None).without(all_shared)) for p in prompts
     ]
     index = EvaluationIndex(own, background["question"], phrases)
-    # Each training question is compared twice: first without the evaluation set's boilerplate
-    # sentences, then also without the training set's. The first comparison is needed because an
-    # evaluation question keeps its boilerplate if it contains nothing else.
+    # Each training question is compared with the evaluation questions twice. The first pass removes
+    # the evaluation set's boilerplate sentences from it; the second also removes the training
+    # set's. The first pass is needed because an evaluation question that consists only of
+    # boilerplate keeps its whole text.
     results = [find_matches(index, rows.select(matched), x) for x in (shared, all_shared)]
     confirmed: list[Match | None] = [None] * len(matches)
     for i, *pair in zip(matched, *results, strict=True):

@@ -42,13 +42,14 @@ class StageResult(NamedTuple):
     """The saved result of a stage."""
 
     name: str
-    # Has one row per input row, with the columns ROW and WHY and those that the stage added.
+    # Has one row for each of the stage's input rows. Its columns are the row index (ROW), the
+    # reason for removal (WHY), and any columns that the stage added.
     table: pyarrow.Table
     seconds: float
 
     @property
     def reasons(self) -> Counter[str]:
-        """The number of removed rows per reason (the text before its first colon)."""
+        """Counts the removed rows by reason. A reason is cut off at its first colon."""
         return Counter(
             why.partition(":")[0] for why in self.table[WHY].to_pylist() if why is not None
         )
@@ -121,7 +122,7 @@ def check_new_columns(stage: str, columns: Collection[str], taken: set[str]) -> 
 
 
 def check_folder(folder: Path, expected: Mapping[Path, tuple[str, Record]]) -> None:
-    """Raises a UserError if a folder contains results of other stages or settings."""
+    """Raises a UserError if `folder` holds results of other curation stages or settings."""
     folder.mkdir(parents=True, exist_ok=True)
     for path in sorted(folder.glob("*.parquet")):
         if path not in expected:

@@ -58,7 +58,7 @@ _TASK = re.compile(
 # Matches an instruction that precedes the first subquestion and applies to all, as in "Solve: a) ".
 _SHARED_TASK = re.compile(rf"\b(?:{_VERBS})\s*:?\s*\(?\w{{1,4}}[).]:?\s*$", re.IGNORECASE)
 _SEQUENCES = (tuple("abcdefgh"), tuple("123456789"), tuple("i ii iii iv v vi vii viii".split()))
-# One evaluation process gets at most this many questions, since it holds them all in memory.
+# At most this many questions go to one `rlzoo evaluate` process, which holds them all in memory.
 QUESTIONS_AT_ONCE = 50_000
 # The column that holds the prompt ids in the file that is passed to `rlzoo evaluate`.
 ID_COLUMN = "rlzoo_prompt_id"
@@ -256,7 +256,8 @@ class PassRate:
         UserError: `model` is None, or `at_least` is above `at_most`.
     """
 
-    # The source's rows with all their columns. `rlzoo curate` sets this after construction.
+    # The original data's rows with all their columns. `rlzoo curate` sets this attribute after
+    # constructing the stage.
     source_rows: SourceRows
 
     def __init__(

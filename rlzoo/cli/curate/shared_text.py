@@ -53,9 +53,9 @@ class SharedParts(NamedTuple):
     """The hashes of sentences or phrases that questions share."""
 
     hashes: set[int]
-    # The subset of `hashes` that is doubtful as boilerplate, because all questions that contain the
+    # The subset of `hashes` that might not be boilerplate, because all questions that contain the
     # text have the same answer. The text may be an instruction, or a single question that was
-    # copied many times. The text alone does not tell which.
+    # copied many times; the text alone does not tell which.
     ambiguous: set[int]
 
 
@@ -140,7 +140,7 @@ def phrase_hashes(words: Sequence[str]) -> list[int]:
 
 
 def distinctive_mask(words: Sequence[str], phrases: Collection[int]) -> list[bool]:
-    """Returns, for each word, whether it lies outside the shared `phrases`.
+    """Returns a mask over the words that is False inside the boilerplate `phrases`.
 
     If the question consists only of shared phrases, all words are marked True.
     """

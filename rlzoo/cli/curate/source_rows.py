@@ -40,7 +40,7 @@ Cells = tuple[Row, Columns]
 
 
 class SourceRows:
-    """A data source's training rows, with all their original columns.
+    """The training rows of a data set, with all their original columns.
 
     The rows are in the same order as those of `load_rows`.
 
@@ -63,8 +63,9 @@ class SourceRows:
                 log.warning("Curated rows are graded by their reference answers, not by the task.")
         schemas = [batch.schema for batch in self.batches]
         is_uniform = bool(schemas) and all(schema == schemas[0] for schema in schemas)
-        # If all batches share one Arrow schema, the columns keep their types, unless the batches
-        # hold unparsed lines of JSON. In all other cases the types are inferred from the cells.
+        # True if the columns keep their Arrow types. That requires one schema for all batches, and
+        # batches that do not hold unparsed JSON lines. Otherwise the types are inferred from the
+        # cells.
         self.is_arrow = is_uniform and JSON not in schemas[0].names
         self.used = set[str]()
         # True if any row has chat messages or multiple-choice options. A text-only `question`
@@ -88,7 +89,7 @@ class SourceRows:
         self.schema = schemas[0].remove_metadata() if self.is_arrow else pyarrow.schema(types)
 
     def read_chunk(self, number: int) -> dict[int, Cells]:
-        """Returns the rows of a chunk, keyed by their position in it. Empty lines are skipped."""
+        """Returns a chunk's rows, keyed by their index within the chunk. Skips empty lines."""
         if not self.batches:
             prompts = self.prompts[number * BATCH : (number + 1) * BATCH]
             return dict(enumerate(map(prompt_cells, prompts)))
@@ -103,7 +104,7 @@ class SourceRows:
         return rows
 
     def select(self, indices: Sequence[int]) -> Iterator[pyarrow.RecordBatch]:
-        """Yields the rows at the ascending `indices`, in batches.
+        """Yields the rows at `indices` in batches. The indices must be in ascending order.
 
         It adds the column RECORDED, which names the columns that hold each row's prompt fields.
         """
@@ -218,7 +219,7 @@ def plain_cell(cell: Any, keeps_digits: bool) -> Any:
         return {name: plain_cell(value, keeps_digits) for name, value in cell.items()}
     if isinstance(cell, list):
         return [plain_cell(value, keeps_digits) for value in cell]
-    # The JSON reader gives a key that occurs twice an InvalidRow as its value.
+    # If a JSON object has a duplicate key, the reader stores an InvalidRow as that key's value.
     if isinstance(cell, InvalidRow):
         return None
     value = json_value(cell)

@@ -22,21 +22,22 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
 
 BATCH = 4096  # the number of rows that are read at a time
-# Only the stages use these columns. They are not written to the output.
+# These columns are internal to the curation stages and are not written to the output file.
 STAGE_ONLY = ("turns", "row_hash", "fault")
 # The rows that `load_rows` returns have these text columns, whatever the data source.
 TEXTS = ("prompt_id", "question", "answer", "solution", *STAGE_ONLY)
 SOURCE_ROW = "source_row"
-# Curation stages do not see a source column if it contains a text with more characters than this.
-# The standard columns (TEXTS) are exempt.
+# If a column of the original data contains a text of more than this many characters, curation
+# stages do not see that column. The standard columns in TEXTS, such as `question`, are exempt.
 MAX_CELL_CHARS = 200
 
 
 class Sifted(NamedTuple):
-    """The result of a curation stage that was given R rows."""
+    """A curation stage's result for R input rows: reasons for removal, and new columns."""
 
-    why: Sequence[str | None]  # [R] why each row is removed, or None to keep it
-    # The columns that the stage adds, by name. Each has R values.
+    # [R] for each input row, the reason for removing it, or None to keep it.
+    why: Sequence[str | None]
+    # The columns that the stage adds, by name. Each has one value per input row.
     columns: Mapping[str, Sequence[Any]] = {}
 
 
@@ -47,7 +48,7 @@ class Stage(Protocol):
     """
 
     def __call__(self, rows: Dataset, /) -> Sifted | Sequence[str | None]:
-        """Decides which rows to remove. There are R rows, and R is at least 1.
+        """Decides which of the R input rows to remove. R is at least 1.
 
         Args:
             rows: a data set with the columns `prompt_id`, `question`, `answer` (the reference
@@ -89,7 +90,7 @@ def short(text: str, max_chars: int = 80) -> str:
 
 
 def load_rows(source: PromptSource, path: Path) -> Dataset:
-    """Loads the training rows of a source, memory-mapped from a cache file that is written once.
+    """Loads a data set's training rows, memory-mapped from a write-once cache file.
 
     Returns:
         Columns: first TEXTS, in which `turns` is the chat as JSON, `row_hash` is `Prompt.row_hash`,
@@ -135,7 +136,7 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
 
 
 def column_settings(columns: Columns) -> list[Any]:
-    """Returns the data's column settings, which are used to check that a cache file matches.
+    """Returns the column settings, for checking that a cache file matches the current data.
 
     `parser_version` is left out, so that a curation begun by an earlier version of rlzoo can
     continue.
@@ -166,7 +167,7 @@ def check_same_source(path: Path, description: dict[bytes, bytes]) -> None:
 
 
 def without_last_nulls(description: bytes) -> bytes:
-    """Removes the trailing nulls from each list in a JSON description of a source.
+    """Removes the trailing nulls from each list in the JSON that identifies a data set.
 
     A field that a later version adds to `Columns` then changes the description only if it is set.
     """
@@ -178,8 +179,9 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
 
     A row has the standard columns (TEXTS) and the source's remaining columns.
     """
-    # The source columns that are not copied again, because the standard columns (TEXTS) already
-    # hold their content. Answer options are part of the question.
+    # These columns of the original data are not copied, because the standard columns (`question`,
+    # `answer`, `solution`) already hold their content. Multiple-choice options are part of the
+    # question.
     used = {
         name.partition(".")[0]
         for columns in reader.layout.variants

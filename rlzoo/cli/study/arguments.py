@@ -1,4 +1,4 @@
-"""Runs a study: variants of a run over several seeds, then tables and a figure.
+"""Trains variants of a run with several seeds each, then writes tables and a plot.
 
     rlzoo study experiments/NAME [--seeds 5] [--jobs 2] [--only 'wide*gvm']
 

@@ -1,4 +1,4 @@
-"""Detects stored runs of a study whose settings, data or code have changed since they were made."""
+"""Detects a study's outdated runs: their settings, data or code have since changed."""
 
 import itertools
 import json
@@ -18,9 +18,10 @@ from rlzoo.errors import UserError, first_line, write_json
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.utils.values import leaves
 
-# The suffix of the file beside a run directory that records the run's settings, data and code.
+# The suffix of the file that records a run's settings, data and code. The file lies next to the run
+# directory.
 FINGERPRINT = ".fingerprint.json"
-# The suffix of the file in which a study of rlzoo 0.3.0 saved a run's overrides. That version saved
+# The suffix of the file in which `rlzoo study` 0.3.0 saved a run's overrides. That version saved
 # only the overrides, and wrote no `.fingerprint.json`.
 OVERRIDES = ".overrides"
 # `--changed rerun` moves outdated runs into this folder, beside the run directories.
@@ -87,11 +88,11 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
 
 
 def is_idle_default(difference: Difference, before: Record, run_dir: Path) -> bool:
-    """Returns whether a setting only changed from an old default to an equivalent "auto"."""
+    """Returns whether a setting merely went from its old default to an equivalent "auto"."""
     if difference.new != "auto":
         return False
-    # The run's config.yaml is preferred, since only it has the precision that the run chose for its
-    # hardware.
+    # The run's config.yaml is preferred to its fingerprint file, since only config.yaml has the
+    # floating-point precision that the run chose for its hardware.
     settings = latest_settings(run_dir) if (run_dir / "config.yaml").is_file() else before.settings
     idle = idle_arguments(dict(leaves(settings)))
     return difference.key in idle and difference.old in (None, idle[difference.key])
@@ -110,7 +111,7 @@ def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:
 
 
 def changed_overrides(job: Job, run_dir: Path) -> list[str]:
-    """Describes the changes in the overrides of a finished run without `.fingerprint.json`."""
+    """Describes how the overrides changed for a finished run without `.fingerprint.json`."""
     file = Path(f"{run_dir}{OVERRIDES}")
     if not has_ended(run_dir) or not file.exists():
         return []
@@ -132,7 +133,9 @@ def describe_jobs(changes: Mapping[Job, Sequence[str]]) -> str:
 
 
 def handle_changes(jobs: Sequence[Job], runs: Path, action: str) -> dict[Job, list[str]]:
-    """Lists the runs whose settings, data or code have changed, and applies `--changed` to them.
+    """Reports outdated runs and handles them as the `--changed` option says.
+
+    A run is outdated if its settings, data or code have changed.
 
     Returns:
         The changes of each such run.
@@ -164,7 +167,10 @@ def handle_changes(jobs: Sequence[Job], runs: Path, action: str) -> dict[Job, li
 
 
 def set_aside(jobs: Sequence[Job], runs: Path) -> Path:
-    """Moves runs and the files beside them into a new folder under REPLACED, and returns it."""
+    """Moves run directories and their side files into a new subfolder of `replaced/`.
+
+    Returns that subfolder.
+    """
     folders = (runs / REPLACED / str(number) for number in itertools.count(1))
     folder = next(folder for folder in folders if not folder.exists())
     folder.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""Runs the jobs of a study in parallel, and resumes or retries them."""
+"""Runs a study's jobs (one per variant and seed) in parallel, with resumes and retries."""
 
 import argparse
 import os
@@ -107,7 +107,9 @@ def run_all(
 
 
 def run_with_retries(attempt: Callable[[], int], retries: int, stopped: Event) -> bool:
-    """Calls `attempt` until it returns exit code 0 or no retries remain; returns whether it did.
+    """Calls `attempt` until it returns exit code 0, at most 1 + `retries` times.
+
+    Returns whether an attempt succeeded.
 
     An attempt that is interrupted sets `stopped`, which prevents further attempts.
     """
@@ -147,7 +149,9 @@ def run(
     prefix: Sequence[str],
     evaluation: Evaluation | None,
 ) -> int:
-    """Trains (or resumes) and evaluates one job, skipping what is done. Returns the exit code.
+    """Trains and evaluates one variant with one seed, and returns the exit code.
+
+    Interrupted training is resumed, and work that is already done is skipped.
 
     Args:
         slot: the index of the parallel slot and the number of GPUs per slot; see `slot_gpus`.
@@ -172,7 +176,7 @@ def run(
 def run_module(
     job: Job, run_dir: Path, slot: tuple[int, int], prefix: Sequence[str], *arguments: str
 ) -> int:
-    """Runs `python -m ARGUMENTS` on a slot's GPUs, appending output to `RUN_DIR.out`.
+    """Runs `python -m ARGUMENTS` on the job's GPUs, appending its output to `RUN_DIR.out`.
 
     With a `prefix` such as `srun`, the choice of GPUs is left to that command.
     """
@@ -202,14 +206,17 @@ def max_devices(variants: Iterable[Variant]) -> int:
 
 
 def default_parallel(variants: Sequence[Variant]) -> int:
-    """Returns how many runs fit on this machine at once: by GPUs, or else by memory and cores."""
+    """Returns how many runs fit on this machine at once.
+
+    The number of GPUs decides. Without GPUs, memory and CPU cores do.
+    """
     if num_gpus := torch.cuda.device_count():
         return max(1, num_gpus // max_devices(variants))
     return max(1, min(available_cores(), machine_bytes() // BYTES_PER_RUN))
 
 
 def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
-    """Returns the jobs that have a finished run in the folder `runs`, whatever their seed."""
+    """Returns the (variant, seed) jobs that have a finished run in `runs`, for any seed."""
     by_folder = {variant.folder: variant for variant in variants}
     jobs = []
     for run_dir in filter(has_ended, sorted(runs.glob("*/"))):
@@ -220,7 +227,7 @@ def finished_jobs(variants: Sequence[Variant], runs: Path) -> list[Job]:
 
 
 def describe_work(missing: Sequence[Job], num_jobs: int, max_parallel: int) -> str:
-    """Returns the message that says at the start of a study which runs are left to do."""
+    """Returns the study's start-up message, which says which runs are left to do."""
     if not missing:
         return "Nothing is left to run."
     seeds = ", ".join(map(str, sorted({job.seed for job in missing})))

@@ -39,7 +39,7 @@ SUPERVISED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
 
 
 class TokenScores(NamedTuple):
-    """Per-token values for the N response tokens of all rows. Each tensor has shape [N]."""
+    """Log-probs and entropies of N response tokens, concatenated into tensors of shape [N]."""
 
     logprobs: Tensor
     entropy: Tensor
@@ -47,7 +47,7 @@ class TokenScores(NamedTuple):
 
 
 def read_drift(run_dir: Path) -> dict[str, Any]:
-    """Returns the result of `measure_drift`, which the first call caches in `drift.json`."""
+    """Returns a run's entropy and KL from `measure_drift`, cached in `drift.json`."""
     path = run_dir / DRIFT
     if not path.exists():
         write_json(path, measure_drift(run_dir))
@@ -84,12 +84,12 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     along = {}
     for step in read_run(run_dir).history().steps[:-1]:
         file = run_dir / "rollouts" / f"step_{step:06d}.parquet"
-        # `rollouts_every` may skip a step's file, and a run that branched from another run's
-        # checkpoint lacks the files of the earlier steps.
+        # A step's rollout file may be missing. `rollouts_every` may have skipped the step, or the
+        # run may have branched from another run's checkpoint after that step.
         if not file.exists():
             continue
         rows = read_rollouts(file, step, model=config.model.path).without_added().rows()
-        # With partial rollouts, a step may have no finished group.
+        # With partial rollouts, a step may end before any prompt has all its responses finished.
         if not rows:
             continue
         before, _, after = score_rows(initial, rows, config)

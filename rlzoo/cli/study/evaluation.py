@@ -21,15 +21,15 @@ from rlzoo.evaluation.report.comparison.folders import FIGURES
 
 SET_BY_STUDY = ("model", "model.path", "run_dir", "compare", "rescore")
 KEEPS_RESPONSES = re.compile(r"(eval|(eval\.\w+\.)?k|trainer\.devices)=")
-# The file in an evaluation's folder that stores the command-line overrides of the latest evaluation
-# there.
+# This file in an evaluation's folder stores the command-line overrides of the latest evaluation
+# that used the folder.
 REQUEST = "request.txt"
 
 
 class Evaluation(NamedTuple):
     overrides: tuple[str, ...]  # the arguments for `rlzoo evaluate`
-    # The digests of the user's code and of the local files that the evaluation names, such as
-    # questions or a reward model's weights.
+    # Hashes of the user's code and of the local files that the evaluation's settings refer to, such
+    # as question files or a reward model's weights.
     files: tuple[str, ...]
     # Maps a benchmark's name to the name shown in the results table, if the two differ.
     suites: dict[str, str]
@@ -85,7 +85,7 @@ class Evaluation(NamedTuple):
         return not any(suite.get("ungraded") for suite in json.loads(file.read_bytes()).values())
 
     def forget_other_request(self, run_dir: Path) -> None:
-        """Deletes a run's saved scores if the requested benchmarks or sample count k changed.
+        """Deletes a run's saved scores if the benchmarks or k (responses per question) changed.
 
         The responses are kept.
         """

@@ -1,4 +1,4 @@
-"""Collects the results of a study, and writes its table, figure and page."""
+"""Collects a study's results, and writes the comparison table, a plot and report.html."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -55,7 +55,7 @@ class StudyOutput:
     # Lets only one thread at a time add a run's results, since the threads share the global
     # settings of transformers.
     lock: Lock = field(default_factory=Lock)
-    # The keys of the warnings that have already been printed.
+    # Identifies the warnings that were already printed, so that each is printed once.
     printed_warnings: set[str] = field(default_factory=set)
     has_figure: bool = False
 
@@ -97,7 +97,7 @@ class StudyOutput:
                 self.results[job.key] = read_result(run_dir, job.variant.values)
 
     def lacks(self, job: Job) -> bool:
-        """Returns whether a job still needs training, evaluation, or measuring entropy and KL."""
+        """Returns whether a job still needs training, evaluation or its entropy/KL measurement."""
         run_dir = self.runs / job.name
         if not has_ended(run_dir):
             return job.key not in self.results
@@ -142,8 +142,8 @@ class StudyOutput:
         return comparison
 
     def finish(self) -> None:
-        """Writes the tables, the figure and report.html, and prints the final table."""
-        # Reading the runs again also picks up those whose evaluation failed.
+        """Writes the study's result tables, plot and report.html, and prints the final table."""
+        # Rereads all finished runs, which also picks up the runs whose evaluation failed.
         self.read_runs()
         if not self.results:
             return

@@ -1,4 +1,4 @@
-"""Checks before a study trains whether its test questions occur in its runs' training data."""
+"""Checks whether a study's test questions occur in its training data, before it trains."""
 
 import copy
 import json
@@ -42,7 +42,7 @@ from rlzoo.types import Prompt
 from rlzoo.utils.targets import build, is_node
 from rlzoo.utils.values import value_at
 
-# Runs that agree in these settings have the same overlap of test and training questions.
+# These settings determine a run's train/test overlap: runs with equal values have the same overlap.
 DATA_SETTINGS = (
     *("data", "eval", "replay", "reward", "environment", "model.path", "model.images"),
     *("datamodule._target_", "datamodule.corpus", "datamodule.rollouts", "datamodule.on_overlap"),
@@ -154,7 +154,7 @@ def training_keys(cfg: DictConfig) -> Array | None:
 
 
 def reads_rows(cfg: DictConfig) -> bool:
-    """Returns whether the run's environment or agent program reads the data rows' columns."""
+    """Returns whether the run's environment or the user's agent reads data set columns."""
     return not is_supervised(cfg) and OmegaConf.select(cfg, "environment.target") is not None
 
 

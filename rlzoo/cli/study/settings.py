@@ -70,7 +70,7 @@ def variant_devices(variant: Variant) -> int:
 
 
 def process_overrides(variant: Variant) -> list[str]:
-    """Returns overrides that make an evaluation use as many processes as the variant's training."""
+    """Returns overrides that give a variant's evaluation as many processes as its training."""
     try:
         settings = variant_settings(variant)
         written = variant_settings(variant, resolve=False)
@@ -78,8 +78,8 @@ def process_overrides(variant: Variant) -> list[str]:
         return []
     overrides = []
     for key in ("trainer.devices", "trainer.num_nodes"):
-        # A value that reads an environment variable is passed on unresolved, because SLURM's
-        # variables differ between the study's process and a job step.
+        # A value with `${oc.env:...}` is passed to the evaluation unresolved, because SLURM's
+        # environment variables differ between the study's process and a job step.
         reads_environment = "${oc.env:" in str(value_at(written, key))
         value = value_at(written if reads_environment else settings, key, 1)
         if value != 1:

@@ -22,9 +22,10 @@ KEYS = (
 class Variant(NamedTuple):
     """One of the configurations that a study compares."""
 
-    # A (table column, value) pair for each axis, such as ("sampler", "gvm").
+    # A (table column, value) pair for each axis that the study varies, such as ("sampler", "gvm").
     labels: tuple[tuple[str, str], ...]
-    overrides: tuple[str, ...]  # includes the overrides in the study's `common` key
+    # The variant's config overrides, including those under the `common` key of variants.yaml.
+    overrides: tuple[str, ...]
 
     @property
     def values(self) -> Labels:
@@ -48,7 +49,7 @@ class Study(NamedTuple):
 
     @property
     def axes(self) -> list[str]:
-        """The table columns that distinguish the variants.
+        """The names of the result table's columns that distinguish the variants.
 
         The last axis distinguishes the variants within one panel of the figure.
         """
@@ -115,7 +116,10 @@ def read_study(folder: Path) -> Study:
 
 
 def read_axes(path: Path, node: dict[str, Any]) -> dict[str, dict[str, list[str]]]:
-    """Returns the overrides for each choice on each axis. A plain `variants` key is one axis."""
+    """Returns the overrides of every choice on every axis that the study varies.
+
+    A top-level `variants` key in variants.yaml counts as a single axis.
+    """
     grid = node["grid"] if "grid" in node else {node.get("label", "variant"): node["variants"]}
     is_mapping = isinstance(grid, dict) and all(isinstance(x, dict) for x in grid.values())
     if not grid or not is_mapping or "seed" in grid:
@@ -143,7 +147,7 @@ def check_overrides(path: Path, key: str, value: Any, example: str = "[algo=grpo
 def combine_axes(
     path: Path, axes: dict[str, dict[str, list[str]]], common: list[str]
 ) -> tuple[Variant, ...]:
-    """Returns one variant for each combination of a choice from every axis."""
+    """Builds the grid of variants: the Cartesian product of the choices on all axes."""
     variants = []
     for names in itertools.product(*axes.values()):
         labels = tuple(zip(axes, names, strict=True))

@@ -1,4 +1,4 @@
-"""Checks and records a data module's constructor arguments, which it stores as attributes."""
+"""Checks and records the constructor arguments that a data module keeps as attributes."""
 
 import inspect
 from collections.abc import Mapping
@@ -44,7 +44,7 @@ def take_dotted_arguments(data: Any, settings: Mapping[str, Any]) -> dict[str, A
 
 
 def check_arguments(data: Any, cls: type) -> None:
-    """Validates and converts the data module's arguments, and records them on the object.
+    """Validates and converts the data module's constructor arguments, and saves them on it.
 
     `constructor_arguments` returns the recorded values later.
 

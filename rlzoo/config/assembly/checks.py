@@ -174,7 +174,7 @@ def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
 
 
 def one_round_setting(sampler: Sampler) -> str | None:
-    """Returns the setting with which the sampler needs only one generation round, or None."""
+    """Returns a setting that makes the sampler generate in a single round, or None."""
     if isinstance(sampler, Dynamic):
         return "sampler.oversample=true, which fills a step in one round"
     return None

@@ -1,4 +1,4 @@
-"""Inputs for building a run besides its settings: the user's objects, and assumed hardware."""
+"""Inputs for building a run besides its config: user objects and hardware assumptions."""
 
 import math
 from collections.abc import Callable, Mapping

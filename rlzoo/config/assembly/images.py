@@ -35,7 +35,7 @@ def resolve_image_columns(
     given: Given = SETTINGS_ONLY,
     resumed: Mapping[str, Any] | None = None,
 ) -> None:
-    """Turns on the search for image columns of any name if the model accepts images.
+    """Lets image columns be detected under any name if the model accepts images.
 
     It changes `image_column=auto` to `any`, which also finds columns with unusual names. A run with
     an environment or with `model.images=false` keeps `auto`.
@@ -85,7 +85,7 @@ def resolve_images(cfg: Settings, given: Given, model: PretrainedConfig) -> None
 def data_has_images(cfg: Settings, given: Given) -> bool:
     source = build_source(cfg, given)
     uses_train_split = not (cfg.datamodule.get("corpus") or cfg.datamodule.get("rollouts"))
-    # Only `FilePrompts` and `Mixture` have the method `require`.
+    # Only the prompt datasets `FilePrompts` and `Mixture` have the method `require`.
     if is_supervised(cfg) and hasattr(source, "require"):
         source.require(solution=uses_train_split)
     splits = ("train", "val") if uses_train_split else ("val",)

@@ -63,7 +63,7 @@ def is_init_from_replaced(algo: Algorithm, resumed: Record) -> bool:
 
 
 def skip_replaced_weights(cfg: Settings, algo: Algorithm, record: Record) -> Settings:
-    """Prevents a resume from loading an `init_from` checkpoint that it does not need.
+    """Skips loading the `init_from` checkpoint if a resumed run does not need its weights.
 
     If `init_from` is a model that still exists, it is loaded anyway, because it merely takes the
     place of `model.path`.

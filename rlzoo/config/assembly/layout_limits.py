@@ -1,4 +1,4 @@
-"""Finds the reasons why `auto` must not choose a strategy or tensor parallelism.
+"""Finds reasons that rule out a sharding strategy or tensor parallelism for `auto`.
 
 The reasons are checks that would fail when the run starts, and combinations that have never been
 run.
@@ -14,7 +14,7 @@ from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, is_kind, is_node, target_of
 from rlzoo.utils.values import value_at
 
-# Maps each hook that an algorithm must not override under DeepSpeed to advice for the error
+# An algorithm must not override these hooks under DeepSpeed. Each value is the advice for the error
 # message.
 REFUSED_UNDER_DEEPSPEED = {
     "training_step": (

@@ -24,9 +24,9 @@ def resolve_lr(
         algo: the algorithm, already constructed from the current settings.
     """
     readers = keys_reading_lr(cfg)
-    # Check that `lr` reaches the optimizer unchanged and that nothing else reads it. This matters
-    # because the default may be the string "auto". Other readers need a number, for example
-    # `critic_lr=${lr}` or a subclass that changes the optimizer.
+    # Check that `lr` reaches the optimizer unchanged and that nothing else reads it. The default
+    # may be the string "auto", but other uses of `lr` need a number. Examples are `critic_lr=${lr}`
+    # and a subclass that changes the optimizer.
     is_passed_on = algo.lr_choice.configured == cfg.get("lr") and vars(algo)[RECORD]["lr"] is None
     is_for_optimizer = readers == [OF_OPTIMIZER] and is_passed_on
     is_for_class = not readers and algo.lr_choice.is_default
@@ -37,8 +37,8 @@ def resolve_lr(
     elif algo.lr_choice.is_default and "lr" in cfg:
         algo.lr_choice.fix(cfg.lr)
     elif not (readers or cfg.algo.get("optimizer")):
-        # Remove the unused top-level `lr`, so that the run records the learning rate that the
-        # algorithm class sets itself.
+        # The top-level `lr` is unused, because the algorithm class sets its own learning rate.
+        # Remove the key so that the run records the class's rate.
         remove_setting(cfg, "lr")
 
 

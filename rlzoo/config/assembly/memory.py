@@ -107,8 +107,8 @@ def fit_memory(
         "model.gradient_checkpointing": setting.recompute,
     }
     if workload.generation is not None and workload.generation.engine is not None:
-        # engine=auto falls back to transformers if vLLM turns out not to support the model, so the
-        # fallback needs a batch size too.
+        # engine=auto falls back to the transformers engine if vLLM turns out not to support the
+        # model. So that engine needs a batch size too.
         fallback = memory_inputs(workload, model, machine.device_bytes, vllm=False, size=size)
         fallback_rows = forecast_phases(fallback, offloads=forecast.offloaded > 0).rows
         values |= {
@@ -199,7 +199,7 @@ def with_gpu(workload: Workload, gpu: Gpu | None) -> Workload:
 def with_speed(
     inputs: MemoryInputs, hardware: Hardware, gpu: Gpu | None, host_bytes: float
 ) -> MemoryInputs:
-    """Adds the GPU's speed and spare RAM to `inputs`, so that `auto` can offload to save time.
+    """Adds GPU speed and spare host RAM to `inputs`, so that `auto` can offload for speed.
 
     Nothing is added with asynchronous checkpoints, with which the Trainer refuses to offload.
     """
@@ -227,8 +227,9 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
             return released
     if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
         return forecast._replace(tokens=tokens)
-    # Earlier rlzoo versions ignored the memory of a loss over the whole vocabulary. If the saved
-    # microbatch size differs from the new estimate, estimate again in the old way.
+    # Earlier rlzoo versions did not count the memory of a loss that uses the whole vocabulary
+    # distribution. If the saved microbatch size differs from the new estimate, estimate again
+    # without that memory.
     if inputs.setting.distributions and tokens != forecast.tokens:
         uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
         released = forecast_resumed(uncounted, resumed)
@@ -265,7 +266,7 @@ def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Memory
 
 
 def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
-    """Returns the memory estimate's inputs with unfused norm layers, as in older rlzoo versions.
+    """Makes the memory estimate assume unfused norm layers, as older rlzoo versions did.
 
     Unfused norm layers used more memory.
     """
@@ -308,7 +309,7 @@ def estimate_memory(cfg: Settings, given: Given, assumptions: Assumptions) -> Fo
 
 
 def estimate_layouts(cfg: Settings, given: Given, assumptions: Assumptions) -> list[Forecast]:
-    """Returns a memory estimate for each sharding and tensor parallelism that fits.
+    """Returns a memory estimate for each GPU layout (sharding, tensor parallel) that fits.
 
     Only the combinations that `auto` could choose are included.
     """

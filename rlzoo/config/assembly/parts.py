@@ -108,7 +108,8 @@ def build_engine(cfg: Settings, given: Given, stop_ids: Sequence[int], pad_token
         if "policy" in cfg.engine:
             arguments["policy"] = policy
         elif "transformers" in cfg.engine:
-            # engine=auto keeps the settings of its transformers engine under this key.
+            # engine=auto keeps the settings of the transformers engine under the key
+            # `transformers`.
             arguments["transformers"] = {"policy": policy}
     engine: Engine = build(cfg.engine, **arguments)
     return engine

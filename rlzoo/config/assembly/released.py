@@ -1,4 +1,4 @@
-"""Restores the defaults that a resumed run started with, if they have changed in rlzoo since.
+"""Restores a resumed run's original defaults, if a newer rlzoo has changed them.
 
 The old values are in `rlzoo.compatibility.defaults`.
 """
@@ -63,7 +63,7 @@ def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: boo
 def keep_trainer_defaults(
     cfg: Settings, resumed: Mapping[str, Any], data_state: Mapping[str, Any]
 ) -> None:
-    """Restores older defaults when `rlzoo run` resumes a checkpoint from a user's Trainer.
+    """Restores older defaults when `rlzoo run` resumes a run begun in a user's own Trainer.
 
     It is the counterpart of `keep_released_settings`.
 
@@ -117,7 +117,7 @@ def keep_released_arguments(
 
 
 def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Restores the optimizer and schedule from conf/ that a resumed run started with.
+    """Restores a resumed run's original optimizer and LR schedule, if they came from conf/.
 
     Earlier rlzoo versions passed them even to a class that overrides `default_optimizer` or
     `default_scheduler`.
@@ -130,7 +130,8 @@ def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
         return
     optimizer = resumed.get("optimizer")
     if not isinstance(optimizer, Mapping) or not {"_partial_", "lr"} <= optimizer.keys():
-        # The optimizer came from the class or from the user's program, not from conf/.
+        # The original run's optimizer came from the algorithm class or the user's program, not from
+        # conf/.
         return
     if is_lr_unset(cfg):
         add_settings(cfg, {"lr": optimizer["lr"]})
@@ -140,7 +141,7 @@ def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 
 
 def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Passes a user's algorithm class the same arguments on resume as in the original run.
+    """On resume, gives a user's algorithm class the arguments that it had originally.
 
     Some earlier rlzoo versions passed such a class the defaults of its parent class. Others did not
     pass a value from a config file if it equaled the parent's default.
@@ -160,7 +161,7 @@ def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
     for key, value in resumed.items():
         if (key, value) == ("tokens_per_microbatch", "auto"):
             # Do not copy tokens_per_microbatch="auto" into the settings, where it would be resolved
-            # to a number. The class already has "auto" as its default.
+            # to a number. The user's algorithm class already defaults to "auto".
             continue
         if key in parameters and key not in cfg.algo and not isinstance(value, Mapping):
             add_settings(cfg.algo, {key: value})
@@ -197,7 +198,7 @@ def restore_discount(cfg: Settings) -> None:
 
 
 def set_released_discount(sampler: Auto) -> None:
-    """Sets a sampler object's `discount` to the old default, also in its saved arguments."""
+    """Restores a sampler's old default `discount`, in the object and its saved arguments."""
     sampler.memory.discount = RELEASED_DISCOUNT
     vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
 

@@ -16,8 +16,8 @@ from rlzoo.utils.introspection import (
 )
 from rlzoo.utils.values import LearningRate, value_at
 
-# These algorithm arguments are not settings: they are the model, or they come from the tokenizer
-# and the reward.
+# These algorithm arguments are not settings. `policy` is the model, and the others are derived from
+# the tokenizer and the reward.
 NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
 # A top-level key of config.yaml. It stores the arguments that an algorithm class hard-codes in the
 # call to its parent's constructor.
@@ -27,7 +27,7 @@ OF_DATA_MODULE = ("temperature", "max_response_tokens")
 
 
 def make_config(cfg: Settings, algo: Algorithm) -> dict[str, Any]:
-    """Returns the content of config.yaml: all settings, plus the algorithm's other arguments."""
+    """Returns the content of config.yaml: all settings, plus algorithm arguments they omit."""
     config = to_container(cfg, resolve=True)
     # With a user's Trainer, the algorithm is an object and the settings have no `algo` node.
     if "algo" in config:
@@ -48,7 +48,7 @@ def class_name(node: Mapping[str, Any]) -> str:
 
 
 def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorithm) -> None:
-    """Adds the algorithm's arguments to `config` if the `algo` settings do not list them.
+    """Adds to `config` those algorithm arguments that the `algo` settings do not list.
 
     Arguments that the constructor does not accept, or passes to its parent itself, go under
     `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm. For the built-in
@@ -61,8 +61,8 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
         unlisted.pop("lr", None)
     for name in ("lora", "quantization"):
         if unlisted.get(name) is None:
-            # The algorithm got no `lora` or `quantization` argument, so the value in the `model`
-            # config group applies.
+            # The algorithm got no `lora` (or `quantization`) argument, so `model.lora` (or
+            # `model.quantization`) applies.
             unlisted.pop(name, None)
     if "lr" in unlisted:
         config.setdefault("lr", unlisted["lr"])

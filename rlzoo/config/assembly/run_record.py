@@ -1,4 +1,4 @@
-"""Builds the snapshot of a run's settings that checkpoints store, to detect changes on resume.
+"""Builds the settings snapshot in checkpoints, which lets a resume detect changes.
 
 The record has the same structure for `rlzoo run`, `rlzoo.train` and a Trainer.
 """
@@ -28,14 +28,14 @@ from rlzoo.models.policy import load_policy
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.utils.introspection import constructor_arguments
 
-# These algorithm arguments are not saved unchanged under `algo`. Each is saved in another config
-# group, or in the final form that training uses.
+# These algorithm arguments are not copied as they are into the checkpoint's `algo` settings. Each
+# is saved either in another config group, or after conversion to the form that training uses.
 OF_OTHER_NODES = ("policy", "lora", "quantization", "lr", "optimizer", "scheduler")
-# These data module arguments are left out of the snapshot's `datamodule` group, because they
-# correspond to other groups or keys of the settings.
+# These data module arguments are not saved under `datamodule` in a checkpoint's settings. They
+# correspond to other config groups or keys.
 COMPONENTS = (*Choices._fields, "source", "tokenizer", "model", "trust_remote_code", "prefetch")
-# A resume allows some settings to change, with a warning. This maps the kind of change to the
-# consequence that the warning states.
+# A resume allows some settings to change, with a warning. This dict maps each kind of change to the
+# text that tells the user its consequence.
 RESULTS = {
     Effect.ROUNDING: "results are the same up to rounding",
     Effect.CODE: "if that changes results, the run differs from an uninterrupted one",
@@ -102,7 +102,8 @@ def algorithm_node(algo: Algorithm) -> dict[str, Any]:
     """Describes the algorithm as a config node, with the optimizer and schedule in use."""
     arguments = algorithm_arguments(algo)
     node = {name: x for name, x in plain_items(arguments).items() if name not in OF_OTHER_NODES}
-    # None stands for the model's default rate, so record the rate that is really used.
+    # `critic_lr=None` stands for the model's default learning rate, so record the rate that the
+    # critic really uses.
     if node.get("critic_lr", 0) is None:
         node["critic_lr"] = getattr(algo, "critic_lr", None)
     optimizer = node_of(algo.optimizer_factory)

@@ -45,7 +45,8 @@ def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> Data
     if automatic_sizes(cfg) or automatic_passes(cfg):
         return measure_data(cfg, given, with_environment=lengths_follow_prompts(cfg, model))
     nodes = () if cfg.data is None else data_nodes(cfg).values()
-    # Sources other than `FilePrompts` are not counted, because most of them generate their prompts.
+    # Count the prompts only if some come from files (`FilePrompts`). Most other datasets generate
+    # their prompts.
     has_files = any(is_kind(target_of(data), FilePrompts) for data in nodes)
     return count_prompts(cfg) if has_files else None
 
@@ -103,7 +104,7 @@ def resolve_sizes(
     resumed: Mapping[str, Any] | None = None,
     given: Given = SETTINGS_ONLY,
 ) -> None:
-    """Replaces `${at_most:...}` and `${passes:...}` with values that fit, and logs any changes.
+    """Replaces `${at_most:...}` and `${passes:...}` with sizes that fit, and logs changes.
 
     Args:
         size: the size of the data, or None if it is unknown.
@@ -196,9 +197,9 @@ def resolve_validated(data: Settings, before: Mapping[Any, Any], label: str) -> 
     for key, default in placeholder_arguments(data, "num_validated").items():
         value = before.get(key, data[key])
         data[key] = value
-        # Log the smaller validation set only for `num_val` (generated questions). For `val_prompts`
-        # (data files), `FilePrompts` logs it, and only if the file has more prompts than the new
-        # limit.
+        # Log that the validation set was reduced, but only for generated questions (`num_val`). For
+        # data files (`val_prompts`), `FilePrompts` logs the reduction if the file has more prompts
+        # than the new limit.
         if key == "num_val" and value < int(default) and is_first():
             reason = f"because the run is short. Set data.{key}={default} for all."
             log.info(

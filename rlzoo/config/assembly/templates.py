@@ -51,8 +51,8 @@ def choose_template(
     if known := before or trained:
         trained = prompt_keys(known)
     else:
-        # A run that trains on saved rollouts takes its prompt template from them, because they
-        # already contain rendered prompts.
+        # Saved rollouts already contain rendered prompts, so a run that trains on them uses their
+        # prompt template.
         rollouts = cfg.get("replay") or cfg.datamodule.get("rollouts")
         trained = trained_template(rollouts, cfg.init_from, cfg.model.path)
     nodes = data_nodes(cfg)
@@ -92,7 +92,7 @@ def choose_data_template(
 def choose_suite_templates(
     suites: Mapping[Any, Any], trained: Template | None, resumed: Mapping[str, Any]
 ) -> None:
-    """Gives the training template to the benchmarks of `eval=` whose template is `auto`.
+    """Sets each benchmark's `auto` prompt template to the template used in training.
 
     The suites of a resumed run keep their templates, so that their scores stay comparable.
     """
@@ -105,7 +105,7 @@ def choose_suite_templates(
 def resolve_template(
     template: Settings, trained: Template | None, asks_for_answers: Callable[[], bool]
 ) -> None:
-    """Fills in the keys of an automatic template that the user has not set.
+    """Fills in an `auto` prompt template, keeping the keys that the user has set.
 
     Other templates are left unchanged.
 
@@ -141,7 +141,7 @@ def trains_on_answers(cfg: Settings, data: Settings) -> bool:
         return True
     source: PromptSource = build(data)
     apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
-    # Only `FilePrompts` and `Mixture` have the method `require`.
+    # Only the prompt datasets `FilePrompts` and `Mixture` have the method `require`.
     if hasattr(source, "require"):
         source.require(solution=is_supervised(cfg))
     with without_data_log():
@@ -149,7 +149,7 @@ def trains_on_answers(cfg: Settings, data: Settings) -> bool:
 
 
 def difference(template: Template, trained: Template | None) -> str | None:
-    """Describes how `template` differs from `trained`, or returns None if their prompts match."""
+    """Describes how a prompt template differs from the one used in training; None if equal."""
     if trained is None:
         return None
     now = as_written(template)

@@ -29,7 +29,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.values import plain_value, value_at
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
-# Memory errors name command-line settings. This text says where they go in a Python program.
+# Errors about memory suggest command-line settings. This added text explains how to pass those
+# settings in a Python program.
 IN_PYTHON = (
     "In a program, the algorithm takes lora= and tokens_per_microbatch=, its model the other"
     " model.* settings as partial(load_policy, MODEL, dtype=...), and the Trainer the strategy."
@@ -82,12 +83,12 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
         "datamodule": datamodule,
         "sizes": sizes,
         "pipeline": "one_step" if arguments["prefetch"] else "none",
-        # This limit only caps the default number of validation responses. Lightning validates after
-        # each epoch, so the cap is the number of responses in one epoch. Use the epoch size before
-        # it is reduced to fit a small data set. Otherwise, a resumed run would validate on
-        # different prompts.
+        # Here, `max_responses` only caps the default number of validation responses. Lightning
+        # validates after each epoch, so the cap is the number of responses in one epoch. Use the
+        # original epoch size, not the one reduced to fit a small data set. Otherwise, a resumed run
+        # would validate on different prompts.
         "limits": {"max_responses": prompts_per_epoch * arguments["responses_per_prompt"]},
-        # vLLM writes its log to this directory, and a judge caches its replies there.
+        # vLLM writes its log to this directory, and an LLM judge caches its replies there.
         "run_dir": trainer.default_root_dir,
         "seed": arguments["seed"],
         "num_threads": None,

@@ -1,4 +1,4 @@
-"""A seeded arithmetic task: generated problems, written solutions, and a corpus with errors.
+"""A seeded arithmetic task: problems, worked solutions, and an SFT corpus with errors.
 
 A problem depends only on its seed. Its solution passes each computation through `Work.step`, which
 can introduce errors. So the same code writes correct solutions and the tiny policy's training
@@ -28,7 +28,7 @@ LEVELS: tuple[Level, ...] = (1, 2, 3, 4, 5)
 
 @dataclass
 class Work:
-    """Records the steps of a solution as text.
+    """Records the steps of a worked solution as lines of text, such as "3+4=7".
 
     The function `slip` may replace a step's result by a wrong number.
     """
@@ -60,7 +60,7 @@ def _chain(work: Work, terms: list[int]) -> int:
 
 
 def _times(work: Work, a: int, b: int) -> int:
-    """Computes a * b for a one-digit b. A longer a is multiplied digit by digit, then summed."""
+    """Computes a * b for a one-digit b, step by step: 23*4 is 20*4 + 3*4."""
     if a < 10:
         return work.step(f"{a}*{b}", a * b)
     digits = [int(d) * 10**i for i, d in enumerate(reversed(str(a)))]
@@ -113,7 +113,7 @@ def products(rng: random.Random, level: int) -> Problem:
 
 
 def order_of_operations(rng: random.Random, level: int) -> Problem:
-    """Generates a sum of one to three products and one to three single terms, in random order."""
+    """Generates a sum of 1 to 3 products and 1 to 3 numbers, in random order."""
     num_products = (1, 1, 2, 2, 3)[level - 1]
     num_terms = (1, 2, 1, 2, 3)[level - 1]
     parts = [[rng.randint(2, 9), rng.randint(2, 9)] for _ in range(num_products)]
@@ -217,7 +217,10 @@ def write(lines: list[str], answer: int) -> str:
 def problems(
     split: str, seed: int, families: Sequence[Family], levels: Sequence[Level]
 ) -> Iterator[tuple[Family, Level, Problem]]:
-    """Yields a split's distinct problems, cycling through families and levels until all run out."""
+    """Yields a split's distinct problems, cycling through problem types and levels.
+
+    It stops when no type has a new problem left at any level.
+    """
     questions = set[str]()
     cells = [(family, level) for level in levels for family in families]
     streams = {cell: new_problems(split, seed, *cell, questions) for cell in cells}
@@ -294,7 +297,7 @@ class ArithmeticPrompts:
         self.template = template or PromptTemplate()
 
     def load(self, split: str) -> list[Prompt]:
-        """Returns the prompts of one split, cycling through the families and levels.
+        """Returns the prompts of one split, cycling through problem types and levels.
 
         Raises:
             UserError: no such split, or fewer distinct problems than were asked for.
@@ -319,7 +322,7 @@ class ArithmeticPrompts:
 @checked
 @dataclass(eq=False)
 class ArithmeticCorpus:
-    """Solutions with errors and shortcuts, for supervised training.
+    """An SFT data set of arithmetic solutions, some with wrong steps or only a guess.
 
     With difficulty d = (level - 1) / 4, a solution is
       - hasty, with probability `hasty[0] + (hasty[1] - hasty[0]) * d`: it has no steps, only a
@@ -338,7 +341,7 @@ class ArithmeticCorpus:
     guess_off: tuple[Share, Share] = (0.3, 0.95)
     sloppy: Share = 0.8
     slip_rate: tuple[Share, Share] = (0.15, 0.35)
-    # A family that is listed twice is sampled twice as often.
+    # The problem types to sample from. A type that is listed twice is sampled twice as often.
     families: tuple[Family, ...] = USUAL
 
     # A configuration file gives lists, which are converted to tuples here.
@@ -350,7 +353,7 @@ class ArithmeticCorpus:
         return self.num_examples
 
     def __getitem__(self, index: int) -> tuple[str, str]:
-        """Returns a (question, solution) pair of the train split, determined by `index`."""
+        """Generates the (question, solution) training pair that `index` determines."""
         rng = random.Random(f"{self.seed}/corpus/{index}")
         while True:
             level = rng.choice(LEVELS)

@@ -30,7 +30,7 @@ from rlzoo.rewards.math.spelling import unwrap_text
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.types import Prompt
 
-# The key in `Prompt.row` that holds the data that the task's scorer needs.
+# Under this key, `Prompt.row` holds the data that reasoning-gym needs to score an answer.
 ENTRY = "reasoning_gym"
 # The placeholder reference answer for tasks that provide none.
 ANY_ANSWER = "any correct answer"
@@ -120,7 +120,7 @@ def read_answers(text: str) -> tuple[str, ...]:
     return tuple(filter(None, statement or ()))
 
 
-# In the worker processes
+# Code for the worker processes, which generate questions and score answers
 
 
 def start() -> str | None:
@@ -146,7 +146,7 @@ def grade(action: str, *arguments: Any) -> bytes:
 def generate(
     task: str, settings: Mapping[str, Any], level: int | None, seed: int, size: int
 ) -> bytes:
-    """Generates the entries of a data set, and returns them, or an error message, pickled."""
+    """Generates a task's questions, and returns them pickled (or a pickled error message)."""
     # Some tasks, such as list_functions, use Python's global random generator.
     random.seed(seed)
     try:
@@ -188,7 +188,7 @@ def create_dataset(
 
 
 def score(item: Mapping[str, Any], entry: dict[str, Any], answers: Sequence[str]) -> bytes:
-    """Scores each candidate answer, and returns the best score as ASCII bytes."""
+    """Scores each candidate answer, and returns the best score as bytes, such as b"1.0"."""
     scorer, evaluates = load_scorer(item["task"], json.dumps(item["settings"]), item["level"])
     scores = [0.0]
     for answer in answers:
@@ -274,7 +274,7 @@ SAFE_NODES = (
 
 
 def has_code_in_string(nodes: Sequence[ast.AST]) -> bool:
-    """Returns whether a string in an expression could make sympy call a function.
+    """Returns whether a string literal in an answer could make sympy call a function.
 
     The string may contain the call, or be used to build it.
     """

@@ -35,7 +35,7 @@ class Problem:
 
     @classmethod
     def draw(cls, rng: random.Random, length: int) -> "Problem":
-        """Samples a word of `length` letters, and the letter to count in it.
+        """Samples a word with `length` letters, and picks the letter to count.
 
         The correct count is uniform from 1 to `length`.
         """

@@ -18,9 +18,9 @@ from rlzoo.utils.values import AtLeast0, Text, plain_value
 
 log = logging.getLogger(__name__)
 
-# reasoning-gym generates item i from `seed + i`, so data sets with nearby seeds share items. Each
-# split therefore gets its own range of 2**30 seeds, and each value of `data.seed` gets 2**20 of
-# them. numpy requires seeds below 2**32.
+# The first seed of each split. reasoning-gym generates item i from `seed + i`, so data sets with
+# nearby seeds share items. Each split therefore gets its own range of 2**30 seeds. Within that
+# range, each value of `data.seed` gets 2**20 seeds. numpy requires seeds below 2**32.
 FIRST_SEEDS = {"test": 2**31, "val": 2**30, "train": 0}
 SEEDS_PER_SET = 2**20
 # A worker generates at most this many questions at a time, so that several workers can share a slow
@@ -102,7 +102,7 @@ class ReasoningGymPrompts:
         return self._prompts[split]
 
     def generate(self, pool: TaskPool, split: str) -> list[Prompt]:
-        """Generates a split's prompts, excluding the questions of all earlier splits."""
+        """Generates a split's prompts, skipping the questions of splits generated before it."""
         questions = {prompt.question for prompts in self._prompts.values() for prompt in prompts}
         cells: list[Cell] = [(task, level) for level in self.levels for task in self.tasks]
         count = self.counts[split]

@@ -1,4 +1,4 @@
-"""Generated pictures in which a model that takes images counts circles (docs/vision.md).
+"""Generated pictures of circles for a vision-language model to count (docs/vision.md).
 
 All prompts have the same question, so the answer depends only on the picture.
 """

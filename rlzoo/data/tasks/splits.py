@@ -7,7 +7,7 @@ from rlzoo.types import Prompt
 
 # A question's hash puts it into one of 100 buckets. Each split owns a range of them.
 SPLITS = {"train": range(0, 80), "val": range(80, 90), "test": range(90, 100)}
-# A generator counts as exhausted after this many consecutive repeated questions.
+# A question generator counts as exhausted after this many duplicate questions in a row.
 MAX_REPEATS = 500
 
 
@@ -18,7 +18,7 @@ def split_of(question: str) -> str:
 
 
 def distinct_prompts(generate: Callable[[], Prompt], split: str) -> Iterator[Prompt]:
-    """Yields the distinct generated prompts that belong to a split, until no new ones appear."""
+    """Yields a split's prompts from `generate`, without duplicates, until none is new."""
     row_keys = set[int]()
     repeats = 0
     while repeats <= MAX_REPEATS:

@@ -1,4 +1,4 @@
-"""Generated addition problems that a pretrained model completes after one example.
+"""Generated addition problems, as one-shot prompts for a pretrained model.
 
 See docs/tasks.md. A prompt looks like this:
 

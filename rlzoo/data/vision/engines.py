@@ -50,7 +50,7 @@ def processor_options(images: Images) -> dict[str, Any]:
 
 
 def render_for_vllm(llm: Any, request: Request) -> Any:
-    """Converts a request with images to the input format of a vllm.LLM's engine."""
+    """Converts a request with images to the input that an in-process `vllm.LLM` takes."""
     images = images_of(request)
     prompt = {
         "prompt_token_ids": unexpanded_ids(request),
@@ -64,7 +64,7 @@ def render_for_vllm(llm: Any, request: Request) -> Any:
 
 
 def server_fields(request: Request) -> dict[str, Any]:
-    """Returns the fields for a prompt with images in the body of a request to a vLLM server."""
+    """Returns the token and image fields of an HTTP request to a vLLM server."""
     images = images_of(request)
     parts = [
         {"type": "image_url", "url": data_url(to_bytes(image)), "uuid": name}
@@ -87,7 +87,7 @@ def check_server_tokens(request: Request, token_ids: Sequence[int]) -> None:
 
 
 def check_same_tokens(request: Request, token_ids: Sequence[int], fix: str) -> None:
-    """Raises a UserError unless vLLM expanded a prompt to the same tokens as the trainer."""
+    """Raises a UserError if vLLM and the trainer expand a prompt's images differently."""
     if tuple(token_ids) != request.token_ids:
         raise UserError(
             f"vLLM makes {len(token_ids)} tokens of the prompt with the image"

@@ -71,7 +71,7 @@ class ImagePass:
         return cls(model, features, rows, is_image, *rotary_offsets(model, is_image, by_row))
 
     def packed(self, indices: Tensor) -> Self:
-        """Returns a copy for sequence packing, where all tokens form a single row.
+        """Returns a copy of this `ImagePass` for a batch that is packed into a single row.
 
         `indices`, of shape [N], selects that row's tokens from the flattened batch.
 
@@ -85,7 +85,7 @@ class ImagePass:
         return replace(self, features=features, is_image=is_image[None], offsets=offsets)
 
     def __call__(self, **arguments: Any) -> Any:
-        """Runs the backbone. `input_ids` must be the tokens that this pass was built for."""
+        """Runs the backbone with the images. `input_ids` must be this batch's tokens."""
         config = self.model.config
         input_ids = arguments["input_ids"]
         arguments[ENCODED] = {"image": join_features(self.features, input_ids.device)}
@@ -97,10 +97,10 @@ class ImagePass:
             assert "cu_seq_lens_q" not in arguments, "packed attention has no such mask"
             arguments[token_types_name(self.model)] = self.is_image.long()
 
-        # Find the image placeholder tokens that the policy itself sampled. The model would treat
-        # them as images, so pad tokens replace them in the input. A hook then gives the embedding
-        # layer the same id for them as for the placeholders of real images. They are thus embedded
-        # as they would be in a pass without images.
+        # Find the image placeholder tokens that the policy itself sampled. The model would expect
+        # images for them, so they are replaced by pad tokens in `input_ids`. A hook on the
+        # embedding layer then changes those pad tokens to the id that real image placeholders have
+        # at that layer. The sampled tokens are thus embedded as in a forward pass without images.
         is_sampled = (input_ids == config.image_token_id) & ~self.is_image
 
         def restore(_: nn.Module, inputs: tuple[Tensor]) -> Tensor:

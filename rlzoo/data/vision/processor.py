@@ -1,4 +1,4 @@
-"""Wraps a model's processor, which yields an image's placeholder tokens and its pixel inputs."""
+"""Wraps a model's processor, which converts images to placeholder tokens and pixels."""
 
 import functools
 import math
@@ -49,7 +49,7 @@ class Processor:
         self.expansion = functools.lru_cache(MAX_SIZES)(self.find_expansion)
 
     def options(self, max_pixels: int | None) -> dict[str, Any]:
-        """Returns the arguments that make a tiling processor respect `max_pixels`.
+        """Returns processor arguments that apply `max_pixels` when images are cut into tiles.
 
         A processor that cuts an image into tiles would otherwise enlarge it first. It still
         produces at least one whole tile. Other processors get no arguments.
@@ -64,7 +64,7 @@ class Processor:
     def __call__(
         self, images: Sequence[Image.Image], max_pixels: int | None, **options: Any
     ) -> Mapping[str, Any]:
-        """Runs the processor on these images, with a text that holds only their placeholders."""
+        """Runs the processor on `images`, with one placeholder per image as the only text."""
         options |= self.options(max_pixels) | {"add_special_tokens": False}
         text = self.placeholder * len(images)
         result: Mapping[str, Any] = self.wrapped(text=[text], images=[[*images]], **options)
@@ -75,14 +75,17 @@ class Processor:
         return dict(self(images, max_pixels, return_tensors="pt"))
 
     def find_expansion(self, size: tuple[int, int], max_pixels: int | None) -> str:
-        """Returns the text that an image's placeholder expands to, given only the image's size."""
+        """Returns the text that replaces the placeholder of an image of the given size."""
         blank = Image.new("RGB", size, "white")
         result = self([blank], max_pixels, return_text_replacement_offsets=True)
         ((replacement,),) = result["text_replacement_offsets"]
         return str(replacement["replacement"])
 
     def expansion_of(self, file: ImageFile, max_pixels: int | None) -> str:
-        """Returns an image's expanded placeholder; raises a UserError if its size is rejected."""
+        """Returns the text that replaces an image's placeholder in a prompt.
+
+        Raises a UserError if the processor rejects the image's size.
+        """
         try:
             return self.expansion(scaled_size(file, max_pixels), max_pixels)
         except ValueError as error:

@@ -76,7 +76,7 @@ def prompt_fields(question: str, files: Sequence[ImageFile]) -> dict[str, Any]:
 
 
 def take_images(question: Any, images: Any) -> tuple[Any, list[ImageFile]]:
-    """Replaces the image parts of a chat by `<image>` tags, and returns it with its images.
+    """Returns (the chat with `<image>` tags in place of its images, the image files).
 
     `question` may also be plain text. The returned files include those of `images`.
 
@@ -90,7 +90,7 @@ def take_images(question: Any, images: Any) -> tuple[Any, list[ImageFile]]:
 
 
 class ImageRow(NamedTuple):
-    """The text, chat and images of a data row, from which its prompt is built."""
+    """The text, chat and images that are read from a data row to build a prompt."""
 
     texts: Row  # the row without its images; see `without_images`
     # The row with each embedded image replaced by a short reference; see `with_references`.
@@ -177,7 +177,7 @@ def listed_images(
 
 
 def in_order(in_messages: Sequence[Any], listed: Sequence[Any]) -> list[Any]:
-    """Merges the images inside messages with those from image columns, in prompt order.
+    """Returns a row's images in prompt order, from both its messages and its image columns.
 
     Each image from a column fills the next `<image>` tag that has no image yet.
 
@@ -277,7 +277,7 @@ def without_cell(row: Row, name: str) -> Row:
 
 
 def with_marks(message: Any, cells: list[Any]) -> Any:
-    """Replaces the image parts of a message by `<image>` tags.
+    """Replaces each image in a chat message's content by an `<image>` tag.
 
     In an assistant message, `<image>` is ordinary text and not a tag.
 

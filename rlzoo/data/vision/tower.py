@@ -36,7 +36,7 @@ ENCODED = "mm_encoder_outputs"
 
 
 class Features(NamedTuple):
-    """The vision tower's output for one image, which the language model reads. It is on the CPU."""
+    """The vision tower's output for one image, kept on the CPU for the language model."""
 
     # The vision tower's `pooler_output`, with the hidden size as last dimension. Its structure
     # depends on the model family.
@@ -44,7 +44,8 @@ class Features(NamedTuple):
     # Qwen3-VL's extra image features (DeepStack), which its language model adds after its first
     # layers. Each has shape [image tokens, hidden size].
     layers: tuple[Tensor, ...]
-    # [1, 3] the number of patches along time, height and width, for Qwen's rotary positions.
+    # The image's number of patches along time, height and width, as a [1, 3] tensor. Qwen's rotary
+    # positions need it.
     grid: Tensor | None
     output_class: type  # the class of the tower's output object
 
@@ -140,7 +141,7 @@ class Tower:
                 return encode(**arguments, return_dict=True)
 
     def has_weights_of(self, other: "Tower") -> bool:
-        """Returns whether `other` has the same weights, compared in the dtype of `other`."""
+        """Returns whether two towers have equal weights after a cast to the dtype of `other`."""
         own, others = (stored_weights(tower.module) for tower in (self, other))
         return own.keys() == others.keys() and all(
             torch.equal(own[name].to(weight), weight) for name, weight in others.items()

@@ -26,9 +26,10 @@ log = logging.getLogger(__name__)
 
 Precision = Callable[[], AbstractContextManager[None]]
 
-PROBE_SIZE = (168, 112)  # the width and height of the test images, in pixels
-# The lengths in the batch that tests sequence packing. The text before an image, the text after it,
-# and each response have this many tokens.
+# The width and height, in pixels, of the images that test sequence packing.
+PROBE_SIZE = (168, 112)
+# In the batch that tests sequence packing, each text has this many tokens: the text before an
+# image, the text after it, and each response.
 PROBE_TOKENS = 6
 
 

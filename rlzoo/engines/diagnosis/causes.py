@@ -50,18 +50,21 @@ MAX_RESPONSES = 8
 # To find the cause of a log-prob mismatch, only this many tokens at the start of each response are
 # scored.
 MAX_TOKENS = 32
-# To test a possible cause of the trainer-engine log-prob mismatch, the trainer simulates it. The
-# cause is accepted only if at most this fraction of the mismatch remains.
+# To test a possible cause of the trainer-engine log-prob mismatch, the trainer imitates it, for
+# example by using another temperature. The cause is accepted only if at most this fraction of the
+# mismatch then remains.
 MAX_REMAINDER = 1 / 3
 PROBE_SEQUENCES = 8
-# To compare engine and trainer on images, the engine responds to this many prompts with images.
+# To compare the engine's and the trainer's log-probs on images, the engine generates responses to
+# this many prompts with images.
 PROBE_IMAGES = 2
-# The length in tokens of the short sequences on which engine and trainer are compared.
+# The engine's and the trainer's log-probs are compared on short test sequences of this many tokens.
 PROBE_LENGTH = 16
-# The length in tokens of one extra sequence that tests late positions. bfloat16 represents
-# positions exactly only up to 256.
+# The engine's and the trainer's log-probs are also compared on one long sequence of this many
+# tokens, to test high position ids. bfloat16 represents positions exactly only up to 256.
 LONG_PROBE_LENGTH = 512
-# Engine and trainer are compared on this many tokens at the end of the long sequence.
+# On the long test sequence, the engine's and the trainer's log-probs are compared for this many
+# final tokens.
 LONG_PROBE_SCORED = 96
 OTHER_FORWARD = "the forward pass: equal weights give other log-probs in engine and trainer"
 OTHER_WEIGHTS = (
@@ -75,7 +78,7 @@ OTHER_POSITIONS = (
 
 
 class TrainedModule(Protocol):
-    """The parts of the Lightning module that the trainer-engine comparison uses.
+    """The Lightning module's attributes needed to compare trainer and engine log-probs.
 
     These are members of `rlzoo.algos.PolicyAlgorithm`.
     """
@@ -95,7 +98,8 @@ class NumberFormats(NamedTuple):
 
     trainer: str = "float32"
     engine: str = "float32"
-    cache: str = "auto"  # the dtype of the engine's KV cache; "auto" means the same as `engine`
+    # The dtype of the engine's KV cache; "auto" means the dtype in which the engine computes.
+    cache: str = "auto"
 
     @property
     def names(self) -> list[str]:
@@ -115,8 +119,9 @@ class Probe(NamedTuple):
     limit: float
     cause: str  # the likely cause; "" if the mismatch is within the limit on all ranks
     formats: NumberFormats
-    # True if the engine runs in the trainer's process and its log-probs match the trainer's within
-    # `OTHER_KERNELS`. It is False for LoRA with a 16-bit engine, which rounds the merged weights.
+    # True if the engine runs in the trainer's process and their mean log-prob difference is at most
+    # `OTHER_KERNELS`, the tolerance for different kernels. It is False for LoRA with a 16-bit
+    # engine, which rounds the merged weights.
     in_process: bool = False
 
 
@@ -139,8 +144,8 @@ def find_cause(
     try:
         cause = tested_cause(module, rollouts, mean, probe)
     except RuntimeError as error:
-        # With several ranks, the error must be raised: other ranks may be waiting inside the
-        # forward pass.
+        # Only a single-rank run can ignore an out-of-memory error here. With several ranks it must
+        # be raised, since other ranks may be waiting inside the forward pass.
         if not is_out_of_memory(error) or world()[1] > 1:
             raise
         cause = "unknown, since the GPU has no memory left for the tests that find it"
@@ -150,7 +155,7 @@ def find_cause(
 def tested_cause(
     module: TrainedModule, rollouts: Rollouts | None, mean: float, probe: Probe | None
 ) -> str:
-    """Returns the likely cause of a log-prob mismatch, as this rank's tests find it.
+    """Tests possible causes of a log-prob mismatch on this rank; returns the likely one.
 
     The tests score a few responses again under each possible cause.
     """
@@ -237,7 +242,7 @@ def probe_sequences(policy: PreTrainedModel, prompts: Sequence[Prompt] = ()) -> 
 def long_probe_rows(
     policy: PreTrainedModel, engine: Engine, prompts: Sequence[Prompt], max_tokens: int
 ) -> list[BatchRow]:
-    """Has the engine score the end of one long sequence, to test late positions.
+    """Has the engine score the end of one long sequence, to test high position ids.
 
     The sequence consists of concatenated prompts. Returns one row with the engine's log-probs, or
     no row if the run's sequences are short.
@@ -331,7 +336,7 @@ def compare_rows(
     autocast: bool,
     limit: float | None,
 ) -> Probe:
-    """Has the trainer score the rows that the engine scored, and compares the log-probs.
+    """Computes trainer log-probs for `rows`, and compares them with the engine's.
 
     This is the second half of `probe_mismatch`.
     """
@@ -382,13 +387,13 @@ class HypothesisTest:
         self.engine_logprobs = batch.engine_logprobs[batch.response_mask].to(self.device)
         self.logits = self.compute_logits()
         self.logprobs = token_logprobs(self.logits / self.temperature, self.tokens)
-        # The mean absolute difference between the trainer's and the engine's unmodified log-probs,
-        # in nats per token.
+        # The mean absolute difference between the trainer's and the engine's log-probs, before any
+        # hypothesis is applied, in nats per token.
         self.mismatch = float(mean_difference(self.logprobs, self.engine_logprobs))
         self.tolerance = Tolerance(self.policy, formats=self.formats.names)
 
     def compute_logits(self, context: Any = None, rows: Sequence[BatchRow] = ()) -> Tensor:
-        """Returns the trainer's logits for the M response tokens, [M, V] float32.
+        """Returns the trainer's float32 logits, of shape [response tokens, vocabulary].
 
         No temperature is applied to them.
         """
@@ -417,7 +422,7 @@ class HypothesisTest:
         return float(mean_difference(logprobs, self.logprobs))
 
     def find_cause(self) -> str | None:
-        """Returns the hypothesis that best explains the difference, or None if none does."""
+        """Returns the likeliest cause of the log-prob mismatch; None if no hypothesis fits."""
         remainders = {}
         for cause, logits in self.hypotheses():
             logprobs = token_logprobs(logits / self.temperature, self.tokens)
@@ -496,7 +501,7 @@ def response_logits(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
 
 
 def token_logprobs(logits: Tensor, tokens: Tensor) -> Tensor:
-    """Returns the log-probs of the given tokens in nats, [M]."""
+    """Returns the log-prob of each of the M `tokens`, in nats, with shape [M]."""
     return logits.log_softmax(-1).gather(1, tokens[:, None])[:, 0]
 
 

@@ -29,10 +29,11 @@ from rlzoo.models.rounding import OTHER_KERNELS, fail_check
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, Update
 from rlzoo.utils.ranks import all_gather
 
-# Up to this mean difference, in nats per token, the engine's log-probs can replace the trainer's.
+# The engine's log-probs can replace the trainer's if their mean difference is at most this many
+# nats per token.
 SAME = 1e-5
-# `logprob_gap/far` is the share of tokens whose trainer and engine log-probs differ by more than
-# this many nats. A mean difference above this value can stop the run.
+# `logprob_gap/far` is the fraction of tokens whose trainer and engine log-probs differ by more than
+# this many nats. The run can also stop if the mean difference exceeds this threshold.
 FAR = 0.1
 # After the first rollout step, the mean trainer-engine log-prob difference may grow to this
 # multiple of the first step's difference without stopping the run.
@@ -43,22 +44,24 @@ LATER_FACTOR = 5.0
 class MismatchMonitor:
     """Tracks the absolute log-prob difference of trainer and engine in each rollout step."""
 
-    # `algo.max_logprob_gap`: the limit on the mean difference, in nats per token.
+    # The limit on the mean trainer-engine log-prob difference, in nats per token
+    # (`algo.max_logprob_gap`).
     limit: float | Literal["auto"]
-    # The mean difference in the run's first rollout step, in nats; None until it is measured.
+    # The mean trainer-engine log-prob difference in the run's first rollout step, in nats; None
+    # until it is measured.
     first: float | None = None
     # The result of comparing engine and trainer at the start of the run. None if
     # `callbacks.logprob_check` is off, or with `replay=`.
     probe: Probe | None = None
     # True if generation runs ahead of training (`max_staleness`). Depending on timing, a step may
-    # then have too few on-policy tokens to compare the log-probs of trainer and engine. So the
-    # limit is not checked in a step that has tokens from older weights. By default, `WeightSync`
-    # checks it after each weight sync instead.
+    # then have too few on-policy tokens to compare trainer and engine log-probs. So a step with
+    # tokens from older weights is not checked against `algo.max_logprob_gap`. By default,
+    # `WeightSync` checks that limit after each weight sync instead.
     is_asynchronous: bool = False
 
     def __post_init__(self) -> None:
-        # The difference that rounding explains, in nats per token. It is not measured until a step
-        # exceeds the limit.
+        # The trainer-engine log-prob difference that rounding can explain, in nats per token. It is
+        # not measured until a step's mean difference exceeds the limit.
         self.rounding = 0.0
         self.has_warned = False
         self.begin()
@@ -110,7 +113,7 @@ class MismatchMonitor:
     def compare_batch(
         self, module: TrainedModule, batch: RolloutBatch, update: Update, is_last: bool
     ) -> None:
-        """Compares the engine's log-probs with those of a microbatch's training pass.
+        """Compares the engine's log-probs with the trainer's from a microbatch's forward pass.
 
         This applies only to the first update, since later updates no longer have the weights that
         sampled. It is skipped if `compare_scores` has run in this step, since the tokens compared
@@ -123,7 +126,8 @@ class MismatchMonitor:
             mask = mask & (batch.token_ages == 0)
         self.add(batch.old_logprobs[mask], batch.engine_logprobs[mask])
         lora = lora_of(module.policy)
-        # LoRA dropout changes the trainer's log-probs, so the limit is not checked with it.
+        # LoRA dropout changes the trainer's log-probs, so their difference from the engine's is
+        # then not checked against the limit.
         has_dropout = lora is not None and lora["dropout"] > 0
         if is_last and update.is_last_part and self.comparable and not has_dropout:
             self.check(module)
@@ -137,15 +141,17 @@ class MismatchMonitor:
         """
         if self.first is None or self.probe is None or rollouts.is_first:
             return False
-        # If older weights generated some tokens, the trainer must compute the log-probs itself. An
-        # asynchronous run does so in every step, so that replaying its saved rollouts gives the
-        # same result.
+        # If older weights generated some tokens, the trainer must compute the log-probs itself. In
+        # an asynchronous run, the trainer computes them in every step, so that replaying the saved
+        # rollouts reproduces the run.
         if rollouts.has_old_tokens or self.is_asynchronous:
             return False
         return self.first <= SAME and self.probe.in_process and rollouts.comparable
 
     def check(self, module: TrainedModule) -> None:
-        """Raises a UserError if the difference exceeds the limit. All ranks must call it.
+        """Raises a UserError if trainer and engine log-probs differ by more than the limit.
+
+        All ranks must call it.
 
         With `RLZOO_CHECKS=warn`, a finite difference only gives a warning. With `max_staleness`, a
         step that has tokens from older weights is not checked.
@@ -172,7 +178,7 @@ class MismatchMonitor:
             self.has_warned = True
 
     def measure_rounding(self, module: TrainedModule) -> None:
-        """Measures the difference that rounding explains, and stores it in `rounding`.
+        """Sets `self.rounding` to the log-prob difference that rounding errors can explain.
 
         It uses a few responses of the step. All ranks must call it.
         """
@@ -196,7 +202,7 @@ class MismatchMonitor:
         return deviation <= limit
 
     def describe_failure(self, module: TrainedModule) -> str:
-        """Returns the error message for a step whose mean difference exceeds the limit.
+        """Returns the error message for a step whose mean log-prob mismatch is too large.
 
         All ranks must call it.
         """
@@ -258,14 +264,15 @@ class MismatchMonitor:
         return self.rollouts is None or self.rollouts.is_first
 
     def allowed_mean(self, first: bool) -> float:
-        """Returns the largest mean difference that does not stop the run.
+        """Returns the largest mean log-prob mismatch that does not stop the run.
 
         See `exceeds_limit`.
         """
         limit = max(FAR, self.rounding) if self.limit == "auto" else self.limit
         if first:
             return limit
-        # `self.first` can be None, since checkpoints of old versions do not store it.
+        # `self.first`, the first step's mean difference, can be None: checkpoints of old rlzoo
+        # versions do not store it.
         return max(limit, math.inf if self.first is None else LATER_FACTOR * self.first)
 
     def exceeds_limit(self, first: bool) -> bool:
@@ -292,7 +299,7 @@ class MismatchMonitor:
 
 
 def mismatch_figures(differences: Tensor) -> dict[str, float]:
-    """Returns the mean, p99 and maximum of `differences`, and the share above 0.1 nats.
+    """Returns mean, p99 and maximum of `differences`, and the fraction above 0.1 nats.
 
     Non-finite differences are excluded and, if there are any, counted as `not_finite`. Without
     tokens, the result is {}.

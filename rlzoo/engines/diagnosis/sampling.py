@@ -1,4 +1,4 @@
-"""Tests whether an engine's tokens are sampled from the policy, whatever log-probs it reports.
+"""Tests whether an engine samples from the policy, whatever log-probs it reports.
 
 If a token is sampled from the policy, its log-prob plus the entropy at its position has a mean of
 0. The sum over tokens is a martingale, so end tokens, stop strings and length limits do not bias
@@ -43,11 +43,11 @@ from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import shuffled
 
-# The test of the engine's sampling stops collecting responses once it has this many generated
-# tokens.
+# The sampling test checks that the engine samples from the policy. It stops collecting responses
+# once it has this many generated tokens.
 MAX_SAMPLED_TOKENS = 2**14
-# The test of the engine's sampling also stops collecting responses at this many tokens in total,
-# including prompts and tool replies.
+# The sampling test, which checks that the engine samples from the policy, also stops collecting
+# responses at this many tokens in total. Prompts and tool replies count too.
 MAX_PASS_TOKENS = 2**16
 # To detect a wrong sampling temperature, the tokens' likelihood is also computed at these multiples
 # of the configured temperature.
@@ -108,9 +108,13 @@ def count_all(row: BatchRow) -> int:
 class SampleScores(NamedTuple):
     """The log-probs and entropies of M sampled tokens, in nats."""
 
-    logprobs: Tensor  # [M] the tokens' log-probs under the policy
-    entropy: Tensor  # [M] the policy's entropy at each position
-    alternatives: Tensor  # [K, M] log-probs at each of TEMPERATURE_RATIOS
+    # [M] the log-prob of each sampled token under the policy.
+    logprobs: Tensor
+    # [M] the policy's entropy at each sampled token's position.
+    entropy: Tensor
+    # [K, M] the tokens' log-probs at other temperatures, with one row for each of the K entries of
+    # TEMPERATURE_RATIOS.
+    alternatives: Tensor
     engine_logprobs: Tensor  # [M]
 
 
@@ -124,7 +128,9 @@ class SamplingResult(NamedTuple):
     # The evidence that the tokens were not sampled from the log-probs that the engine reported, as
     # a log likelihood ratio.
     engine_evidence: float
-    temperature_ratio: float  # the entry of TEMPERATURE_RATIOS that fits the tokens best
+    # The entry of TEMPERATURE_RATIOS (a multiple of the configured temperature) at which the
+    # sampled tokens are most likely.
+    temperature_ratio: float
 
     @property
     def is_significant(self) -> bool:
@@ -231,7 +237,7 @@ def tempered_scores(hidden: Tensor, head: Head, tokens: Tensor) -> tuple[Tensor,
 
 
 def describe_fit(result: SamplingResult) -> str:
-    """Returns the log line for the case that the engine's tokens are not rejected as biased."""
+    """Returns the log line for when the sampling test does not reject the engine."""
     if not math.isfinite(result.deviation):
         return "The sampled tokens cannot be tested: the trainer's log-probs are not finite."
     finding = "deviate within the limit" if result.is_significant else "show no bias"

@@ -29,9 +29,9 @@ RESERVED_OPTIONS = (
     *("dtype", "tensor_parallel_size", "trust_remote_code", "weight_transfer_config"),
     *("api_key", "uds", "config"),
 )
-# Matches the environment variables that are removed before a server starts. A distributed
-# launcher's variables would make the server join the trainer's process group. vLLM's variables
-# would give all servers the same port, or are leftovers of a vLLM engine in this process.
+# Matches the environment variables that a vLLM server must not inherit. Those of a distributed
+# launcher would make the server join the trainer's process group. VLLM_PORT would give all servers
+# the same port, and the other VLLM_* ones are left over from a vLLM engine in this process.
 NOT_INHERITED = re.compile(
     r"((LOCAL|NODE|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)"
     r"|(TORCHELASTIC|SLURM|OMPI|PMIX?)_.*"
@@ -47,7 +47,7 @@ def serve_command(
     images: bool = False,
     host: str = LOCALHOST,
 ) -> list[str]:
-    """Returns the command that starts one vLLM server, which needs VLLM_SERVER_DEV_MODE=1.
+    """Returns the command to start a vLLM server. The server needs VLLM_SERVER_DEV_MODE=1.
 
     Args:
         images: whether prompts may have images. If so, vLLM must load its tokenizer and the vision

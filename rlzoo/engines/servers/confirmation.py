@@ -13,7 +13,8 @@ from typing import Any
 
 from rlzoo.engines.servers.http import ReplicaError, ReplicaRequest, Replicas
 
-# The minimum time between two weight checks of a replica. Each check delays a decoding step.
+# The minimum time between two checks that a vLLM server still has this run's weights. Each check
+# delays a decoding step.
 PAUSE_SECONDS = 0.1
 LOST_WEIGHTS = "it no longer has the weights of this run: it was restarted, or another run uses it"
 
@@ -33,7 +34,7 @@ class Confirmations:
         self.replicas = replicas
         self.has_weights = has_weights
         self.locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        # For each replica, the start time of the last check that it passed.
+        # For each server address, the start time of the last weight check that the server passed.
         self.passed_at: defaultdict[str, float] = defaultdict(lambda: -math.inf)
 
     async def confirm(self, session: Any, address: str) -> bool:

@@ -27,16 +27,18 @@ from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
 
-ReplicaRequest = Callable[[Any, str], Awaitable[Any]]  # (session, address) -> result
+# An async function that sends a request to one server: (HTTP session, server address) -> result.
+ReplicaRequest = Callable[[Any, str], Awaitable[Any]]
 # The body of an HTTP response: its text, or a JSON object that is already parsed.
 Content = str | dict[str, Any]
 Receive = Callable[[aiohttp.ClientResponse], Awaitable[Content]]
-# The type of a callback that runs a given function in the caller's thread, instead of in the event
-# loop's thread; see `run`.
+# A callback that takes a function and runs it in the caller's thread, not in the event loop's
+# thread; see `run`.
 CallHere = Callable[[Callable[[], object]], None]
-# The time between two polls for more requests.
+# The time between two checks for new requests to send to the servers.
 POLL_SECONDS = 0.005
-# The longer wait after a poll that found no request, since each poll takes the GIL from training.
+# After a poll finds no new request to send, the next poll waits this longer time, since each poll
+# takes the GIL from training.
 IDLE_POLL_SECONDS = 0.025
 # A request is retried up to this many times on one replica before another replica gets it.
 NUM_RETRIES = 4
@@ -48,11 +50,10 @@ START_SECONDS = 0.5
 # A proxy answers with these statuses while the server behind it is starting. `Replicas.status` also
 # returns 504 if there is no answer at all.
 STARTING_STATUSES = (502, 503, 504)
-# While a server has not answered a call, the client checks at this interval that the server's port
-# is still open.
+# While waiting for a server's answer, the client checks at this interval that the server's port is
+# still open.
 LISTENING_SECONDS = 30.0
-# This many file descriptors are reserved for the process's other files, and are not used for HTTP
-# connections.
+# The number of file descriptors that are reserved for files other than HTTP connections.
 SPARE_FILES = 256
 # The timeout in seconds for a server's /health check. A server that has failed earlier is used
 # again only if it answers within this time.
@@ -107,7 +108,7 @@ class Replicas:
 
     @property
     def name(self) -> str:
-        """The setting that selects the servers, formatted as `key=value` for messages."""
+        """The setting that selects the servers, for messages, such as `engine.servers=2`."""
         if self.start_command is None:
             return f"engine.servers={len(self.addresses)}"
         return f"{self.setting}={self.addresses}"
@@ -252,7 +253,8 @@ class Replicas:
             unfinished = set[asyncio.Task[None]]()
             count = 0
             new = bodies
-            # The replicas alternate in the queue, so that requests are spread evenly over them.
+            # The queue of free request slots alternates between the replicas, so that requests are
+            # spread evenly over them.
             for address in [a for _ in range(concurrency) for a in self.alive]:
                 free.put_nowait(address)
 
@@ -333,7 +335,7 @@ class Replicas:
         receiver: Callable[[str], Receive],
         address: str,
     ) -> tuple[str, Any]:
-        """Sends a request to the replica at `address`, and to the others if that one fails.
+        """Sends a request to the replica at `address`; tries other replicas if it fails there.
 
         Returns the address of the replica that answered, and the result.
         """

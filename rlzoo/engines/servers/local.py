@@ -175,7 +175,8 @@ def reserve_port(host: str, port: int) -> socket.socket:
     The socket does not listen, so vLLM can still bind the same port.
     """
     reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-    # A port that the user chose may still have lingering closed connections of an earlier server.
+    # Closed connections of an earlier server may linger on a port that the user chose. SO_REUSEADDR
+    # lets the socket bind that port anyway.
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, port != 0)
     try:
         reservation.bind((host, port))

@@ -67,9 +67,9 @@ class EngineProcess(TransformersEngine):
         precision: Precision = "32-true",
         num_threads: Threads | None = None,
     ) -> None:
-        # The extra `partial` hides the type of the policy factory, so that the base class builds
-        # the model at once. For a 4-bit policy, the base class would otherwise wait for the first
-        # weight sync.
+        # For a 4-bit policy, the base class would delay building the model until the first weight
+        # sync. It detects such a policy by the type of the policy factory, so this `partial` hides
+        # that type.
         policy = partial(operator.call, without_lora(policy))
         arguments = (policy, list(eos_token_ids), pad_token_id, max_rows, "cpu", precision)
         super().__init__(*arguments)
@@ -93,7 +93,7 @@ class EngineProcess(TransformersEngine):
         self._generating = False
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Ignores `policy`, since the engine's process needs its own copy of the weights."""
+        """Does nothing: the engine's process cannot share the weights of the trainer's policy."""
 
     def use_float32_head(self, enabled: bool) -> None:
         if enabled != self.has_float32_head:
@@ -104,7 +104,8 @@ class EngineProcess(TransformersEngine):
     def wake(self) -> None:
         if self._process.pid is None:
             self._process.start()
-            # If this process kept the child's end open, the child's exit would not close the pipe.
+            # Closes this process's copy of the child's end of the pipe. Otherwise the pipe would
+            # stay open after the child exits.
             self._other_end.close()
             # Kills the child process at exit. Otherwise multiprocessing's own exit handler would
             # wait for it.
@@ -170,7 +171,7 @@ class EngineProcess(TransformersEngine):
 
 
 class SharedTokenBytes:
-    """Sends a tokenizer's token-to-bytes table with only one follow-up per `generate` call.
+    """Avoids resending the token-to-bytes table to the engine within one `generate` call.
 
     The table takes megabytes, so only the first follow-up request with stop strings carries it.
     Each end of the pipe has one instance of this class.
@@ -215,7 +216,7 @@ class RemoteFollowUps:
 
 
 class InterruptibleFollowUps(RemoteFollowUps):
-    """A `RemoteFollowUps` through which the trainer can also interrupt generation."""
+    """Fetches new requests from the trainer, and lets the trainer interrupt generation."""
 
     @property
     def is_interrupted(self) -> bool:

@@ -13,7 +13,8 @@ from rlzoo.errors import UserError
 from rlzoo.models.logprobs import scatter, sequence_inputs
 from rlzoo.types import RolloutBatch
 
-# The vocabularies of server and policy are compared by tokenizing this text with both.
+# The server's tokenizer and the policy's tokenizer both encode this text, to check that their
+# vocabularies match.
 SAMPLE = "Let's compute 12 + 30 = 42, so x² ≤ 7."
 # Each rank keeps at most this many requests open at a server.
 CONCURRENCY = 64
@@ -76,7 +77,7 @@ class ScoringServer:
         return logprobs
 
     def score(self, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
-        """Returns the log-probs of every token but the first of each sequence.
+        """Returns each sequence's per-token log-probs, starting at its second token.
 
         They are in nats, at temperature 1.
         """

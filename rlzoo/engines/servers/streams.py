@@ -30,19 +30,21 @@ class PostedResponse:
     """The state of one response that has been requested from the servers."""
 
     request: Request
-    index: int  # the index of the request
+    index: int  # the index of `request` among the requests of one `generate` call
     number: int  # the index of this response among the request's responses
     stop: StopStrings | None
     stream: StreamedResponse | None = None  # the tokens received in the latest attempt
-    address: str | None = None  # the address of the replica that sent `stream`
-    # The prompt's token ids as the server saw them. It sends them only if the request asks for
-    # them.
+    address: str | None = None  # the address of the server that sent the tokens in `stream`
+    # The prompt's token ids as the server saw them. The server returns them only if the HTTP
+    # request asks for them.
     prompt_ids: list[int] | None = None
 
     async def receive(
         self, address: str, on_tokens: Callable[[str], None], answer: aiohttp.ClientResponse
     ) -> dict[str, Any]:
-        """Reads events until the response ends or has a stop string; returns the last event.
+        """Reads streamed events until the response ends or a stop string appears in it.
+
+        Returns the last event.
 
         Returning early closes the connection, which makes vLLM abort the request.
         """
@@ -96,7 +98,7 @@ class PostedResponse:
 
 
 def sampling_fields(posted: PostedResponse, shared: dict[str, Any]) -> dict[str, Any]:
-    """Returns the fields of the HTTP body for one response, except the prompt.
+    """Returns the HTTP body that requests one response, without the prompt's fields.
 
     `shared` holds the parameters that all requests share, from `VLLMBase.sampling`.
     """
@@ -104,8 +106,8 @@ def sampling_fields(posted: PostedResponse, shared: dict[str, Any]) -> dict[str,
     sampling = shared | {
         "seed": request.seeds[posted.number],
         "max_tokens": request.max_tokens or shared["max_tokens"],
-        # With stop strings, every token is sent at once, since the server keeps generating until
-        # the trainer has seen a stop string.
+        # With stop strings, the server sends each token immediately, since it keeps generating
+        # until the trainer has seen a stop string.
         "stream_interval": TOKENS_PER_EVENT if posted.stop is None else 1,
     }
     priority = min(request.priority, MAX_PRIORITY)

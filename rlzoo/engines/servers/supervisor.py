@@ -49,7 +49,8 @@ def supervise(owner: int, pattern: str, command: list[str]) -> int:
     # The signals are blocked rather than ignored, so that they do not reach the server either. The
     # server inherits the signal mask, but would replace SIG_IGN with its own handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS)
-    # The folder's name has no prefix, since the path of a Unix socket is limited to 107 bytes.
+    # vLLM creates its Unix sockets in this folder. The empty prefix keeps their paths short, since
+    # a socket's path is limited to 107 bytes.
     with tempfile.TemporaryDirectory(prefix="") as sockets:
         server = subprocess.Popen(command, env={"VLLM_RPC_BASE_PATH": sockets, **os.environ})
         while server.poll() is None and os.getppid() == owner and not stop_requests:
@@ -63,7 +64,7 @@ def supervise(owner: int, pattern: str, command: list[str]) -> int:
 
 
 def kill_members(leader: int) -> None:
-    """Kills the processes of a session, except its leader, and removes their shared memory.
+    """Kills all processes in a Unix session except the leader; removes their shared memory.
 
     A server has nothing to save, and a graceful shutdown would wait for open requests.
     """

@@ -19,7 +19,9 @@ API_SERVER = "vllm.entrypoints.launchers.api_server.entry"
 
 
 def keep_signal_mask(command: Sequence[str]) -> list[str]:
-    """Rewrites a command that runs vLLM's API server, so that it starts through this file.
+    """Rewrites the command for vLLM's API server, so that stop signals stay blocked in it.
+
+    The new command starts the server through this file.
 
     The file is run as a script. Run as a module, it would import torch before vLLM has set its
     environment variables.

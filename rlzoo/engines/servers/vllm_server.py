@@ -87,7 +87,8 @@ from rlzoo.utils.values import AtLeast1, Hint, PathText, Positive, Text, plain_v
 
 log = logging.getLogger(__name__)
 
-# During an interruptible `generate`, the replicas' weights are checked at this interval.
+# During an interruptible `generate`, the engine checks at this interval that the servers still have
+# this run's weights.
 CHECK_SECONDS = 5.0
 # A replica has this long to abort the requests whose connections were closed.
 ABORT_SECONDS = 60.0
@@ -178,7 +179,7 @@ class VLLMServerEngine(VLLMBase):
             self.own_settings.has_episodes |= episodes
 
     def reserve_context(self, tokens: int) -> None:
-        """Increases `max_model_len` to `tokens`, if it is lower.
+        """Increases `max_model_len`, if needed, so that a sequence of `tokens` tokens fits.
 
         The run's own servers are started with this length, and external servers must allow at least
         this length.
@@ -211,7 +212,8 @@ class VLLMServerEngine(VLLMBase):
 
     def follow(self, policy: PreTrainedModel) -> None:
         if reads_images(policy) and not self.reads_images:
-            # The run's own servers were started for text only, so they must restart.
+            # The policy takes images, but any servers that this run has started are text-only, so
+            # they must restart.
             self.close()
             self.expect(images=True, episodes=False)
 
@@ -239,7 +241,7 @@ class VLLMServerEngine(VLLMBase):
             self.replicas.why_ended = self.local.why_ended
 
     def _check_room_for_weights(self) -> None:
-        """Raises a UserError if the folder cannot hold the file of a weight sync."""
+        """Raises a UserError if `engine.folder` has too little space for a copy of the weights."""
         num_weights = sum(shape.numel() for shape in self.shapes.values())
         needed = num_weights * getattr(torch, self.dtype).itemsize
         usage = shutil.disk_usage(self.folder)
@@ -257,7 +259,8 @@ class VLLMServerEngine(VLLMBase):
         if self.own_settings is None:
             return
         self.version = -1
-        # With no live replica, requests that are still running fail without a warning.
+        # Marks all replicas as dead, so that requests that are still running fail without a
+        # warning.
         self.replicas.alive = []
         self.replicas = Replicas((), self.replicas.timeout, None, start_command=None)
         if self.local is not None:
@@ -480,7 +483,8 @@ class VLLMServerEngine(VLLMBase):
             arguments = ("load", str(file), version, self.weights_id)
             workers = await self._call_workers(session, address, *arguments)
             for worker in workers:
-                # Servers of older rlzoo versions do not report weights that stayed unset.
+                # "unset" lists vLLM's parameters that got no weights from the trainer. Servers of
+                # older rlzoo versions do not report it.
                 self.warn_of_unset(worker.get("unset", ()))
             await self._clear_prefix_cache(session, address)
 
@@ -551,8 +555,9 @@ class VLLMServerEngine(VLLMBase):
 
     async def _clear_prefix_cache(self, session: Any, address: str) -> None:
         await self._reset_cache(session, address)
-        # Loading weights from a folder drops the workers' cached image features, but the scheduler
-        # still counts on them. This request clears the cache in both.
+        # Loading weights from a folder drops the workers' cached image features, but vLLM's
+        # scheduler still treats them as cached. This request clears the cache in both the workers
+        # and the scheduler.
         if self.reads_images:
             url = f"{address}/reset_encoder_cache"
             await self.replicas.request(session, url, {}, receive=receive_nothing)
@@ -636,9 +641,9 @@ class VLLMServerEngine(VLLMBase):
         if request.images is not None:
             fields |= vision("engines").server_fields(request)
         elif request.media_hash:
-            # The request has no images to send, but its `media_hash` stands for input that the
-            # tokens do not determine. Without it in the prefix cache's key, all prompts with the
-            # same tokens would share cache entries.
+            # The request has no images to send, but it has a `media_hash`, a hash of model input
+            # beyond the tokens. The hash goes into the prefix cache's key. Otherwise all prompts
+            # with the same tokens would share cache entries.
             fields["cache_salt"] = request.media_hash
         return fields
 

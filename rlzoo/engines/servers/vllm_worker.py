@@ -18,9 +18,9 @@ from rlzoo.engines.vllm.errors import describe_cause
 from rlzoo.engines.vllm.model import register_loader, reload_weights
 from rlzoo.engines.vllm.options import describe_speculation
 
-# Usage statistics must be turned off before a vLLM worker reports them, and the model loader must
-# be registered before the worker builds its model. The worker imports this module earlier than
-# either, so both calls run on import.
+# Both calls run on import, since a vLLM worker imports this module before it reports usage
+# statistics or builds its model. By then, the statistics must be off and the model loader must be
+# registered.
 turn_off_usage_stats()
 if "vllm" in sys.modules:
     register_loader()
@@ -39,8 +39,8 @@ class SyncWorker:
     vllm_config: Any
     rlzoo_version = -1  # the policy version of the weights; -1 before the first load
     rlzoo_weights_id = ""  # the random id of the weight sync that sent the current weights
-    # An upper bound on the number of elements of the largest float32 parameter before sharding; -1
-    # until measured.
+    # An upper bound on the largest float32 parameter's size, in elements and before tensor-parallel
+    # sharding. It is -1 until measured.
     rlzoo_largest_float32 = -1
 
     def rlzoo_load(self, path: str, version: int, weights_id: str = "") -> dict[str, Any]:
@@ -69,7 +69,7 @@ class SyncWorker:
         return self.rlzoo_describe()
 
     def rlzoo_unlabel(self, change: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Clears the id of the current weights, then calls `change`, which modifies them."""
+        """Clears `rlzoo_weights_id`, then calls `change`, a method that modifies the weights."""
         self.rlzoo_weights_id = ""
         return change(*args, **kwargs)
 

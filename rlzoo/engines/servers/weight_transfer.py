@@ -146,7 +146,7 @@ def send_by_nccl(
 
 
 def trainer_info(replica: Replica) -> Any:
-    """Builds vLLM's NCCLTrainerInitInfo for a group of the trainer and one replica's GPUs.
+    """Builds vLLM's NCCLTrainerInitInfo for the NCCL group of the trainer and one replica.
 
     Raises:
         OSError: the replica's name does not resolve, or there is no route to it.

@@ -49,8 +49,8 @@ REPLACED_ATTENTIONS = ("sdpa", PACKED, SHARED_PROMPTS)
 # The batch's rows are grouped by length, with one attention call per group (a `RowBlock`). Lengths
 # within a group may differ by 1/8 of the batch's padded length.
 BLOCK_SHARE = 8
-# Rows that share one attention call may always differ in length by this many tokens, however short
-# the batch's sequences are.
+# Batch rows of similar length share one attention call. A length difference of up to this many
+# tokens is always allowed, even if the sequences are short.
 MIN_BLOCK_COLUMNS = 64
 # Some models take their cache under one of these names instead of `past_key_values`.
 CACHE_ARGUMENTS = ("cache", "cache_params")
@@ -100,7 +100,9 @@ def attention(
     row_blocks: Sequence[RowBlock] | None = None,
     **kwargs: Any,
 ) -> tuple[Tensor, None]:
-    """Computes attention for transformers, with a fast path for one query token per row.
+    """An attention function for transformers models, with a fast path for decoding steps.
+
+    The fast path applies if each row has one query token.
 
     In the fast path, the query heads that share a key-value head are treated as several queries of
     that head. So the keys and values need not be repeated for each query head.
@@ -183,8 +185,8 @@ class CachedDecoder:
     # Whether the `read` method can append tokens to a finished sequence, which is needed for the
     # next turn of a conversation.
     can_read = True
-    # [R] offsets to add to each row's length to get its next position id. They are set only for
-    # prompts with images, whose position ids may differ from the token count.
+    # [R] each row's next position id minus the row's length. It is set only for prompts with
+    # images, whose position ids may differ from the token count.
     shifts: Tensor | None = None
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
@@ -215,10 +217,10 @@ class CachedDecoder:
             ids[row, width - len(prompt) :] = torch.tensor(prompt)
             mask[row, width - len(prompt) :] = True
         mask = mask.to(self.device)  # [R, S]
-        # [R] the number of tokens in each row. It is also the position of the row's next token,
-        # unless images shift that; see `shifts`.
+        # [R] the number of tokens in each row. It is also the position id of the row's next token,
+        # unless the prompt has images; see `shifts`.
         self.lengths = mask.sum(-1)
-        # [R] the column after each row's last token.
+        # [R] the index of the KV cache column after each row's last token.
         self.ends = torch.full_like(self.lengths, width)
         positions = (mask.cumsum(-1) - 1).clamp(min=0)
         ids = ids.to(self.device)
@@ -248,7 +250,8 @@ class CachedDecoder:
         self.lengths = torch.cat([decoder.lengths[rows] for decoder, rows in parts])
         width = self.cache.length
         self.ends = torch.full_like(self.lengths, width)
-        starts = width - self.lengths  # [R] the column of each row's first token
+        # [R] the index of the KV cache column that holds each row's first token.
+        starts = width - self.lengths
         columns = torch.arange(self.cache.capacity, device=self.device)
         # The mask is already True in the spare columns that future tokens will fill.
         self.mask = columns >= starts[:, None]
@@ -261,7 +264,7 @@ class CachedDecoder:
         return RowSelection(rows, columns, None if all_end_last else ends)
 
     def step(self, tokens: Tensor, active: Tensor) -> Tensor:
-        """Appends `tokens`, [R], to the rows, and returns their new hidden states, [R, D].
+        """Appends `tokens`, [R], one to each row, and returns the new hidden states, [R, D].
 
         Args:
             active: [R] bool. Inactive rows do not grow, and their hidden states are meaningless.
@@ -294,7 +297,7 @@ class CachedDecoder:
         return hidden[torch.arange(len(tokens), device=self.device), lengths - 1]
 
     def _hidden(self, ids: Tensor, mask: Tensor, positions: Tensor, **kwargs: Any) -> Tensor:
-        """Runs the backbone on the new tokens, and returns their hidden states, [R, Q, D].
+        """Runs the backbone on the new tokens; returns hidden states, [rows, new tokens, dim].
 
         A keyword argument `backbone` replaces the model's own backbone.
         """
@@ -312,7 +315,7 @@ class CachedDecoder:
 
 
 class CpuDecoder(CachedDecoder):
-    """A decoder whose KV cache has the memory layout that `summed_attention` needs."""
+    """A decoder whose KV cache is laid out for `summed_attention`, the fast CPU attention."""
 
     kv_layer = TransposedKVLayer
 
@@ -420,7 +423,7 @@ def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDeco
 
 @torch.no_grad()
 def cast_buffers_if_needed(model: PreTrainedModel) -> None:
-    """Casts the model's buffers to the dtype of its weights, if it cannot run otherwise.
+    """Casts the buffers to the weights' dtype if the model's forward pass fails otherwise.
 
     XGLM's table of positions needs this, for example. Rotary frequencies are never cast.
     """
@@ -502,7 +505,7 @@ def is_cache_correct(
 
 
 class PackedLinear(nn.Linear):
-    """A linear layer whose weight is packed for oneDNN."""
+    """A linear layer whose weight is stored in the layout of oneDNN, a CPU kernel library."""
 
     packed_weight: Tensor
 

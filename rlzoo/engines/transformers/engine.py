@@ -69,9 +69,9 @@ log = logging.getLogger(__name__)
 
 # Once this fraction of the batch's rows has finished, new responses take their place.
 REFILL_SHARE = 1 / 8
-# In multi-turn generation with an empty queue, the next turns are started once this fraction of the
-# batch's rows has finished. The fraction is higher than REFILL_SHARE, since processing the tools'
-# replies costs a forward pass.
+# In multi-turn generation, if no response is queued, the next turns start once this fraction of the
+# batch's rows has finished. It is higher than REFILL_SHARE, since processing the tools' replies
+# costs a forward pass.
 REPLY_SHARE = 1 / 4
 # When generation can be interrupted, the engine checks for new requests once per this many decoding
 # steps. Adding rows costs a forward pass and a copy of the cache, which take about as long as two
@@ -79,8 +79,8 @@ REPLY_SHARE = 1 / 4
 POLL_STEPS = 8
 # At most this many float32 logits (256 MiB) are computed at once.
 MAX_LOGITS = 2**26
-# On a CPU, sampling processes at most this many logits at once. They then stay in the CPU cache
-# while it makes several passes over them.
+# On a CPU, sampling processes at most this many logits at once, so that they stay in the CPU cache
+# during the several passes over them.
 MAX_SAMPLED_LOGITS = {"cpu": 2**22}
 # A sampled token counts as a "near tie" if an error of this size in the probabilities could have
 # changed which token was sampled.
@@ -93,10 +93,10 @@ class PendingResponse(NamedTuple):
     request: int
     number: int  # the index of this response among the request's responses
     seed: int
-    # The token limit of this response. None uses the default limit of all requests.
+    # The token limit of this response. None means `SamplingParams.max_response_tokens`.
     max_tokens: int | None
-    # The position at which to resume the seed's sequence of random numbers. Earlier tokens have
-    # used the numbers before it.
+    # The number of random numbers to skip in the sequence that `seed` generates. When a response is
+    # continued, its earlier tokens have already used them.
     start: int = 0
     stop: StopStrings | None = None
 
@@ -112,19 +112,19 @@ class Rows:
         limit = self.limit
         device = self.stop_ids.device
         self.pending: list[PendingResponse] = []
-        # Maps each response that has stop strings to the state of its search for them.
+        # Maps each response that has stop strings to its ongoing stop-string search.
         self.searches: dict[PendingResponse, StopSearch] = {}
         # [R, limit] uniform random numbers, one for each token to be sampled.
         self.noise = torch.zeros(0, limit, dtype=torch.float64, device=device)
         self.tokens = torch.zeros(0, limit, dtype=torch.long, device=device)
         self.logprobs = torch.zeros(0, limit, device=device)
         self.last_tokens = self.lengths = self.near_ties = self.limits = self.tokens.sum(1)
-        # [R] True until the row finishes
+        # [R] one flag per batch row, which is True until the row's response has finished.
         self.active = torch.zeros(0, dtype=torch.bool, device=device)
         self.num_active = 0
 
     def active_rows(self) -> Tensor:
-        """Returns the indices of the unfinished rows, with shape [A]."""
+        """Returns the indices of the A unfinished batch rows, with shape [A]."""
         if self.num_active == len(self.active):
             return torch.arange(self.num_active, device=self.active.device)
         return self.active.nonzero()[:, 0]
@@ -175,7 +175,7 @@ class Rows:
         return self._responses(rows, self.active[rows]) if len(rows) else []
 
     def stops(self, rows: Tensor, token: Tensor) -> Tensor:
-        """Returns a bool mask, [A], of the given rows whose new token ends the response."""
+        """Returns an [A] bool mask: whether the new token ends the response in each of `rows`."""
         is_end_token = torch.isin(token, self.stop_ids)
         if not self.searches:
             return is_end_token
@@ -273,7 +273,8 @@ class Backlog:
 
 class PrefilledPrompts(NamedTuple):
     decoder: CachedDecoder  # a decoder with one row for each prompt
-    hidden: Tensor  # [P, D] hidden states that predict each prompt's first response token
+    # The hidden states that predict each prompt's first response token, [prompts, hidden size].
+    hidden: Tensor
     requests: list[int]
 
 
@@ -281,7 +282,8 @@ class StartedRows(NamedTuple):
     """New batch rows whose prompts are processed, so that their first tokens can be sampled."""
 
     rows: tuple[CachedDecoder, Tensor]  # a decoder, and the indices of the new rows in it
-    hidden: Tensor  # [n, D] hidden states that predict each response's first token
+    # The hidden states that predict each response's first token, [responses, hidden size].
+    hidden: Tensor
     responses: Sequence[PendingResponse]
 
 
@@ -351,7 +353,8 @@ class TransformersEngine(BaseEngine):
             # the decoder.
             if any(optional_kernels(self.model).values()):
                 self._round_weights()
-        # The decoder is tested before the weights are cast, since the test is strictest in float32.
+        # `choose_decoder` tests that decoding with a cache gives correct log-probs. It runs before
+        # the weights are cast, since that test is strictest in float32.
         self.decoder = choose_decoder(self.model, self.pad_token_id)
         self._round_weights()
         cast_buffers_if_needed(self.model)
@@ -369,7 +372,7 @@ class TransformersEngine(BaseEngine):
                 parameter.data = parameter.data.to(self.weight_dtype)
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Tells the engine which policy the next weight syncs will come from.
+        """Tells the engine which policy model the next weight syncs will come from.
 
         If the policy is in 4 bits, the engine shares its weights. The engine also uses the policy's
         vision tower, so that generation and training share the image features.
@@ -422,7 +425,7 @@ class TransformersEngine(BaseEngine):
         return sequence_logprobs(self.model, sequences, self.device)
 
     def sleep(self) -> None:
-        """Drops the weights on a GPU; the next `load_weights` replaces all of them."""
+        """Frees the weights if they are on a GPU; the next `load_weights` replaces them all."""
         if self.device.type != "cpu":
             for weight in self.weights.values():
                 weight.data = weight.data.new_empty(0)
@@ -510,8 +513,8 @@ class TransformersEngine(BaseEngine):
             if is_refill or is_poll:
                 turns = backlog.take_follow_ups("all" if is_refill else "no")
             if is_refill or turns:
-                # For conversations that continue from their KV cache. The key is the batch row of
-                # the finished turn, and the value is the pending response of the next turn.
+                # The conversations that continue from their KV cache. Maps the batch row of a
+                # finished turn to the pending response of the next turn.
                 resumed: dict[int, PendingResponse] = {}
                 if turns:
                     row_of = {(r.request, r.number): row for row, r in enumerate(rows.pending)}
@@ -534,7 +537,8 @@ class TransformersEngine(BaseEngine):
                 new_rows = rows.replace(remaining, [r for part in started for r in part.responses])
                 if started:
                     hidden = torch.cat([part.hidden for part in started])
-                    # This frees the new rows' own caches, which the decoder has just copied.
+                    # Frees the temporary KV caches of the new rows. `decoder.join` has just copied
+                    # them.
                     started.clear()
                     yield from self._sample(hidden, new_rows, rows, params)
             if rows.num_active:
@@ -567,7 +571,7 @@ class TransformersEngine(BaseEngine):
         return rows.add(indices, token, logprob, near_tie)
 
     def _logits(self, hidden: Tensor) -> Tensor:
-        """Returns the [A, V] float32 logits. `hidden` must be in the dtype of the head."""
+        """Returns float32 logits, [rows, vocabulary]. `hidden` must have the head's dtype."""
         head = self.model.get_output_embeddings()
         transform = transform_of(self.model)
         if self.has_float32_head:
@@ -587,8 +591,8 @@ class PromptCache:
     requests: Sequence[Request]  # all requests of one call of `generate`
     new_decoder: Callable[[], CachedDecoder]  # makes a decoder without rows
     reduction: int = 1  # The token budget of a prefill pass is divided by this factor.
-    # The prefilled prompt of the next response in the queue, if other responses to that prompt have
-    # already started.
+    # A prefilled prompt that is kept for the next response in the queue. It is set if other
+    # responses to the same prompt have already started.
     last: PrefilledPrompts | None = None
 
     def resume(
@@ -686,8 +690,8 @@ def sample_tokens(
     cdf = masses.cumsum(-1)  # [R, blocks]
     target = noise[:, None] * cdf[:, -1:]
     block = first_above(cdf, target)
-    # The vocabulary is split into blocks, and the random number has selected one. This is the
-    # number's relative position within that block's probability mass, from 0 to 1.
+    # The random number has selected one block of the vocabulary. `share` says where the number
+    # falls within that block's probability mass, from 0 to 1.
     share = 1 - (cdf.gather(1, block) - target) / masses.gather(1, block)
     tokens = block * CDF_BLOCK + torch.arange(CDF_BLOCK, device=logits.device)  # [R, CDF_BLOCK]
     block_probs = probs.gather(1, tokens.clamp(max=size - 1)).double() * (tokens < size)
@@ -702,7 +706,7 @@ def sample_tokens(
 
 
 def first_above(cdf: Tensor, target: Tensor) -> Tensor:
-    """Returns the index of the first CDF value above `target`, [R, 1].
+    """Returns for each row the index of the first CDF value above `target`, as [rows, 1].
 
     The index never goes beyond the last entry with a nonzero probability.
     """

@@ -7,7 +7,8 @@ import torch
 from torch import Tensor
 from transformers.cache_utils import Cache, DynamicLayer
 
-# A cache is allocated with at least a quarter more columns than it currently needs.
+# A KV cache is allocated with at least a quarter more token positions (columns) than it currently
+# needs.
 SPARE_SHARE = 4
 MIN_SPARE_COLUMNS = 32
 
@@ -16,7 +17,8 @@ class RowSelection(NamedTuple):
     """Specifies which rows to copy from a cache."""
 
     rows: Tensor  # the indices of the rows, which may repeat
-    columns: int  # the number of columns that the longest selected row uses
+    # The length of the longest selected row, in cache columns (token positions).
+    columns: int
     # For each row, the index of the column after its last token. None means that all rows end at
     # the cache's last used column.
     ends: Tensor | None
@@ -25,7 +27,7 @@ class RowSelection(NamedTuple):
 class KVLayer(DynamicLayer):
     """Keys and values of one layer, [rows, heads, length, dim], as views of larger buffers."""
 
-    length = 0  # the number of columns in use
+    length = 0  # the number of token positions in use
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # has no types
@@ -63,7 +65,8 @@ class KVLayer(DynamicLayer):
                     torch.index_select(used, 0, rows, out=target)
                 else:
                     last_columns = torch.arange(-columns, 0, device=rows.device)
-                    indices = (ends[:, None] + last_columns).clamp(min=0)  # [rows, columns]
+                    # For each selected row, the positions in `source` to copy, [rows, columns].
+                    indices = (ends[:, None] + last_columns).clamp(min=0)
                     target.copy_(source[rows[:, None], :, indices].transpose(1, 2))
                 first += len(rows)
             setattr(self, name, buffer)
@@ -82,7 +85,7 @@ class KVLayer(DynamicLayer):
 
 
 class TransposedKVLayer(KVLayer):
-    """A `KVLayer` with the memory layout that `summed_attention` reads.
+    """A layer's KV cache, laid out for `summed_attention`, the fast CPU attention.
 
     Its keys are float32, and the sequence dimension is innermost.
     """
@@ -103,9 +106,10 @@ class KVCache(Cache):
 
     def __init__(self, layers: list[Any]) -> None:
         self.kv_layers = [layer for layer in layers if isinstance(layer, KVLayer)]
-        # The number of columns in use. The decoder increases it after each forward pass.
+        # The number of token positions (columns) in use. The decoder increases it after each
+        # forward pass.
         self.length = 0
-        self.capacity = 0  # the number of allocated columns
+        self.capacity = 0  # the number of allocated token positions (columns)
         super().__init__(layers=layers)
 
     def join(self, parts: Sequence[tuple[Self, RowSelection]], spare: int = 0) -> None:

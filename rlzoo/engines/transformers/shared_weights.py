@@ -47,7 +47,7 @@ class AdaptedLinear(nn.Module):
 
 
 def empty_copy(policy: PreTrainedModel) -> PreTrainedModel:
-    """Builds a copy of the policy without weights; `share_weights` adds them later."""
+    """Builds a copy of the policy on the meta device; `share_weights` adds weights later."""
     with torch.device("meta"):
         model: PreTrainedModel = model_class(policy)._from_config(
             plain_config(policy), dtype=weight_dtype(policy)

@@ -31,8 +31,7 @@ class Kernels(NamedTuple):
 
     package: str  # the name under which pip installs the package
     module: str
-    # Identifies the functions of transformers that the package replaces: their names contain one of
-    # these words.
+    # The package replaces those functions of transformers whose names contain one of these words.
     words: tuple[str, ...]
 
 
@@ -62,7 +61,7 @@ def num_layers_without_keys(config: PretrainedConfig) -> int:
 
 
 def cache_layer_kinds(config: PretrainedConfig) -> list[type]:
-    """Returns the class of each layer in transformers' cache.
+    """Returns the cache-layer class that transformers uses for each layer of the model.
 
     The list is empty if the config has no `layer_types`.
     """
@@ -71,7 +70,7 @@ def cache_layer_kinds(config: PretrainedConfig) -> list[type]:
 
 
 class StateKVLayer(LinearAttentionAndFullAttentionLayer, KVLayer):  # type: ignore[misc,override]
-    """The cache of a layer that has both states and attention, as in Falcon-H1."""
+    """The cache of a layer with both recurrent states and attention, as in Falcon-H1."""
 
 
 class StateCache(KVCache):
@@ -98,7 +97,7 @@ class StateCache(KVCache):
 
 
 def with_room(layer: Any) -> Any:
-    """Replaces an empty attention layer of transformers' cache with a preallocating one.
+    """Replaces an empty KV layer of transformers' cache with one that preallocates memory.
 
     A layer without keys and values is returned unchanged.
     """
@@ -154,7 +153,7 @@ def recurrent_elements(layer: nn.Module) -> int:
 
 
 def optional_kernels(model: PreTrainedModel) -> dict[str, bool]:
-    """Returns the packages with kernels for the model's layers, and whether each is installed."""
+    """Maps each kernel package that suits the model's layers to whether it is installed."""
     files = {type(module).__module__ for module in model.modules()}
     functions = [name for file in files for name in vars(sys.modules[file])]
     return {

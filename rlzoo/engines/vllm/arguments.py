@@ -58,8 +58,8 @@ def vllm_arguments(
         "tensor_parallel_size": tensor_parallel,
         "enforce_eager": enforce_eager,
         "enable_chunked_prefill": chunked_prefill,
-        # vLLM caches a recurrent state only at the end of a chunk, so prefix caching of such models
-        # needs chunked prefill.
+        # vLLM caches a recurrent state only at the end of a prefill chunk. So for models with
+        # recurrent layers, prefix caching needs chunked prefill.
         "enable_prefix_caching": chunked_prefill or not has_states(model.config),
     }
     if model.has_float32_head and dtype != "float32":
@@ -72,7 +72,8 @@ def vllm_arguments(
         # fraction of the GPU is free.
         arguments["gpu_memory_utilization"] = gpu_memory_share if kv_cache_gb is None else 0.01
     else:
-        # With the default of 128, prompts shorter than 128 tokens would not be cached.
+        # On a CPU, vLLM's default block size is 128 tokens, and a prompt shorter than one block
+        # would not be cached.
         arguments["block_size"] = 32
         arguments["compilation_config"] = cpu_compilation_config()
     if kv_cache_gb is not None or not cuda:

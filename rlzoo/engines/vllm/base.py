@@ -104,7 +104,7 @@ class VLLMBase(BaseEngine):
         self.hf_overrides = hf_overrides(self.config, model)
 
     def follow(self, policy: PreTrainedModel) -> None:
-        """Tells the engine which policy the weight syncs will come from.
+        """Tells the engine which policy model the weight syncs will come from.
 
         If the policy takes images, vLLM will start with the vision tower.
         """
@@ -255,7 +255,10 @@ class LogFile(logging.FileHandler):
 
 
 def import_vllm(log_file: Path) -> Any:
-    """Imports and returns vLLM, with its log sent to a file. Call it inside `isolated`."""
+    """Imports vLLM, sends its log to a file, and returns the module.
+
+    Call it inside the `isolated` context manager.
+    """
     turn_off_usage_stats()
     os.environ.setdefault("VLLM_CONFIGURE_LOGGING", "0")
     logger = logging.getLogger("vllm")
@@ -361,8 +364,8 @@ def cuda_stream(stream: torch.cuda.Stream | None = None) -> Iterator[None]:
 
 def switch_stream(old: torch.cuda.Stream, new: torch.cuda.Stream) -> None:
     """Makes `new` the current CUDA stream, and has it wait for the work queued on `old`."""
-    # Nothing is done if the stream stays the same. `wait_stream` records an event, which would open
-    # a CUDA context on this thread's current GPU, and that may be the wrong GPU.
+    # The `if` avoids a needless `wait_stream`. That call records an event, which would open a CUDA
+    # context on this thread's current GPU, possibly the wrong one.
     if new != old:
         new.wait_stream(old)
         torch.cuda.set_stream(new)

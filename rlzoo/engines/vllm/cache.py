@@ -10,11 +10,12 @@ from rlzoo.utils.private_names import require_private
 # This method of vLLM's CompilationConfig raises an error if the batch size is too large for the KV
 # cache.
 CHECK = "resolve_cudagraph_mode_and_sizes"
-# This field of CompilationConfig exists in vLLM 0.36, but not in 0.32.
+# The name of a field of vLLM's CompilationConfig that lists the batch sizes of the CUDA graphs for
+# decoding. It exists in vLLM 0.36, but not in 0.32.
 DECODE_SIZES = "decode_cudagraph_capture_request_sizes"
 # During multi-turn episodes, vLLM starts a new response only if this fraction of its KV cache stays
-# free, so that earlier turns stay cached. Measured with `rlzoo bench episode_cache`: vLLM computes
-# each token 1.5 times on average at 0.2, and 2.1 times at 0.1.
+# free, so that earlier turns stay cached. In `rlzoo bench episode_cache`, vLLM computes each token
+# 1.5 times on average with a fraction of 0.2, and 2.1 times with 0.1.
 EPISODE_WATERMARK = 0.2
 
 
@@ -75,7 +76,7 @@ def batches_within_cache(on_limit: Callable[[int], None]) -> Iterator[None]:
 
 
 def limit_captured_batches(config: Any, limit: int) -> None:
-    """Removes the CUDA graphs for more than `limit` responses from a `CompilationConfig`."""
+    """Removes batch sizes above `limit` from the CUDA graph sizes in a `CompilationConfig`."""
 
     def within_limit(sizes: list[int]) -> list[int]:
         return [size for size in sizes if size <= limit] or [limit]
@@ -83,6 +84,7 @@ def limit_captured_batches(config: Any, limit: int) -> None:
     if (sizes := getattr(config, DECODE_SIZES, None)) is not None:
         setattr(config, DECODE_SIZES, sizes and within_limit(sizes))
     else:
-        # vLLM 0.32 has a single list of sizes, in tokens, which serves both decoding and prefill.
+        # vLLM 0.32 has a single list of CUDA graph sizes for both decoding and prefill. These sizes
+        # count tokens.
         config.cudagraph_capture_sizes = within_limit(config.cudagraph_capture_sizes)
         config.max_cudagraph_capture_size = max(config.cudagraph_capture_sizes)

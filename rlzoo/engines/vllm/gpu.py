@@ -23,7 +23,7 @@ def starting_on_gpu() -> Iterator[None]:
     from vllm.utils import torch_utils
 
     set_private(interface, "_assigned_physical_gpu_ids", None, "vLLM")
-    # vLLM's cached stream is cleared, since it may belong to another GPU.
+    # Clears the CUDA stream that vLLM has cached, since it may belong to another GPU.
     torch_utils._current_stream_tls.value = None
     with own_compile_cache(torch.cuda.current_device()), ignoring_leftovers(), undoing_failure():
         yield
@@ -54,8 +54,8 @@ def ignoring_leftovers() -> Iterator[None]:
     """
     module = sys.modules.get("vllm.device_allocator.cumem")
     allocator = None if module is None else module.CuMemAllocator.instance
-    # No workaround is needed if there was no earlier engine. The same holds if the earlier engine
-    # still owns memory pools, which means that it is still running.
+    # The workaround below is for an earlier engine that has stopped. It is skipped if there was no
+    # earlier engine, or if that engine is still running and so still owns memory pools.
     if allocator is None or allocator.allocator_and_pools:
         yield
         return
@@ -74,8 +74,8 @@ def undoing_failure() -> Iterator[None]:
     """
     from vllm.model_executor.model_loader.reload.layerwise import LAYERWISE_INFO
 
-    # Cleaning up is safe only if no other engine exists, since shutting down a worker also releases
-    # the memory pools of other engines.
+    # True if no other vLLM engine exists. Only then is it safe to clean up a failed start, since
+    # shutting down a worker also releases the memory pools of other engines.
     is_alone = not LAYERWISE_INFO
     try:
         yield

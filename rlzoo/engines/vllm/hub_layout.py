@@ -48,7 +48,10 @@ def to_hub_layout(
 
 
 def layer_of(name: str) -> str:
-    """Returns the name of a weight's layer, or of its module if it is outside the layers."""
+    """Returns the layer's name for a weight, such as model.layers.7.
+
+    For a weight outside the layers, it returns the name of the weight's module.
+    """
     layer = LAYER.match(name)
     return layer[0] if layer else name.rpartition(".")[0]
 
@@ -110,7 +113,8 @@ def without_identity_experts(model: PreTrainedModel, weights: Weights) -> Weight
     return saved_weights(model, routed)
 
 
-# The conversion for each model type that needs a different one than `saved_weights`.
+# Weight conversions for the model types whose layout in vLLM is not the one that `save_pretrained`
+# writes. Other model types use `saved_weights`.
 CORRECTIONS: dict[str, Conversion] = {
     "gemma3": with_vision_model_prefix,
     "gpt_oss": with_single_experts,

@@ -16,14 +16,15 @@ from rlzoo.engines.vllm.classes import private_model_classes, replace_classes
 # The name of the model attribute that stores a few values of each dummy weight; see
 # `sample_values`.
 DUMMY_SAMPLES = "rlzoo_dummy_samples"
-# The name of the model attribute that caches the result of `unset_parameters`.
+# The name of the model attribute that lists the parameters that got no weights in the first weight
+# sync. `unset_parameters` caches its result there.
 UNSET = "rlzoo_unset_parameters"
 # To detect whether a weight sync has overwritten a parameter, about this many of its values are
 # compared with their initial dummy values.
 SAMPLE_SIZE = 8
-# The parameter names of the attention sinks in gpt-oss and MiMo. A reload replaces other parameters
-# with placeholders. The sinks must be exempt, because these models load them without a
-# `weight_loader`.
+# The parameter names of the attention sinks in gpt-oss and MiMo. While vLLM reloads weights, it
+# replaces parameters with placeholders. The sinks must be exempt, because these models load them
+# without a `weight_loader`.
 COPIED_DIRECTLY = ("sinks", "attention_sink_bias")
 
 
@@ -69,7 +70,10 @@ def unchanged_buffers(model: nn.Module) -> Iterator[None]:
 
 
 def name_weight_loaders(model: nn.Module) -> None:
-    """Gives each `weight_loader` that is a `partial` a `__name__`, which vLLM's reload reads."""
+    """Sets `__name__` on weight loaders that are `partial` objects, which lack one.
+
+    vLLM reads that name when it reloads weights.
+    """
     for parameter in model.parameters():
         loader = getattr(parameter, "weight_loader", None)
         if isinstance(loader, partial):
@@ -124,7 +128,7 @@ def reload_weights(worker: Any, weights: Iterable[tuple[str, Tensor]]) -> list[s
 
 
 def restore_head_bias(model: Any, bias: Tensor) -> None:
-    """Loads the bias of the output head again if the reload has deleted it.
+    """Loads the output head's bias again if vLLM deleted it while reloading the weights.
 
     vLLM's transformers backend creates this bias only when its weight arrives. A reload deletes it
     again if the head is the last layer to complete, as happens with a padded vocabulary.
@@ -137,7 +141,8 @@ def restore_head_bias(model: Any, bias: Tensor) -> None:
 def unset_parameters(model: nn.Module) -> list[str]:
     """Returns the parameters that still had their dummy values after the first weight sync."""
     if not hasattr(model, UNSET):
-        # There are no dummy values if a server has loaded real weights from files instead.
+        # This is empty if a server started with real weights from files instead of random (dummy)
+        # weights.
         dummies = vars(model).pop(DUMMY_SAMPLES, {})
         samples = sample_values(model)
         names = sorted(dummies.keys() & samples.keys())
@@ -146,7 +151,7 @@ def unset_parameters(model: nn.Module) -> list[str]:
 
 
 def abort_reload(model: nn.Module, model_config: Any) -> None:
-    """Cleans up after a failed reload by giving half-loaded layers their old tensors back.
+    """Restores the old tensors of half-loaded layers after vLLM fails to reload weights.
 
     Completing these layers would need memory, and a lack of memory may be the cause of the failure.
     Layers that were already complete keep their new weights.

@@ -21,13 +21,13 @@ def interleaved_rope(config: PretrainedConfig) -> Settings:
 
 
 def shorter_window(config: PretrainedConfig) -> Settings:
-    """Shortens the sliding window of Cohere's models by the one token that vLLM adds to it."""
+    """Shortens the sliding window of Cohere's models by one token, since vLLM adds one."""
     return {"sliding_window": config.sliding_window and config.sliding_window - 1}
 
 
 # Config overrides that make vLLM's outputs match those of transformers, keyed by the `model_type`
-# of the text model. Most of these values are hard-coded in transformers, so they appear only in a
-# config.json from the hub.
+# of the text model. transformers hard-codes most of these values, so a config.json has them only if
+# it comes from the hub.
 SETTINGS: dict[str, Callable[[PretrainedConfig], Settings]] = {
     "cohere2": shorter_window,
     "cohere2_moe": shorter_window,

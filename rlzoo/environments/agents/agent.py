@@ -66,7 +66,8 @@ class Agent:
 
     # The environment has no tools, since an agent sends its own with each request.
     tools: Mapping[str, Any] = {}
-    # An agent may return the reward itself, so reference answers are not checked before the run.
+    # An agent program may compute the reward itself, so the dataset's reference answers are not
+    # checked before the run.
     may_give_reward = True
     # The agent writes its own prompts, which may differ from those of the data.
     writes_prompts = True
@@ -94,8 +95,9 @@ class Agent:
         self.describe = describe
         self.describe_format = describe_format
         self.max_failures = max_failures
-        # One renderer per prompt template: that of the training data, if any, then those of
-        # evaluation suites.
+        # Each renderer turns an agent's messages into a prompt with one prompt template. The
+        # training data's renderer comes first, if there is one, followed by those of the evaluation
+        # datasets.
         self.renderers: list[Renderer] = []
         # The event loop of an `async def` agent, while the agent runs.
         self.loop: AgentLoop | None = None
@@ -104,12 +106,14 @@ class Agent:
         self.open_episodes: list[AgentEpisodes] = []
         self._warn_once = WarnOnce(log)
         self.has_logged_prompt = False
-        # The most recent episodes of the current failure streak. The streak lasts as long as every
-        # episode passed to `check_episodes` has failed.
+        # The most recent episodes in an unbroken series of failures. The list is cleared when
+        # `check_episodes` gets an episode that has not failed.
         self.failed_in_a_row: list[Episode | None] = []
-        self.has_had_result = False  # whether any episode has ended without an error or a limit
+        # Whether any episode has ended without raising an error or reaching a limit.
+        self.has_had_result = False
 
-    # The run calls the following methods; see `rlzoo.data.environment.Environment`.
+    # The following methods are the environment interface that a run calls; see
+    # `rlzoo.data.environment.Environment`.
 
     def prepare(
         self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
@@ -196,7 +200,7 @@ class Agent:
         if endpoint := vars(self).pop("endpoint", None):
             endpoint.close()
 
-    # `AgentEpisodes` calls the following methods.
+    # `AgentEpisodes` calls the following methods while it runs the agent's episodes.
 
     @cached_property
     def endpoint(self) -> Endpoint:
@@ -288,7 +292,7 @@ class Agent:
             self._warn_once(message, kind=subject)
 
     def _renderer(self, prompt: Prompt) -> Renderer:
-        """Returns the renderer for the prompt template that was used to tokenize `prompt`."""
+        """Returns the `Renderer` (message formatter) whose prompt template produced `prompt`."""
         first, *others = self.renderers
         if others and not first.has_made(prompt):
             return next((each for each in others if each.has_made(prompt)), first)

@@ -186,7 +186,7 @@ class ChatRequest(ApiRequest):
     n: Count | None = None
     stream: bool | None = None
     stream_options: dict[str, Any] | None = None
-    # The next two parameters are vLLM's extensions of OpenAI's API.
+    # `chat_template_kwargs` and `continue_final_message` are vLLM's extensions of OpenAI's API.
     chat_template_kwargs: dict[str, Any] | None = None
     continue_final_message: bool | None = None
 

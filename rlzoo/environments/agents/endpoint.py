@@ -37,7 +37,7 @@ REQUESTS: dict[str, type[ChatRequest | RewardRequest]] = {
 }
 # The headers in which the clients of OpenAI, Anthropic and Azure send their API key.
 KEY_HEADERS = ("authorization", "x-api-key", "api-key")
-# The names of unsupported APIs for error messages, keyed by the last part of their URL path.
+# Maps the last part of a URL path to the name of an unsupported API, for use in error messages.
 OTHER_APIS = {
     "responses": "OpenAI's Responses API",
     "messages": "Anthropic's Messages API",
@@ -45,7 +45,7 @@ OTHER_APIS = {
 
 
 class Received(NamedTuple):
-    """A request that waits for its reply."""
+    """An HTTP request from an agent that has not been answered yet."""
 
     # The parsed request, or the ApiError for an invalid one. The error is passed on so that the
     # episode can count refused requests.
@@ -178,7 +178,8 @@ async def wait_for_reply(request: web.Request, reply: asyncio.Future[HttpReply])
             if request.transport is not None:
                 request.transport.write(PROCESSING)
     finally:
-        # Tells the episode if the client has disconnected. A finished reply is not affected.
+        # If the client has disconnected, cancelling the future tells the episode so. It has no
+        # effect on a finished reply.
         reply.cancel()
 
 

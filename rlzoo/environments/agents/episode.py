@@ -31,13 +31,13 @@ class Limits(NamedTuple):
     max_turns: int
     max_tokens: int | None
     seconds: float
-    # The maximum length of a prompt and its answer together. An episode gets more if its dataset
-    # prompt plus the response limit is longer.
+    # The maximum number of tokens in a prompt and its answer together. For an episode whose dataset
+    # prompt plus the response limit is longer, that sum is the maximum instead.
     context_tokens: int = 0
 
 
 class LimitReached(ApiError):
-    """The error for a request that exceeds a limit of its episode, which ends the episode."""
+    """The error for a request that exceeds an episode's limit. It ends the episode."""
 
     def __init__(self, setting: str, value: float) -> None:
         message = f"The episode has reached environment.{setting}={value:g}, and has ended."
@@ -53,8 +53,8 @@ class Completion:
     request: ChatRequest
     chat: Chat | None  # the rendered messages; None once the request is answered
     prompt_ids: tuple[int, ...]
-    # The prompt length of the first request in this chain. A chain consists of requests that each
-    # extend the previous one, and so form one token sequence.
+    # A request that extends the previous request's tokens continues the same token sequence. This
+    # is the prompt length of the request that began the sequence.
     first_prompt_tokens: int
     # The turn number, if this request is part of an ordinary tool conversation: the dataset prompt,
     # followed only by answers and tool results. Otherwise None; see `AgentEpisode._turn`.
@@ -64,18 +64,19 @@ class Completion:
     # The position of this request among the episode's requests. Concurrent requests have the same
     # position.
     position: int
-    # The messages of this request that follow the policy's latest answer in it, or all of them if
-    # it contains no such answer. The list is empty for the episode's first request.
+    # The messages of this request that come after its last policy answer, or all its messages if it
+    # has no policy answer. The list is empty for the episode's first request.
     new_messages: list[dict[str, Any]]
-    # One future for each time that the client has sent this request, including retries.
+    # The futures that deliver the HTTP reply: one for the original request, and one for each retry.
     waiting: list[Future[HttpReply]]
-    calls: dict[int, PolicyCall] = field(default_factory=dict)  # keyed by the index of the choice
+    # Maps each choice's index to the prompt and response of its policy call.
+    calls: dict[int, PolicyCall] = field(default_factory=dict)
     answers: dict[int, Answer] = field(default_factory=dict)
     reply: HttpReply | None = None
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether no client has received the reply or still waits for it."""
+        """Whether the client gave up waiting for the reply, on this request and all retries."""
         return all(future.cancelled() for future in self.waiting)
 
 
@@ -103,7 +104,7 @@ class Sampling(NamedTuple):
     request: Request
     completion: Completion
     choice: int
-    # The earlier policy call whose tokens this request extends, or None if there is none.
+    # The earlier call to the policy whose prompt and response begin this request's prompt, if any.
     after: PolicyCall | None
 
 
@@ -158,8 +159,8 @@ class AgentEpisode:
 
     def stop_clock(self, now: float) -> None:
         self.record.episode = self.record.episode._replace(seconds=self.seconds(now))
-        # Read the clock again: the caller's timestamp is older, and in the meantime the agent has
-        # only been waiting for this thread.
+        # The timer restarts at the current time, not at the older `now`. Since `now`, the agent has
+        # only been waiting for this thread, which does not count toward its time limit.
         self.running_since = time.monotonic()
 
     def restart(self) -> None:
@@ -188,7 +189,8 @@ class AgentEpisode:
         except ApiError as error:
             self.record.count(refused_calls=1)
             self.refusals.append(error)
-            # Refusals are limited too, or the agent could keep retrying until its time is up.
+            # The number of refused requests is limited too. Otherwise the agent could keep retrying
+            # until its time limit.
             if len(self.refusals) > self.limits.max_turns:
                 raise LimitReached("max_turns", self.limits.max_turns) from error
             raise
@@ -201,8 +203,9 @@ class AgentEpisode:
             deliver(received.reply, self._set_reward(request))
             return []
         chat = self.renderer.render(request, self.record.prompt)
-        # This hash identifies the request, and `_seed` may derive the sampling seed from it. It
-        # leaves out ids that agent frameworks make up, since those would change the seed.
+        # This hash identifies the request, and `_seed` may derive the sampling seed from it. Ids
+        # that agent frameworks make up, such as tool call ids, are not hashed, since they would
+        # change the seed.
         key = digest(chat.digests[-1].hex() + request.options_text() + chat.text)
         equal = self.completions.get(key, [])
         retried = [each for each in equal if each.is_abandoned] or equal[-1:] * received.is_retry
@@ -318,7 +321,7 @@ class AgentEpisode:
     def _turn(
         self, prompt_ids: tuple[int, ...], own: OwnAnswer | None, added: Sequence[Message]
     ) -> int | None:
-        """Returns the turn number of a request in an ordinary tool conversation, else None.
+        """Returns a request's turn number, or None outside an ordinary tool conversation.
 
         Such a conversation is the one that `environment=` would run: the row's prompt, followed
         only by answers and tool results.
@@ -352,7 +355,8 @@ class AgentEpisode:
                 param="id",
             )
         choices = chosen[-1].calls.values()
-        # The choices split the reward equally, so that the episode earns it only once.
+        # If the completion has several choices (`n` > 1), they split the reward equally, so that
+        # the episode earns it only once.
         for call in choices:
             call.reward = call.reward if request.reward is None else request.reward / len(choices)
             call.state = call.state if request.state is None else request.state
@@ -405,8 +409,8 @@ class AgentEpisode:
                 record.messages.append(completion.answers[choice].choice.message)
         if completions and record.calls[-1].response.truncated:
             last = completions[-1]
-            # Hitting a `max_tokens` that the agent set in its own request does not mark the episode
-            # as truncated.
+            # The agent may set `max_tokens` in its own request. Hitting that limit does not mark
+            # the episode as truncated.
             record.truncated |= last.max_tokens != last.request.token_limit
 
 

@@ -41,7 +41,10 @@ SHARED = threading.RLock()
 
 
 class Runner(Protocol):
-    """Starts and stops the agent's function; see `rlzoo.environments.agents.Agent`."""
+    """The interface for starting and stopping the user's agent program.
+
+    See `rlzoo.environments.agents.Agent`.
+    """
 
     name: str
     max_episodes: int
@@ -119,8 +122,9 @@ class AgentEpisodes:
         # The agents' requests that the engine is generating, keyed by their (request index,
         # response index) in the engine.
         self.in_engine: dict[Key, tuple[Running, Sampling]] = {}
-        # The answers that no request has continued yet. Each maps to its (request index, response
-        # index) in the engine, so that a later request can reuse the engine's cache.
+        # The policy's answers that no later request has extended yet. Each maps to its (request
+        # index, response index) in the engine, so that a request that extends it can reuse the
+        # engine's cache.
         self.continuable: dict[PolicyCall, Key] = {}
         self.num_requests = 0
         self.last_event = self.last_check = time.monotonic()
@@ -261,8 +265,9 @@ class AgentEpisodes:
         running.episode.stop_clock(event.time)
         if isinstance(content, Ending):
             if content.error is not None and running.episode.is_over_context:
-                # Frameworks raise their own errors for a prompt that is too long, so any error
-                # after such a refusal counts as reaching the context limit.
+                # The endpoint has refused a prompt as too long. Agent frameworks raise their own
+                # errors for that, so any error after the refusal counts as reaching the context
+                # limit.
                 content = content._replace(limit="context")
             self._stop(running, content)
             return
@@ -296,7 +301,7 @@ class AgentEpisodes:
         return is_next and sum(len(step.running) for step in steps) < self.runner.max_episodes
 
     def _offer_room(self) -> None:
-        """Notifies the oldest rollout step with queued episodes that there is room for one."""
+        """Tells the oldest rollout step with queued episodes that one of them may start."""
         waiting = next((step for step in [*self.runner.open_episodes] if step.queued), None)
         if waiting is not None and waiting.notify is not None:
             waiting.notify()
@@ -318,14 +323,14 @@ class AgentEpisodes:
         self._update(running)
 
     def _stop_overdue(self) -> None:
-        """Stops the episodes that are over their time limit, at most once per CHECK_SECONDS."""
+        """Stops the episodes that have timed out. Checks at most once per CHECK_SECONDS."""
         now = time.monotonic()
         if now - self.last_check < CHECK_SECONDS or not self.events.empty():
             return
         self.last_check = now
-        # Tell the hang detection that this rank is making progress, as long as some agent runs its
-        # own code, which has a time limit. If all agents are waiting for the engine, report
-        # nothing: that wait has no limit and may be a hang.
+        # While some agent runs its own code, which has a time limit, tell the hang detection that
+        # this rank is making progress. If all agents are waiting for the engine, report nothing:
+        # that wait has no limit and may be a hang.
         if any(not running.episode.num_unanswered for running in self.running.values()):
             rank_status.record_progress()
         with SHARED:
@@ -347,9 +352,8 @@ class AgentEpisodes:
             found = (step.running.get(str(blocking_key)) for step in self.runner.open_episodes)
             blocking = [running for running in found if running and running.ending is None]
             if blocking and blocking[0] not in overdue:
-                # The overdue episodes are not at fault and are not stopped. The event loop is
-                # blocked by another episode, which still has time left or belongs to another
-                # rollout step.
+                # Do not stop the episodes that have timed out: another episode is blocking their
+                # event loop. That episode still has time left, or belongs to another rollout step.
                 return
             overdue = blocking
         for running in overdue:

@@ -58,7 +58,7 @@ class AgentLoop(LoopThread):
         return loop
 
     def submit_for(self, owner: Owner, coroutine: Coroutine[Any, Any, Any]) -> Future[Any]:
-        """Runs a coroutine. It and all tasks that it starts belong to `owner`."""
+        """Runs a coroutine, and assigns it and all tasks that it starts to the episode `owner`."""
         token = _owner.set(owner)
         try:
             return self.submit(coroutine)
@@ -75,7 +75,7 @@ class AgentLoop(LoopThread):
         return self.owners.get(task) if asyncio.current_task(self.loop) is task else None
 
     def wait_until_idle(self) -> None:
-        """Waits until all tasks are waiting for something, for at most `RESPONSE_SECONDS`."""
+        """Waits up to `RESPONSE_SECONDS` until the event loop has no task that is ready to run."""
         is_idle = threading.Event()
         self.call_soon(self.selector.when_idle.append, is_idle)
         is_idle.wait(RESPONSE_SECONDS)

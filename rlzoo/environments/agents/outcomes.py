@@ -1,4 +1,4 @@
-"""Derives the reward of an episode from how its agent ended."""
+"""Derives an episode's reward from how the user's agent program ended."""
 
 import math
 import re
@@ -46,7 +46,9 @@ class Ending(NamedTuple):
 
 
 def write_outcome(record: EpisodeRecord, ending: Ending, name: str, refusal: str = "") -> None:
-    """Writes how an agent ended into its `EpisodeRecord`, which must already hold the policy calls.
+    """Records in an `EpisodeRecord` how the user's agent program ended.
+
+    The record must already hold the episode's calls to the policy.
 
     An episode does not train if a service had an outage or if the agent never called the policy,
     since neither says anything about the policy. After any other error, and at a limit, the episode

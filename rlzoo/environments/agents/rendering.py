@@ -34,8 +34,8 @@ from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.types import Prompt
 
-# Matches whitespace and think tags. Comparisons ignore them, since templates may write them
-# differently once an answer is part of the history.
+# Matches whitespace and think tags, which are ignored when rendered prompts are compared. Chat
+# templates may write them differently once an answer is part of the chat history.
 LAYOUT = re.compile(r"\s+|</?think>")
 END_OF_THOUGHTS = "</think>"
 # The cache of tool formats holds at most this many different sets of tools.
@@ -50,7 +50,8 @@ class AgentToolFormat(ToolFormat):
         """
 
     def _checked(self, name: str, arguments: Any) -> Call:
-        # Such a call counts as invalid, since the agent could not send it back in its next request.
+        # A tool call with unreadable arguments counts as invalid, since the agent could not send it
+        # back in its next request.
         if not are_readable(json.dumps(arguments)):
             return Call(error=UNREADABLE_ARGUMENTS)
         return super()._checked(name, arguments)
@@ -59,12 +60,14 @@ class AgentToolFormat(ToolFormat):
 class Chat(NamedTuple):
     """The messages of an agent's request, with their text as the chat template renders it."""
 
-    # The agent's chat messages, before instructions are added and tool calls are rewritten.
+    # The agent's chat messages, before rlzoo adds its instructions to them and rewrites their tool
+    # calls for the chat template.
     messages: list[Message]
     digests: list[bytes]  # Entry i is a digest of the tools and the first i messages.
     tool_format: ToolFormat | None
     prompt: Prompt  # the episode's prompt, with the request's chat template arguments added
-    has_prefill: bool  # whether the answer continues the last message
+    # whether the policy continues the last message instead of starting a new one
+    has_prefill: bool
     instructions: str  # the text that tells the policy which format the reply must have
     text: str = ""  # the rendered prompt, up to where the answer starts
 
@@ -87,15 +90,15 @@ class Answer(NamedTuple):
     choice: Choice
     text: str  # the message's content, plus any prefill and the request's stop string
     digest: bytes  # identifies the conversation that ends with this answer; see `Chat.digests`
-    # A hash of the prompt text and the answer's reasoning. It is used to check that the chat
-    # template renders both unchanged in a later request.
+    # A hash of the prompt text and the answer's reasoning. When a later request repeats them, the
+    # hash shows whether the chat template still renders both unchanged.
     history: bytes
     history_length: int
     invalid_calls: int
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
-    """Returns the hash of a conversation, given its last message and the hash of the rest.
+    """Hashes a conversation, given its last message and the hash of its earlier messages.
 
     The digest ignores what frameworks tend to change: ids, JSON formatting, the spaces around an
     answer, and the form of its thoughts.
@@ -141,7 +144,7 @@ class Renderer:
         self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
 
     def has_made(self, prompt: Prompt) -> bool:
-        """Returns whether this renderer's template reproduces the prompt's token ids."""
+        """Returns whether encoding a prompt with this renderer's template gives its token ids."""
         try:
             (encoded,) = self.template.encode([prompt], self.tokenizer, ANY_LENGTH)
         except UserError:
@@ -149,7 +152,7 @@ class Renderer:
         return encoded.token_ids == prompt.token_ids
 
     def render(self, request: ChatRequest, prompt: Prompt) -> Chat:
-        """Renders the messages of a request that was made in the episode of `prompt`.
+        """Renders a request's messages with the chat template; `prompt` began the episode.
 
         Raises:
             ApiError: the chat template fails, or would leave out a part of the messages.
@@ -175,7 +178,7 @@ class Renderer:
     def continuation(
         self, chat: Chat, index: int, answer: Answer, last_token: int
     ) -> list[int] | None:
-        """Tokenizes the messages after message `index`, which is an answer of the policy.
+        """Tokenizes the messages that follow the policy's answer at position `index`.
 
         Returns:
             The tokens. The result is None if the template renders the earlier messages differently
@@ -203,8 +206,8 @@ class Renderer:
         if not ends:
             return None
         start, end = min(ends)
-        # Give up if there is text between an answer without tool calls and the next end token. That
-        # end token then belongs to a later message.
+        # An answer without tool calls must be followed directly by its end token. If there is text
+        # in between, that end token belongs to a later message, so give up.
         if rest[:start].strip() and not functions:
             return None
         if last_token in self.stop_ids:
@@ -335,7 +338,7 @@ def calling_message(text: str, calls: Sequence[Call], name: str) -> Message:
 
 
 def text_before_calls(text: str, tool_format: ToolFormat) -> str:
-    """Returns an answer's thoughts and the text before its first tool call."""
+    """Returns an answer's reasoning and the text before its first tool call."""
     thoughts, tag, rest = text.partition(END_OF_THOUGHTS)
     # If no tool call follows the </think> tag, the tag is inside a call's arguments and does not
     # mark the end of the reasoning.

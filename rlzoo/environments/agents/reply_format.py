@@ -17,7 +17,7 @@ ANNOTATIONS = ("title", "$defs", "definitions", "$schema", "$id", "$comment")
 
 
 class NoForm(ValueError):
-    """Raised if a schema cannot be shown as one template, such as the schema of a tree."""
+    """Raised if a JSON schema, such as a tree's, cannot be shown as one fill-in template."""
 
 
 def reply_instructions(request: ChatRequest, describes_tools: bool) -> str:
@@ -98,7 +98,8 @@ def reply_form(schema: Any, root: Mapping[str, Any], references: tuple[str, ...]
 
 
 def keyword_notes(keywords: Mapping[str, Any]) -> str:
-    # A `$ref` cannot be shown as a note, since the policy does not see the definitions.
+    # Remaining schema keywords are shown as notes in parentheses. That does not work for a `$ref`,
+    # since the policy does not see the definitions that it points to.
     if '"$ref"' in as_json(keywords):
         raise NoForm
     notes = [

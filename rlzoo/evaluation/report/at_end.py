@@ -24,7 +24,7 @@ class RunReport:
         self.run_dir = Path(run_dir)
 
     def plot(self, labels: Mapping[str, object]) -> None:
-        """Writes `learning.png`, and `objective.png` if there are enough groups."""
+        """Plots `learning.png`, and `objective.png` if the run has enough response groups."""
         plot_run(self.run_dir, labels)
         if weights := objective_if_known(self.run_dir):
             plot_objective(self.run_dir, weights)
@@ -48,7 +48,8 @@ class RunReport:
         if page.exists() and page.stat().st_mtime_ns == times[1]:
             return
         html.write([self.run_dir], page)
-        # The report gets the timestamp of metrics.csv, so that equal times mean it is up to date.
-        # Testing which file is newer would be unreliable, since the clocks of machines differ.
+        # Give report.html the timestamps of metrics.csv, so that equal times mean that the report
+        # is up to date. Testing which file is newer would be unreliable, since the clocks of
+        # machines differ.
         os.utime(page, ns=times)
         print(f"Report: {page}", flush=True)

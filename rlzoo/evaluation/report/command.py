@@ -1,4 +1,4 @@
-"""Writes the page, table or figure of `rlzoo report`, or serves the page."""
+"""Implements `rlzoo report`: writes or serves an HTML page, or writes a table or plot."""
 
 import argparse
 import functools

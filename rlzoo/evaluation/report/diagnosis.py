@@ -34,16 +34,18 @@ LARGE_KL = 0.1
 # If the validation score has fallen and the reward does not explain that, this stricter KL
 # threshold is used instead of `LARGE_KL`.
 SUSPECT_KL = 0.01
-# The acceptable range for the ratio (learning rate that `lr=auto` would choose) / (the run's
-# learning rate). Within this range, the diagnosis advises no change.
+# The acceptable range for `auto_lr / lr`, where `lr` is the run's learning rate and `auto_lr` is
+# the rate that `lr=auto` would choose. Within this range, the diagnosis advises no change.
 SOUND_CORRECTIONS = (0.4, 2.5)
-# If the validation score has fallen and the reward does not explain that, this value replaces the
-# lower bound of `SOUND_CORRECTIONS`. The diagnosis then advises a lower learning rate more readily.
+# A stricter lower bound for the ratio of the `lr=auto` rate to the run's learning rate; see
+# `SOUND_CORRECTIONS`. It applies if the validation score has fallen and the reward does not explain
+# that. The diagnosis then advises a lower learning rate more readily.
 SUSPECT_CORRECTION = 0.6
-# The diagnosis reports a problem if at least this fraction of episodes ends without a result.
+# The diagnosis reports a problem if at least this fraction of episodes ends without a result, such
+# as by an error or at a limit.
 SOME_EARLY = 0.1
-# In an agent's run, these metrics sum to the fraction of episodes that ended without a result. Runs
-# with tools or a game log only the first.
+# In a run with a user's agent program, these metrics sum to the fraction of episodes that ended
+# without a result. Runs with tools or a game log only `tools/failed`.
 EARLY_COLUMNS = ("tools/failed", "agent/errors", "agent/limit_reached")
 
 
@@ -87,7 +89,7 @@ def mean_of_last(values: list[float], default: float = 0.0) -> float:
 
 
 def last_early_ends(run: Run) -> EarlyEnds | None:
-    """Counts the episodes of the last stored rollout step that ended without a result.
+    """Counts the episodes that failed or were aborted in the last stored rollout step.
 
     Returns None if no step is stored, or if all its episodes had a result.
     """
@@ -101,7 +103,7 @@ def last_early_ends(run: Run) -> EarlyEnds | None:
 
 
 def early_share(run: Run) -> float:
-    """Returns the fraction of the last step's episodes that ended without a result."""
+    """Returns the fraction of the last step's episodes that failed or were aborted."""
     if ends := last_early_ends(run):
         return ends.share
     return sum(value for name in EARLY_COLUMNS for value in run.values(name)[-1:])
@@ -240,8 +242,8 @@ def response_problems(run: Run) -> Iterator[Finding]:
     """Reports a high share of truncated or unverifiable responses."""
     lengths = run.values("length/mean")
     truncated = mean_of_last(cut_off_shares(run))
-    # If the reward does not grade correctness, responses may be meant to run to the length limit.
-    # Truncation then counts as intended until it is twice as frequent as in the first step.
+    # If the reward does not grade correctness, the user may want responses to run to the length
+    # limit. Truncation then counts as intended until its rate is twice that of the first step.
     is_intended = not run.has_verdicts and truncated < 2 * sum(run.values("truncated")[:1])
     if truncated >= 0.1 and not is_intended and not never_ends(run):
         yield Finding(
@@ -325,7 +327,7 @@ def constant_rewards(run: Run) -> Iterator[Finding]:
 
 
 def has_fallen(run: Run) -> bool:
-    """Returns whether the final validation score is significantly below the first or best one."""
+    """Returns whether validation ended significantly below its first or best score."""
     history = run.history()
     if not history.trained:
         return False
@@ -412,7 +414,8 @@ def skipped_updates(run: Run) -> Iterator[Finding]:
         reason: max(run.values(f"skipped/{reason}"), default=0.0)
         for reason in ("empty", "non_finite")
     }
-    # If most episodes end without a result, the advice to use other prompts would not help.
+    # Do not report skipped updates if most episodes failed or were aborted and no gradient was NaN
+    # or infinite. The advice to use other prompts would not help then.
     if not skipped["non_finite"] and early_share(run) > MOST:
         return
     if sum(skipped.values()) > 0.05 * max(1.0, num_updates):

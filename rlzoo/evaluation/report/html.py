@@ -41,8 +41,8 @@ from rlzoo.logs.status import read_status
 from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
-# A prompt sampler stores estimates about each prompt in `budgets/`. This maps each estimate's
-# column name to its format string in the report.
+# A prompt sampler stores estimates about each prompt, such as its pass rate, in `budgets/`. This
+# dict maps each estimate's column name to the format string that shows it in the report.
 ESTIMATES = {
     "accept_rate": "predicted pass rate {:.2f}",
     "grad_norm": "gradient norm {:.2g}",
@@ -51,7 +51,7 @@ ESTIMATES = {
     "after/reward_variance": "variance of the rewards {:.2g} after the step",
 }
 SCRIPTS = ("search.js", "response.js", "rollouts.js", "incentives.js", "page.js")
-# The report's table of the number of responses per prompt shows at most this many prompts.
+# The report has a table of how many responses each prompt got. It shows at most this many prompts.
 MAX_BUDGETS = 200
 
 
@@ -256,7 +256,7 @@ def step_seconds(run: Run) -> dict[str, list[float]]:
 
 
 def objective_data(run: Run) -> dict[str, Any] | None:
-    """Returns how training weights prompts of each accuracy, or None with too few groups."""
+    """Returns training's prompt weights by accuracy, or None with too few response groups."""
     weights = objective_if_known(run.folder)
     return weights and {
         name: None if values is None else [rounded(v) for v in values.tolist()]
@@ -335,7 +335,7 @@ def accuracy_data(
 
 
 def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
-    """Counts each step's responses in the four quartiles of the run's rewards, lowest first.
+    """Bins each step's responses by reward, using the whole run's quartiles, lowest first.
 
     Responses without a score, and those that `extend_rollouts` added, are left out.
     """
@@ -357,7 +357,7 @@ def scored_rewards(path: Path) -> NDArray[np.float64]:
 
 
 def accuracy_bin(num_correct: int, size: int) -> int:
-    """Returns the index of the label in `ACCURACIES` that describes a group."""
+    """Returns the index in `ACCURACIES` of a group's label, such as 0 for "none correct"."""
     if num_correct in (0, size):
         return 0 if num_correct == 0 else len(ACCURACIES) - 1
     return 1 if 2 * num_correct < size else 2
@@ -380,7 +380,7 @@ def calibration(pairs: Sequence[tuple[float, float]]) -> list[list[float]]:
 
 
 def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> list[list[Any]]:
-    """Lists how many responses the sampler gave each prompt and why, the most first.
+    """Lists how many responses the sampler gave each prompt and why, largest count first.
 
     Each row is [number of responses, reason, question]. There are at most `MAX_BUDGETS` rows.
     """

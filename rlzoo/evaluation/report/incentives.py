@@ -25,7 +25,8 @@ class Conflict(NamedTuple):
     # The mean reward at the start and at the end of the period.
     rewards: tuple[float, float]
     accuracies: tuple[float, float]
-    # The reward function that added most to the reward; None if none is known to have risen.
+    # The reward function whose weighted mean rose most in this period; None if no function is known
+    # to have risen.
     part: str | None
 
 

@@ -26,14 +26,15 @@ from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
 NUM_RESAMPLES = 200  # number of bootstrap resamples
-# The training weight of prompts at a given accuracy is estimated only if enough prompts are near
-# that accuracy. This is the minimum fraction of all prompts.
+# The training weight at a given accuracy is estimated only if at least this fraction of all prompts
+# is near that accuracy.
 MIN_SHARE = 0.002
-# The plot and the report show how training weights prompts by accuracy only if the run has at least
-# this many groups.
+# The minimum number of response groups that a run needs for the plot of prompt weight against
+# accuracy, in `objective.png` and in the report.
 MIN_GROUPS = 200
 # The theoretical prompt weights assume that a group's advantages depend only on its number of
-# correct responses. They are computed only if at least this share of the groups follows that rule.
+# correct responses. The weights are computed only if this assumption holds for at least this
+# fraction of the groups.
 MIN_REGULAR = 0.95
 
 
@@ -71,9 +72,11 @@ class Groups(NamedTuple):
     # estimate the prompt's difficulty.
     correct: Tensor
     wrong: Tensor
-    correct_advantage: Tensor  # summed over the group's correct responses
+    # the sum of the advantages of the group's correct responses
+    correct_advantage: Tensor
     wrong_advantage: Tensor
-    num_groups: Tensor  # how many groups have exactly these counts and advantages
+    # how many of the run's groups have exactly these response counts and advantage sums
+    num_groups: Tensor
 
 
 class Outcome(NamedTuple):
@@ -81,7 +84,8 @@ class Outcome(NamedTuple):
 
     size: int
     num_correct: int
-    correct_advantage: float  # summed over the group's correct responses
+    # the sum of the advantages of the group's correct responses
+    correct_advantage: float
     wrong_advantage: float
 
 
@@ -138,8 +142,8 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     outcomes = Counter[Outcome]()
     if steps and None in pq.read_table(steps[0][2], columns=["verdict"])["verdict"].to_pylist():
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
-    # The sort puts each step's file of pilot responses (sampled to estimate difficulty) before the
-    # file of that step's training responses.
+    # Sorting puts a step's pilot responses before its training responses. The sampler generates
+    # pilot responses to estimate a prompt's difficulty.
     for _, is_step, path in sorted(pilot_files + steps):
         groups = read_groups(path)
         if not is_step:

@@ -126,7 +126,7 @@ def fix_layout(figure: Figure) -> None:
     margin = MARGIN_INCHES / figure.get_figheight()
     figure.subplots_adjust(0.07, margin, 0.99, 1 - margin, wspace=0.26, hspace=0.36)
     for axes in figure.axes:
-        # The padding leaves a line for the exponent of the y-axis.
+        # The padding leaves room below the title for the y-axis multiplier, such as 1e-4.
         axes.set_title(axes.get_title(), fontsize="medium", y=1.0, pad=14)
         axes.locator_params(nbins=6)
         axes.ticklabel_format(axis="y", scilimits=(-3, 6))

@@ -24,8 +24,8 @@ from rlzoo.types import Turn
 from rlzoo.types.images import Images, vision
 
 MAX_RESPONSES = 5_000  # A report shows about this many responses at most.
-# The limit on the tokens of a report's responses. It includes tokens that the policy only read,
-# such as tool results.
+# The limit on the total tokens of all responses in a report. Tokens that the policy read but did
+# not generate, such as tool results, count too.
 MAX_TOKENS = 600_000
 COLUMNS = (
     *("prompt_id", "response", "reward", "verdict", "answer_read", "advantage", "length"),
@@ -255,8 +255,8 @@ def episode_calls(
     the earlier call read and wrote.
     """
     calls = {}
-    # Turns with the same `context` continue one token sequence. For each sequence, this holds its
-    # latest turn's number and end position.
+    # Turns with the same `context` belong to one token sequence. This dict maps each `context` to
+    # the number and end position of its latest turn.
     latest: dict[int | None, tuple[int, int]] = {}
     for number, turn in sorted(enumerate(turns, start=1), key=lambda pair: pair[1].start):
         continued, read_from = latest.get(turn.context, (None, turn.context or 0))

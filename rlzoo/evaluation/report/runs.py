@@ -39,12 +39,14 @@ CHOICES = {
     "model": "model.path",
     "data": "data._target_",
 }
-# `model=hf` and `data=file` stand for any model or file, so titles show the path's name instead.
+# The options `model=hf` and `data=file` can load any model or file. Report titles therefore show
+# the name from the path instead of "hf" or "file".
 NAMED_BY_PATH = (("model", "hf"), ("data", "file"))
 # Choosing a model config also sets these top-level settings.
 MODEL_KEYS = ("lr", "critic_lr", "limits", "val_every")
-# Maps a nested setting to the top-level setting from which it takes its default. The run uses the
-# nested value. If two entries have the same top-level setting, the later entry wins.
+# Maps a nested setting, such as `algo.lr`, to the top-level setting that supplies its default, such
+# as `lr`. The run uses the nested value. If two nested settings map to the same top-level setting,
+# the later entry wins.
 READ_BY = {
     "algo.lr": "lr",
     "algo.optimizer.lr": "lr",
@@ -54,7 +56,8 @@ READ_BY = {
 # These settings are ignored when the settings of runs are compared.
 IGNORED_KEYS = ("run_dir", "seed", "ckpt_path", "resume", "report", "debug")
 SUMMARY_TOTALS = ("responses", "tokens", "updates", "seconds", "planning_share", "pilot_share")
-MAX_RANK_STEPS = 50  # The report shows the time of each rank for at most this many steps.
+# The report shows a per-rank time breakdown for at most this many steps.
+MAX_RANK_STEPS = 50
 
 # A column has a value for each row of metrics.csv, with None for empty cells.
 Column = list[float | None]
@@ -166,7 +169,7 @@ class Run(NamedTuple):
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
 
     def comparable_values(self, name: str) -> list[float]:
-        """Returns a metric's values, skipping early ones that had a different meaning.
+        """Returns a metric's values, skipping early ones that used a different definition.
 
         Those are the values before a resume that changed the column's meaning.
         """
@@ -182,7 +185,7 @@ class Run(NamedTuple):
         return f"{AVG}{self.k}" if self.has_verdicts else VAL_REWARD
 
     def history(self) -> ScoreHistory:
-        """Returns the validation scores that are comparable with the last one."""
+        """Returns the validation scores that were logged since their definition last changed."""
         first = first_comparable_row(self.metrics, self.score())
         steps, scores = (self.metrics.get(x, [])[first:] for x in ("rollout_step", self.score()))
         return score_history(steps, scores)

@@ -17,10 +17,11 @@ from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.panels import phase_columns
 
 CHOICES = (1, 3, 7)  # the values of `max_staleness` that may be advised
-# The advice is the smallest `max_staleness` that saves enough time. "Enough" is this fraction of
-# the time that the largest value in `CHOICES` saves.
+# The advised `max_staleness` is the smallest one that achieves at least this fraction of the
+# possible time saving. The possible saving is that of the largest value in `CHOICES`.
 MOST_OF_GAIN = 0.8
-# Rollout steps must become this many times as fast to justify training on stale tokens.
+# `max_staleness` is advised only if it speeds up rollout steps by at least this factor, since it
+# means training on stale tokens.
 MIN_SPEEDUP = 1.25
 MIN_IDLE_SHARE = 0.25
 # `max_staleness` is advised only if the median rollout step idles at least this long. Shorter waits
@@ -96,7 +97,7 @@ def episode_capacity(settings: Mapping[str, Any]) -> int | None:
 
 
 def total_seconds(steps: Sequence[StepSeconds], max_staleness: int, has_server: bool) -> float:
-    """Simulates the steps with `max_staleness`, and returns the seconds until all have trained.
+    """Returns the simulated time in seconds to run all `steps` with this `max_staleness`.
 
     Args:
         has_server: whether the engine is a separate server, which keeps generating during updates.

@@ -51,7 +51,7 @@ def read_columns(path: Path, *names: str) -> pyarrow.Table:
 
 
 def read_own(path: Path, *names: str) -> pyarrow.Table:
-    """Reads columns of a rollout file, without the extra responses added by the algorithm.
+    """Reads columns of a rollout file, skipping responses that the algorithm added.
 
     An algorithm adds such responses in `extend_rollouts`. See also `read_columns`.
     """
@@ -106,7 +106,7 @@ def read_groups(path: Path) -> list[Group]:
 
 
 def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.bool_]:
-    """Returns an [N] mask of the wrong responses from which no answer could be extracted.
+    """Marks the wrong responses that have no extractable answer, as an [N] mask.
 
     It covers only responses whose reward looks for an answer.
 
@@ -117,8 +117,8 @@ def lacks_answer(table: pyarrow.Table, config: Mapping[str, Any]) -> NDArray[np.
         config: the settings of the run by dotted key.
     """
     verdicts, answers, sources, graders = (column_values(table, x) for x in ANSWER_COLUMNS)
-    # Different responses may be scored by different rewards. The pair (data source, task's grader)
-    # identifies the reward.
+    # Responses may be scored by different rewards. A response's reward is identified by its data
+    # source and, for a generated task, by the task's grader.
     rewards = [*zip(sources, graders, strict=True)]
     recording = {reward for reward, answer in zip(rewards, answers, strict=True) if answer}
     if verifies_all_sources(config):

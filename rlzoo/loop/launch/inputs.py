@@ -22,7 +22,8 @@ from rlzoo.utils.targets import ancestors, build
 
 log = logging.getLogger(__name__)
 
-# Adam's learning rates outside this range get a warning. The presets in conf/ use 5e-7 to 2e-3.
+# With Adam, a learning rate below `LOWEST_LR` or above `HIGHEST_LR` gets a warning. The presets in
+# conf/ use 5e-7 to 2e-3.
 LOWEST_LR = 1e-9
 HIGHEST_LR = 1e-2
 EPOCH = ("prompts_per_epoch", "responses_per_prompt", "responses_per_step")
@@ -36,8 +37,8 @@ def check_start(cfg: DictConfig) -> None:
     """
     check_settings(cfg)
     sizes = [cfg.datamodule.get(name) for name in EPOCH]
-    # Check the epoch size only if all its sizes are fixed. Automatic sizes are adapted to the data
-    # later.
+    # Check the epoch's prompt and response counts only if none of them is chosen automatically.
+    # Automatic counts are adapted to the data later.
     if all(sizes) and not {*EPOCH} & {*automatic_sizes(cfg)}:
         check_epoch(*sizes)
     if cfg.get("environment") is not None:

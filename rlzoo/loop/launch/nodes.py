@@ -21,8 +21,8 @@ from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.utils.cluster import cluster_plugins, launchers_rank
 from rlzoo.utils.ranks import all_gather, world
 
-# This counter gives each exchange between machines its own keys, since torchrun's key-value store
-# outlives a run.
+# Numbers the exchanges between machines, so that each uses new keys in torchrun's key-value store.
+# That store outlives a run.
 _exchanges = itertools.count()
 
 
@@ -54,8 +54,8 @@ class StoreExchange:
         keys = [f"{prefix}/{index}" for index in range(self.size)]
         self.store.set(keys[self.index], text)
         texts = [value.decode() for value in self.store.multi_get(keys)]
-        # Wait until all machines have read the texts, since the store shuts down when the first
-        # machine, which hosts it, exits.
+        # Wait until all machines have read the exchanged strings. The first machine hosts the
+        # store, so the store shuts down when that machine exits.
         with suppress(dist.DistNetworkError):
             self.store.set(f"{keys[self.index]}/read", "")
             self.store.wait([f"{key}/read" for key in keys])

@@ -1,4 +1,4 @@
-"""Checks the optimizer, its schedule and unused settings of a run, before it loads a model."""
+"""Checks the optimizer and schedule, and finds unused settings, before a model loads."""
 
 import inspect
 import logging
@@ -77,7 +77,7 @@ def warn_of_replaced_passes(cfg: DictConfig) -> None:
 
 
 def warn_of_unused_hooks(cfg: DictConfig, algorithm: type) -> None:
-    """Warns if the settings override a user's `default_optimizer` or `default_scheduler`."""
+    """Warns if the config disables a user's `default_optimizer` or `default_scheduler`."""
     has_optimizer = cfg.algo.get("optimizer") is not None
     has_scheduler = cfg.algo.get("scheduler", "auto") != "auto"
     is_replaced = {"optimizer": has_optimizer, "scheduler": has_optimizer or has_scheduler}
@@ -186,7 +186,7 @@ def check_schedule(cfg: DictConfig, updates_per_step: int | None = None) -> None
 
 
 def max_updates(cfg: DictConfig, updates_per_step: int | None) -> int | None:
-    """Returns how many updates the run makes until its first limit, or None if unknown.
+    """Returns how many updates the run makes before a limit stops it, or None if unknown.
 
     `limits.max_seconds` is ignored. For a replay or supervised training, only `limits.max_updates`
     counts.

@@ -36,8 +36,8 @@ from rlzoo.utils.own_files import (
 
 log = logging.getLogger(__name__)
 
-# These are the main files and folders that a run writes. Its logs, its lock and the files of
-# trackers and resumes are not among them.
+# The main files and folders that a run writes. Not listed are its logs, its lock file, the files of
+# experiment trackers, and the files that a resume adds.
 FILES = (
     "config.yaml",
     "environment.json",
@@ -65,7 +65,7 @@ KEPT_BY_RESUME = ("config.yaml", "metrics.csv", "ledger.csv", "ranks.csv")
 # the run warns and does not overwrite it.
 REPORTS = ("learning.png", "objective.png", "report.html")
 RESUME_FILE = re.compile(r"config\.resume-\d+\.yaml|environment\.resume-\d+\.json")
-# These are the files that a run writes into its folders before its first checkpoint.
+# Maps a run's subfolders to name patterns of the files written there before the first checkpoint.
 EARLY_FILES = {
     "rollouts": r"(step|pilots|untrained)_\d{6,}\.parquet(\.partial)?",
     "validation": r"step_\d{6,}\.parquet(\.partial)?",
@@ -157,8 +157,8 @@ def check_resumable(run_dir: Path) -> None:
     refuse_evaluation(run_dir)
     names = [*FILES, *FOLDERS, LOG, *TRACKER_FILES]
     if has_checkpoints(run_dir):
-        # This folder is left to `find_checkpoint`, which reads the checkpoint to resume and refuses
-        # to overwrite another run.
+        # `find_checkpoint` checks the `checkpoints` folder instead. It reads the checkpoint to
+        # resume from, and refuses to overwrite another run.
         names.remove("checkpoints")
         names = [name for name in names if name not in (*KEPT_BY_RESUME, *REPORTS)]
     else:
@@ -226,7 +226,7 @@ def reason(error: OSError) -> str:
 
 
 def locate_checkpoint(ckpt_path: str, run_dir: Path) -> Path:
-    """Returns the path that `ckpt_path` stands for, whether or not a checkpoint exists there."""
+    """Resolves `ckpt_path`, such as "last", to a checkpoint path, which need not exist."""
     if ckpt_path not in ("last", "auto"):
         path = Path(ckpt_path).expanduser()
         return path / "checkpoints" / "last.ckpt" if (path / "checkpoints").is_dir() else path

@@ -93,8 +93,8 @@ def summarize(
     accuracies = [name for name in history if name != VAL_REWARD]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
     lines = [*paragraph(figures, run_dir, column, cfg.report), *monitor_line(cfg, run_dir, column)]
-    # If most episodes ended without a result, `facts` has lines that say so. Further advice would
-    # distract from that problem, so none is added.
+    # `facts` is not empty if most episodes ended without a result; it explains why. Further advice
+    # would distract from that problem, so none is added.
     if facts:
         return [*facts, *lines]
     advice = None
@@ -120,7 +120,7 @@ def report_may_fail(part: str) -> Iterator[None]:
 
 
 def monitor_line(cfg: DictConfig, run_dir: Path, column: str) -> list[str]:
-    """Returns a note if `best.ckpt` is chosen by a metric other than the printed score."""
+    """Returns a note if `best.ckpt` is chosen by a metric other than the summary's score."""
     monitor = OmegaConf.select(cfg, "callbacks.checkpoint.monitor") or column
     is_printed = monitor in (column, "auto") or (column == VAL_REWARD and monitor.startswith(AVG))
     if is_printed or not (run_dir / "checkpoints" / "best.ckpt").exists():
@@ -289,7 +289,7 @@ def best_score(cfg: DictConfig) -> float | None:
 
 
 def choices(cfg: DictConfig) -> dict[str, Any]:
-    """Returns the labels of a run: its choices in the main config groups, and its seed."""
+    """Returns a run's labels: the chosen algo, sampler, model and data, and the seed."""
     groups = HydraConfig.get().runtime.choices if HydraConfig.initialized() else {}
     labels = {name: groups[name] for name in ("algo", "sampler", "model", "data") if name in groups}
     for group in ("algo", "sampler"):

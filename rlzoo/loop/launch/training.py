@@ -213,8 +213,8 @@ def train_in(
     if is_first():
         log_memory(forecast_line(resolved.forecast), resolved.forecast)
     trainer = build_trainer(cfg, [*callbacks, *others, loop], purge_step(cfg, state))
-    # Release the state, which is memory-mapped from the checkpoint. While it is mapped, deleting
-    # the checkpoint would free no disk space.
+    # Release the loaded checkpoint, which is memory-mapped from its file. While it is mapped,
+    # deleting the file would free no disk space.
     del state
     algo.ledger.start()
     resumed = checkpoint if exact else None
@@ -304,7 +304,7 @@ class RunDirectory(Callback):
                 callback.trunk_folder = self.fork.parent
 
     def on_train_start(self, trainer: lightning.Trainer, pl_module: Any) -> None:
-        """Writes the run's description only now, when its models and data have been set up."""
+        """Writes the run's config and environment files, once its models and data are set up."""
         # A run without a checkpoint starts from scratch, so the warnings of an earlier attempt are
         # discarded.
         is_resumed = has_checkpoints(self.run_dir)
@@ -316,7 +316,7 @@ class RunDirectory(Callback):
             obstacle = None if is_supervised(self.cfg) else staleness_obstacle(pl_module, data)
             describe(self.run_dir, final, self.before, fork if self.fork else None, obstacle)
             write_forecast(self.forecast, self.run_dir)
-            # A data module of the user's own may lack the method.
+            # A custom data module may have no `training_keys` method.
             if hasattr(data, "training_keys") and (keys := data.training_keys()) is not None:
                 trunk = self.fork.parent.parent if self.fork else None
                 write_keys(self.run_dir, keys, self.run_dir if is_resumed else trunk)
@@ -408,7 +408,7 @@ def build_trainer(
 
 
 def purge_step(cfg: DictConfig, state: dict[str, Any] | None) -> int | None:
-    """Returns the first step that a resumed run logs to TensorBoard again; None for a new run."""
+    """Returns the step from which a resume rewrites the TensorBoard log; None in a new run."""
     if state is None:
         # A resumed run without a checkpoint stopped before its first save, so it logs again from
         # step 0.

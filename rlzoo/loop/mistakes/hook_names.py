@@ -42,7 +42,8 @@ CALLBACK_HOOKS = {
     *(name for name in dir(Callback) if name.startswith("on_") and name not in HOOKS),
 }
 SAMPLER_HOOKS = ("choose", "allocate", "observe", "keep", "weigh")
-# A name counts as a misspelt hook from this difflib ratio on: about one wrong letter in eight.
+# A name counts as a misspelt hook if its difflib similarity to the hook's name is at least this
+# high. That allows about one wrong letter in eight.
 MIN_SIMILARITY = 0.87
 
 
@@ -151,7 +152,7 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 def attributes_of_self(code: CodeType) -> Iterator[str]:
     for load, read in pairwise(dis.get_instructions(code)):
-        # From Python 3.13 on, one instruction may load two variables.
+        # Since Python 3.13, one bytecode instruction may load two variables.
         variable = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
         if variable == ("self",) and read.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             yield read.argval

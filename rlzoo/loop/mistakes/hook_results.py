@@ -19,8 +19,8 @@ from rlzoo.types import Credit, Rollouts
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.ranks import all_gather, world
 
-# Advantages may differ between ranks by this fraction of the largest one, since GPUs may round the
-# same computation differently.
+# Advantages may differ between ranks by this fraction of the largest advantage, since GPUs may
+# round the same computation differently.
 RANK_TOLERANCE = 0.01
 
 

@@ -1,4 +1,4 @@
-"""Warns if a hook edits weights, since ZeRO overwrites such edits from its float32 copy."""
+"""Warns if a hook edits weights, since ZeRO overwrites them from its float32 copy."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -11,7 +11,7 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.loop.mistakes import Mistake, warn_of_mistake
 from rlzoo.utils.ranks import all_gather
 
-# About this many evenly spaced weights of each ZeRO partition are compared.
+# To detect edits, about this many evenly spaced weights are sampled from each ZeRO partition.
 SAMPLE_SIZE = 2**19
 # The compared weights are at least 31 positions apart. In a small model, this keeps the check cheap
 # and still samples every weight vector.

@@ -68,8 +68,8 @@ DIGESTS = {
     "rendered": "tokens of the examples",
     "targets": "tokens of the solutions",
 }
-# The examples of this many updates form a pool. With `group_by_length`, the pool is sorted by
-# length to save padding.
+# Examples are loaded in pools, each enough for this many updates. With `group_by_length`, each pool
+# is sorted by length to save padding.
 POOL = 16
 
 
@@ -179,9 +179,10 @@ class SFTDataModule(lightning.LightningDataModule):
         self._is_seed_given = seed is not None
         # Caches the current pool of examples (see `POOL`) as (index of the pool, examples).
         self._pool: tuple[int, list[Pair]] = (-1, [])
-        # Maps the number of a pass over the corpus to its shuffled order of examples.
+        # Maps the index of a pass over the corpus to the shuffled order of examples in that pass.
         self._orders: dict[int, Array] = {}
-        # Replaces `_orders` if the data mixes several sources with weights.
+        # The order of examples in a weighted mixture of data sets. If set, it is used instead of
+        # `_orders`.
         self._mixed_order: MixedCorpusOrder | None = None
         self.val_pairs: Sequence[Pair] = ()
         self._validation: list[RolloutBatch] = []
@@ -258,7 +259,7 @@ class SFTDataModule(lightning.LightningDataModule):
         return None if self._train_index is None else keys_of_prompts(self._train_index)
 
     def mix_sources(self, val: Sequence[Prompt]) -> None:
-        """Logs the shares of the corpus's sources, and applies their weights, if any."""
+        """Logs each data set's share of the corpus, and applies the mixture weights, if any."""
         if isinstance(self.corpus, WorkedSolutions):
             sources = self.corpus.prompts.sources
         elif self.uses_train_split:
@@ -318,7 +319,7 @@ class SFTDataModule(lightning.LightningDataModule):
         return row_prefix(self.source, pair.prompt if isinstance(pair, Example) else None)
 
     def length_problem(self, rows: Sequence[BatchRow]) -> str | None:
-        """Describes the length limit that any of these sequences exceeds, or returns None."""
+        """Returns a message if any of these sequences exceeds a length limit, or else None."""
         prompt_tokens = max(len(row.prompt_ids) for row in rows)
         response_tokens = max(len(row.response_ids) for row in rows)
         bound = max(at_least(row.prompt_ids) for row in rows)
@@ -672,7 +673,7 @@ def check_example(limits: TokenLimits, name: str, row: BatchRow) -> None:
 
 
 def target_spans(row: BatchRow) -> Sequence[tuple[int, int]]:
-    """Returns (start, stop) of each span of target tokens in a row's response."""
+    """Returns the (start, stop) spans of the tokens to train on in a sequence's response."""
     return [(0, len(row.response_ids))] if row.generated is None else answer_spans(row.generated)
 
 

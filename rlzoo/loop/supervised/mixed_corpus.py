@@ -1,4 +1,4 @@
-"""The order of supervised examples that come from several sources with weights."""
+"""The order of supervised examples in a weighted mixture of data sets."""
 
 from collections.abc import Mapping
 
@@ -8,12 +8,12 @@ from rlzoo.data.lazy import Array, SourceIndex
 from rlzoo.data.mixed_order import interleave, source_shares
 from rlzoo.utils.rng import shuffled
 
-# The pattern in which the sources take turns repeats after this many examples.
+# The data sets of a mixture take turns in a pattern that repeats after this many examples.
 PERIOD = 10_000
 
 
 class MixedCorpusOrder:
-    """Interleaves the examples of several sources in proportion to their weights.
+    """Interleaves the examples of several data sets in proportion to their weights.
 
     Each source is shuffled and repeated on its own. The example at a position is computed from that
     position alone, without any state.
@@ -24,15 +24,16 @@ class MixedCorpusOrder:
         self.members = [*sources.indices().items()]
         self.seed = seed
         self.pattern, _ = interleave(shares, np.zeros(len(shares)), PERIOD)
-        # The number of examples that each source contributes to one period.
+        # The number of examples that each data set contributes to every `PERIOD` examples.
         self.counts = [0] * len(shares)
-        # Entry i counts the positions before i in the period that use the same source as position
-        # i. The list has PERIOD entries.
+        # For each of the `PERIOD` positions in `pattern`, the number of earlier positions that use
+        # the same data set. The pattern [0, 1, 0, 0] gives [0, 0, 1, 2].
         self.earlier = []
         for source in self.pattern:
             self.earlier.append(self.counts[source])
             self.counts[source] += 1
-        # Caches for each source the number of its latest pass, and the shuffled order of that pass.
+        # Caches, for each data set, the index of the latest pass over it and that pass's shuffled
+        # order.
         self.orders: dict[int, tuple[int, Array]] = {}
 
     def set_seed(self, seed: int) -> None:
@@ -40,7 +41,7 @@ class MixedCorpusOrder:
         self.orders.clear()
 
     def index(self, position: int) -> int:
-        """Returns the corpus index of the example at a position of the run."""
+        """Returns the corpus index of the example at `position` in the training order."""
         period, offset = divmod(position, PERIOD)
         source = self.pattern[offset]
         name, indices = self.members[source]

@@ -1,4 +1,4 @@
-"""Reads the weights and the tokenizer of a GGUF file, and writes them as a model directory."""
+"""Converts the weights and tokenizer of a GGUF file to a Hugging Face model directory."""
 
 import logging
 from pathlib import Path
@@ -29,7 +29,7 @@ DIGIT_BY_DIGIT = ("smollm", "starcoder", "refact", "command-r", "codeshell", "ex
 
 
 def convert(file: Path, directory: Path) -> None:
-    """Writes the model of a GGUF file in float32, and its tokenizer.
+    """Writes a GGUF file's model, in float32, and its tokenizer to a model directory.
 
     Args:
         directory: the destination, which must be empty or not exist yet.
@@ -52,7 +52,8 @@ def convert(file: Path, directory: Path) -> None:
     policy = read_policy(reader, file)
     # The quantization config describes the GGUF file; the loaded weights are dequantized.
     vars(policy.config).pop("quantization_config", None)
-    # transformers cannot save the dequantized model, so an empty new model saves its weights.
+    # transformers cannot save the dequantized model. So a new model is built on the meta device,
+    # and its `save_pretrained` is given the dequantized weights.
     with torch.device("meta"):
         plain = AutoModelForCausalLM.from_config(
             policy.config, dtype=torch.float32, trust_remote_code=False
@@ -81,7 +82,7 @@ def read_policy(reader: "GGUFReader", file: Path) -> PreTrainedModel:
 
 
 def read_tokenizer(reader: "GGUFReader", file: Path) -> PreTrainedTokenizerBase:
-    """Loads the tokenizer of a GGUF file, and makes it split digits if its vocabulary needs it."""
+    """Loads a GGUF file's tokenizer, and makes it split numbers into digits if needed."""
     tokenizer: PreTrainedTokenizerBase = explain_errors(
         str(file),
         lambda: AutoTokenizer.from_pretrained(

@@ -1,4 +1,4 @@
-"""A linear layer with a LoRA adapter in half precision, whose output is rounded only once.
+"""A half-precision LoRA layer that rounds only once, after adding the adapter's output.
 
 peft adds the adapter's output to the frozen layer's output, which is already rounded. Rounding that
 sum leaves most entries unchanged, so the trainer computes a policy that has learned less than the
@@ -36,8 +36,8 @@ def adapted_forward(layer: Any, adapter: str, x: Tensor, **options: Any) -> Tens
     if options or layer.active_adapters != [adapter] or not rounds_once(layer):
         output: Tensor = type(layer).forward(layer, x, **options)
         return output
-    # With adapters disabled, the same kernel runs and adds zeros. This makes the reference model's
-    # output exactly equal to the untrained policy's.
+    # With adapters disabled, the same matmul kernel runs as with them enabled, but adds zeros. This
+    # makes the reference model's output exactly equal to the untrained policy's.
     if layer.disable_adapters:
         return linear_plus(layer.base_layer, x, x.new_zeros(*x.shape[:-1], layer.out_features))
     down = layer.lora_A[adapter]

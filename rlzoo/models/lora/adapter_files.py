@@ -69,7 +69,7 @@ def base_difference(
     weights: Iterable[tuple[str, Tensor]],
     generation: GenerationConfig,
 ) -> str | None:
-    """Describes how the stored model `name` differs from a LoRA policy's base model.
+    """Describes how a base model on disk differs from a LoRA policy's base in memory.
 
     Returns None if it does not differ.
 

@@ -189,7 +189,8 @@ class GradientPass:
     def __init__(self, policy: PreTrainedModel) -> None:
         self.is_running = False
         for module in policy.modules():
-            # The backbone gets the hooks too, because a pass may call it directly.
+            # The backbone gets these hooks too, because a forward pass may call the backbone
+            # directly instead of the policy.
             if isinstance(module, PreTrainedModel):
                 module.register_forward_pre_hook(self.begin)
                 module.register_forward_hook(self.end, always_call=True)
@@ -259,7 +260,7 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
 
 
 def check_adapted(policy: PreTrainedModel, targets: list[str], experts: list[str]) -> None:
-    """Raises a UserError if peft has adapted layers other than the targets and the experts.
+    """Raises a UserError if peft has added adapters to layers that were not requested.
 
     In some mixture-of-experts models, peft interprets the name of a dense MLP's layer as the
     stacked weights of all experts.
@@ -416,7 +417,7 @@ class PolicyWeights:
         return next((state.quant_type for state in states if state is not None), None)
 
     def shapes(self) -> dict[str, torch.Size]:
-        """Returns each weight's full shape, as the methods `base` and `merged` yield it."""
+        """Returns each weight's unsharded shape, matching the output of `base` and `merged`."""
         shapes = {}
         for name, weight in self.frozen.items():
             is_flipped = self.is_transposed and quant_state(weight) is not None
@@ -475,11 +476,13 @@ class PolicyWeights:
         # trainer, which rounds a 4-bit layer's output before it adds the adapter's output; see
         # `rounds_once`.
         is_quantized = quant_state(self.frozen[name]) is not None
-        # Experts' weights are rounded to the nearest value too, as they are in the trainer.
+        # An MoE layer's expert weights are also rounded to the nearest value, not stochastically.
+        # The trainer rounds them the same way.
         is_experts = adapter_of_experts(name) is not None
         if dtype is None or dtype not in DROPPED_BITS or is_quantized or is_experts:
             return self.merged_weight(name, dtype)
-        # Rounds the base weight first, as a trainer in this dtype does.
+        # Rounds the base weight to `dtype` before adding the adapter, as training in that dtype
+        # does.
         base = self.base_weight(name).to(dtype)
         base = base.to(self.device) if base.is_cpu else base
         merged = self.change(adapter, base).add_(base)
@@ -544,7 +547,7 @@ def save_merged(policy: PreTrainedModel, *arguments: Any, **options: Any) -> Non
 
 
 def keep_initial_adapters(policy: PreTrainedModel) -> None:
-    """Keeps a copy of adapters that were trained before this run, for `initial_policy`.
+    """Copies the adapters of an earlier training, so that `initial_policy` can use them.
 
     All ranks must call it if the weights are sharded.
     """

@@ -16,7 +16,8 @@ log = logging.getLogger(__name__)
 
 # The mean embedding is estimated from about this many rows.
 NUM_SAMPLED = 4096
-# An embedding is near the mean if its distance is below this fraction of the median distance.
+# A token's embedding counts as near the mean embedding if its distance to the mean is below this
+# fraction of the median such distance.
 NEAR_MEAN = 0.1
 
 
@@ -65,7 +66,7 @@ def foreign_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) 
     try:
         own = read_tokenizer(model_directory(policy.name_or_path)).get_vocab()
     except (OSError, ValueError, TypeError, ImportError, UserError):
-        # The model has no tokenizer that loads.
+        # The model's original tokenizer is missing or cannot be loaded.
         return []
     # For a folder without a tokenizer, transformers creates an almost empty one.
     if len(own) < len(tokenizer) / 2:

@@ -35,7 +35,7 @@ def expert_names(policy: PreTrainedModel) -> list[str]:
 
 
 def check_experts(policy: PreTrainedModel, dropout: float) -> None:
-    """Raises a UserError if the policy or the dropout rules out `model.lora.experts=true`."""
+    """Raises a UserError if the model or the LoRA dropout prevents LoRA on MoE experts."""
     if not expert_names(policy):
         raise UserError(
             f"model.lora.experts=true: {type(policy).__name__} has no experts with the weights"

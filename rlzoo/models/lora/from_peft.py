@@ -29,7 +29,7 @@ TRANSLATED = {"r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora"}
 WITHOUT_EFFECT = {
     "auto_mapping",
     "base_model_name_or_path",
-    "fan_in_fan_out",  # follows from the layer's class
+    "fan_in_fan_out",  # determined by the adapted layer's class
     "inference_mode",
     "megatron_core",
     "peft_type",

@@ -24,7 +24,8 @@ from rlzoo.models.loading import explain_errors, load_model, model_file, short_l
 from rlzoo.models.lora.adapters import is_adapter
 from rlzoo.models.paths import INCLUDED, local_folder, model_directory
 
-# The state_dict key that describes the frozen weights that were left out of the state_dict.
+# Frozen weights may be left out of a state_dict. A description of them is then stored under this
+# key.
 FROZEN_WEIGHTS = "frozen_weights"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -58,7 +59,7 @@ def locate_base(path: str) -> BaseLocation:
 
 
 class FrozenBase:
-    """Checksums of a LoRA base model's tensors, used to leave them out of checkpoints.
+    """Identifies a LoRA base model's tensors by checksum, so checkpoints can omit them.
 
     Args:
         dtypes: the dtypes in which the run holds frozen weights.
@@ -139,10 +140,13 @@ def find_tensors(
 def read_tensors(
     omitted: Mapping[str, OmittedTensor], model: str, images: bool
 ) -> dict[str, Tensor]:
-    """Reads the omitted tensors from a model; raises a UserError if any is missing or differs."""
+    """Reads a checkpoint's omitted frozen weights from the base model.
+
+    Raises a UserError if a weight is missing or has changed.
+    """
     weights = load_base(model, images)
-    # Each omitted tensor is converted to its dtype only once, so that tied weights and a critic's
-    # backbone share their tensors.
+    # Each distinct tensor is converted to its dtype only once. Tied weights therefore share one
+    # tensor, and so do the matching weights of the policy and a critic's backbone.
     verified = {}
     for entry in set(omitted.values()):
         if entry.base_name in weights:

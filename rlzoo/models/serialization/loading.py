@@ -77,7 +77,8 @@ def refusal_reason(error: BaseException) -> str:
 
 def replace_stand_ins(state: Any) -> Any:
     def restore(value: Any, path: KeyPath) -> Any:
-        # Lightning also saves the class of the hyperparameters, so the class itself may be a value.
+        # Lightning also saves the class of the hyperparameters object, so `value` may be this class
+        # itself instead of an instance.
         if value is ConfigContainer:
             return AttributeDict
         if isinstance(value, Pickled):
@@ -92,8 +93,8 @@ def replace_stand_ins(state: Any) -> Any:
 
     converter = Converter(restore)
     restored = converter(state)
-    # The converter and `restore` form a reference cycle, which would keep the visited tensors in
-    # memory.
+    # Releases the visited tensors. Otherwise the reference cycle between the converter and
+    # `restore` would keep them in memory.
     converter.visited.clear()
     return restored
 
@@ -152,8 +153,8 @@ def belongs_to(file: Any, checkpoint: Any) -> bool:
     root = Path(checkpoint).expanduser().resolve()
     name = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
     if not isinstance(name, str | os.PathLike):
-        # A file object without a name belongs to the checkpoint only under FSDP, where PyTorch
-        # reads values from in-memory copies of the shards.
+        # A file object without a name counts as part of the checkpoint only if the checkpoint is
+        # from FSDP. PyTorch reads such a checkpoint from in-memory copies of its shards.
         return any(root.glob("*.metadata"))
     path = Path(name).absolute()
     return any(part.resolve() == root for part in (path, *path.parents))

@@ -66,7 +66,7 @@ def use_plain_lists(optimizer: Optimizer) -> None:
 
 
 class CheckpointPreparer:
-    """Prepares a run's checkpoints for saving, and warns once of each unreadable class."""
+    """Prepares checkpoints for saving; warns once per class that cannot be loaded safely."""
 
     def __init__(self) -> None:
         self.reported: set[type] = set()
@@ -90,8 +90,8 @@ class CheckpointPreparer:
 
         converter = Converter(convert)
         prepared: dict[str, Any] = converter(checkpoint)
-        # The converter and `convert` form a reference cycle, which would keep the visited tensors
-        # in memory.
+        # Releases the visited tensors. Otherwise the reference cycle between the converter and
+        # `convert` would keep them in memory.
         converter.visited.clear()
         while objects:
             kind, values = objects.popitem()

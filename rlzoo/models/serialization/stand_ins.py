@@ -20,7 +20,7 @@ DTYPE_KINDS = "biufcSU"
 BUILTINS = (bool, int, float, str, bytes, list, tuple, dict)
 NODE_KINDS = ("Any", "String", "Integer", "Float", "Boolean", "Bytes", "Path")
 MAPPING_CLASS = "mapping_class"
-# Python 3.13 pickles a path under the second name, and every other Python under the first.
+# Python 3.13 pickles paths as classes of `pathlib._local`; other Python versions use `pathlib`.
 PATH_MODULES = ("pathlib", "pathlib._local")
 
 
@@ -83,7 +83,10 @@ def marked_mapping(build: partial[Any]) -> OrderedDict[Any, Any]:
 
 
 def restore_mapping(value: Any) -> Any:
-    """Builds the mapping that a `marked_mapping` stands for; returns other values unchanged."""
+    """Turns a placeholder from `marked_mapping` into the real dict subclass.
+
+    Other values are returned unchanged.
+    """
     build = vars(value).get(MAPPING_CLASS) if type(value) is OrderedDict else None
     return build(value) if isinstance(build, partial) else value
 
@@ -127,8 +130,8 @@ STAND_INS: dict[str, Any] = {
 def allowed_globals() -> dict[str, Any]:
     """Returns the extra objects that torch's safe unpickler may load, by their pickled names."""
     classes: list[Any] = [*BUILTINS]
-    # Only if DeepSpeed is imported already: its import takes seconds, and only its shards need
-    # these classes.
+    # DeepSpeed's classes are allowed only if DeepSpeed is already imported. Importing it takes
+    # seconds, and only its checkpoint shards need these classes.
     if sys.modules.get("deepspeed"):
         from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
         from deepspeed.runtime.zero.config import ZeroStageEnum

@@ -37,7 +37,8 @@ CAPABILITY_VERSION = 0x20080522
 ROOT = "/proc"
 FOLDER = "/sandbox"  # with full isolation, the only folder that programs can write to
 # If root started the run, sandboxed programs get user ids starting at this number. No Linux
-# distribution uses these ids. A container with fewer ids uses others; see `own_uid`.
+# distribution uses these ids. In a container with a smaller range of user ids, they start lower;
+# see `own_uid`.
 FIRST_UID = 0x70000000
 DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 NOBODY = 65534
@@ -97,8 +98,8 @@ def launch(
         end_with_parent()
         # Fail early if this user cannot read the standard library, which programs import.
         os.listdir(os.path.dirname(os.__file__))
-        # Otherwise the garbage collector of each forked process would touch this process's memory,
-        # and so copy it.
+        # Exempts the existing objects from garbage collection. Otherwise each forked process's
+        # collector would write to their memory pages, and so cause them to be copied.
         gc.freeze()
         connection.send_bytes(b"")
         serve(connection, limits, statm)
@@ -140,7 +141,8 @@ def enter_namespaces(uid: int) -> None:
             return
         except PermissionError:
             become(uid)
-            # Otherwise the files in /proc/self, which are written below, would belong to root.
+            # Makes the process dumpable. Otherwise the files in /proc/self, which are written
+            # below, would belong to root.
             system_call("prctl", DUMPABLE, 1, 0, 0, 0)
             end_with_parent()
     user = os.geteuid()

@@ -57,10 +57,11 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     ]
 
     def rank(i: int) -> tuple[int, int]:
-        """Ranks code block `i`. The highest-ranked block is taken as the program's last block."""
+        """Returns the sort key of code block `i`; the program ends with the top-ranked block."""
         if called:
             tested = defined[i] & {*called, "Solution"}
-            # Imports do not count here, because a usage example may import the tested function.
+            # A block that merely imports the tested function ranks lower than one that defines it,
+            # because it may be a usage example.
             if tested & names_without_imports(blocks[i]):
                 return 2, i
             return (1 if tested else 0), i
@@ -150,7 +151,7 @@ def setup_code(row: Mapping[str, Any]) -> str:
 
 
 def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Iterator[Test]:
-    """Parses one row's cell in the data column that holds the tests, and yields them.
+    """Parses the tests column of one data row, and yields the tests.
 
     The cell holds `{"inputs": [...], "outputs": [...]}` with an optional `fn_name`, a list of
     `{"input": ..., "output": ...}`, a list of assert lines, or Python code. It may also hold the
@@ -228,7 +229,7 @@ def read_case(case: Mapping[str, Any], row: Mapping[str, Any]) -> Test:
         raise ValueError(f"tests of type {kind!r} are not supported")
     if not function:
         return Test(as_text(given), None, as_text(output))
-    # In a text input, each line is one argument in JSON.
+    # If the test's input is a string, each line is one JSON-encoded function argument.
     if is_text := isinstance(given, str):
         given = map(json.loads, given.strip().split("\n"))
         output = json.loads(output)
@@ -272,8 +273,8 @@ def read_code(code: str) -> Iterator[Test]:
         call = f"bool({ast.unparse(test)})"
         expected = True
         if isinstance(test, ast.Compare) and len(test.ops) == 1 and isinstance(test.ops[0], ast.Eq):
-            # If the expected value is not a literal, the whole assertion runs in the program's
-            # process.
+            # If `expected` in `assert f(x) == expected` is not a literal, the whole comparison runs
+            # in the process of the tested program.
             with suppress(ValueError):
                 expected = ast.literal_eval(test.comparators[0])
                 call = ast.unparse(test.left)

@@ -47,8 +47,8 @@ VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")
 # it runs.
 SPARE_SECONDS = 5.0
 
-# Only one thread reads tests at a time. Reading lifts the process-wide limit on the digits of
-# integers, and `ast.parse` of Python 3.11 may fail if two threads call it at once.
+# Only one thread parses tests at a time. Parsing lifts Python's process-wide limit on the number of
+# digits in an integer, and `ast.parse` of Python 3.11 may fail if two threads call it at once.
 _parsing = threading.Lock()
 
 
@@ -200,7 +200,7 @@ class CodeReward:
             sys.set_int_max_str_digits(limit)
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> tuple[()]:
-        """Checks the tests of some prompts before training.
+        """Checks that the unit tests of the given prompts are usable, before training starts.
 
         Warns of tests that cannot be read, or that call a function which the question does not
         name. Raises a UserError if no prompt has readable tests.

@@ -43,7 +43,8 @@ from rlzoo.rewards.worker import MAX_SLOWDOWN
 from rlzoo.utils.signals import STOP_SIGNALS
 
 ERROR_CHARS = 200
-PASSED = "passed"  # the result of a test script that the program has passed
+# The result that is reported when the program passes a test script.
+PASSED = "passed"
 # The prefix of a test script's result if the script could not test the program.
 UNRUNNABLE = "cannot be run: "
 # The graders of LiveCodeBench, APPS and TACO import these modules before a program. The order
@@ -54,7 +55,8 @@ MODULES = (
 ).split()
 # Python's own builtins, recorded before `prepare` adds the names from `MODULES`.
 PYTHON_BUILTINS = frozenset(vars(builtins))
-# Matches packages that are slow to import. The runner imports them once, in advance.
+# Matches the names of packages that are slow to import. The runner process imports them once,
+# before it starts a program that mentions them.
 PACKAGES = re.compile(
     r"\b(?:numpy|scipy|pandas|sympy|networkx|sklearn|numba|pytest)"
     r"(?:\.[a-z]\w*)*(?: import [a-z]\w*)?"
@@ -124,8 +126,8 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
         error = last_error.decode(errors="replace")
         if status in (-signal.SIGXCPU, -signal.SIGKILL):
             error = f"over the limit of {limits.seconds:g} seconds"
-            # Count a killed program as having used its whole time limit. The reported CPU time may
-            # be lower than the one that the kernel enforced.
+            # Count a killed program as having used its whole time limit. The kernel may report less
+            # CPU time than it counted when enforcing the limit.
             used = max(used, limits.seconds)
         elif status < 0:
             error = signal.Signals(-status).name
@@ -139,7 +141,7 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
 
 @cache
 def import_package(name: str) -> None:
-    """Imports a module in the runner, so that the import does not count against programs.
+    """Pre-imports a module, so that the import does not count against a program's limits.
 
     An import takes seconds if the package has no compiled bytecode.
     """
@@ -166,7 +168,7 @@ def remove_files() -> bool:
 
 
 def wait(child: int, seconds: float, errors: int) -> tuple[int, float, bytes]:
-    """Waits at most `seconds` for a process, then kills it and all that it has started.
+    """Waits up to `seconds` for a process, then kills it and its descendants.
 
     Meanwhile it reads the pipe `errors`, because the processes would block once the pipe is full.
 
@@ -253,7 +255,7 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
 
 
 def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
-    """Evaluates a test's expression, and returns its value as the text of `canonical`.
+    """Evaluates a test's expression, and returns the value serialized by `canonical`.
 
     For a test script, it returns `PASSED` or the reason why the script cannot be run.
     """
@@ -265,7 +267,8 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
     code = compile(call, SCRIPT_FILE, "eval", dont_inherit=True)
     result = canonical(eval(code, names), job.from_json)
     # Skip `check_program_was_tested` if the test directly calls a function of the program. That
-    # check parses the arguments again, and large ones could push a correct program over its limits.
+    # check parses the call again, and large arguments could push a correct program over its time or
+    # memory limit.
     function_name = call.partition("(")[0]
     if not callable(names.get(function_name)):
         check_program_was_tested(call, names)
@@ -273,7 +276,7 @@ def run_call(call: str, job: Job, names: dict[str, Any]) -> str:
 
 
 def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
-    """Raises a NameError if a test used a pre-imported function and nothing of the program.
+    """Raises a NameError if a test uses a pre-imported function instead of the program.
 
     Otherwise every program would pass the task of writing `gcd`, which programs get without an
     import.
@@ -284,7 +287,7 @@ def check_program_was_tested(call: str, program: dict[str, Any]) -> None:
     used = {node.id for node in variables} - assigned
     used |= {node.name for node in nodes if isinstance(node, ast.alias)}
     defined = {name for name, value in program.items() if not isinstance(value, types.ModuleType)}
-    # These two do not count, because every module defines them.
+    # Every module has `__name__` and `__file__`, so they do not count as defined by the program.
     defined -= {"__name__", "__file__"}
     if used & defined or "solution" in used:
         return
@@ -324,7 +327,7 @@ def canonical(value: object, from_json: bool = False) -> str:
 
 
 def prepare() -> None:
-    """Sets up the interpreter that programs inherit.
+    """Sets up this Python interpreter, from which each program's process is forked.
 
     Common modules need no import, and the machine appears to have one CPU. `random` is seeded here,
     but Python seeds it anew in each forked process, so its numbers differ between runs.

@@ -1,4 +1,6 @@
-"""Runs programs against their tests, each in `runner.py` (docs/code_rewards.md).
+"""Runs generated programs against their tests in a sandbox (docs/code_rewards.md).
+
+The programs are executed by `runner.py`.
 
 This module is the grader of a `rlzoo.rewards.pool.WorkerPool`. Expected outputs stay in the worker
 process, so that a program cannot read them. Only values that are part of a test's code, as in a
@@ -47,7 +49,8 @@ class Test(NamedTuple):
     # Whether the expected value comes from JSON, so that tuples must be compared as lists and keys
     # as strings; see `rlzoo.rewards.code.runner.canonical`.
     from_json: bool = False
-    # Whether the expected value may be wrapped in a list, as some are in APPS and TACO.
+    # Whether the dataset may have wrapped the expected value in a list, such as `[3]` for 3. APPS
+    # and TACO do this for some tests.
     may_be_listed: bool = False
     is_script: bool = False  # whether `call` is a test script, not an expression
 
@@ -95,7 +98,7 @@ sandboxes: list[Sandbox] = []  # holds this worker's sandbox, once it has been s
 
 
 def start() -> str | None:
-    """Does nothing, since this grader needs no setup; see `rlzoo.rewards.pool.WorkerPool`."""
+    """Does nothing: `WorkerPool` calls this setup hook, but the sandbox needs no setup."""
     return None
 
 
@@ -144,8 +147,8 @@ def grade(
         if outcome.ended and test.is_script and outcome.output.startswith(UNRUNNABLE):
             problem = f"test {number} {outcome.output[: len(UNRUNNABLE) + ERROR_CHARS]}"
             return json.dumps([None, problem]).encode()
-        # If the program left through `os._exit`, it ended without writing the result of the test's
-        # call.
+        # A program that exits with `os._exit` can end without an error before the result of
+        # `test.call` is written.
         has_result = outcome.ended and (test.call is None or outcome.output)
         problem = "wrong result" if has_result else "the program ended early"
         error = error or f"test {number}: {outcome.error or problem}"
@@ -155,7 +158,7 @@ def grade(
 
 
 def time_error(number: int, seconds: float, total_seconds: float, limits: Limits) -> str | None:
-    """Returns an error if test `number`, or all tests so far, exceeded the time limit."""
+    """Returns an error message if this test, or all tests so far together, took too long."""
     if seconds >= limits.seconds:
         return f"test {number}: over the limit of {limits.seconds:g} seconds"
     if total_seconds > MAX_RUNS * limits.seconds:

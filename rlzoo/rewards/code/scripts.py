@@ -34,7 +34,8 @@ USES_PYTEST = re.compile(
     r"|\b(?:setup|teardown)_(?:module|function|class|method)\b"
 )
 EXIT = re.compile(r"\b(?:exit|quit|SystemExit)\b")
-# Calls of `main` from these modules are removed, because they would end the process.
+# A test script's calls of `unittest.main` and `pytest.main` are removed, because they would end the
+# process.
 RUNNERS = ("unittest", "pytest")
 DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
@@ -133,7 +134,7 @@ def is_successful_exit(error: BaseException, script: str) -> bool:
 
 
 def has_checks(tree: ast.Module) -> bool:
-    """Returns whether a script asserts, calls or raises outside its functions and classes."""
+    """Returns whether a script's top-level code has an `assert`, a call or a `raise`."""
     statements = [node for node in tree.body if not isinstance(node, DEFINITIONS)]
     nodes = (node for statement in statements for node in ast.walk(statement))
     return any(isinstance(node, ast.Assert | ast.Call | ast.Raise) for node in nodes)
@@ -219,7 +220,7 @@ def is_false(result: object) -> bool:
     return type(result).__name__ in ("bool", "bool_") and not result
 
 
-# Running tests with unittest
+# The following code decides whether unittest can run a test, and runs it with unittest.
 
 
 def is_plain(test: Any) -> bool:
@@ -235,7 +236,7 @@ def is_plain(test: Any) -> bool:
 
 
 def needs_arguments(function: Callable[..., object]) -> bool:
-    """Returns whether a function has required parameters that no `mock.patch` fills."""
+    """Returns whether a function needs more arguments than `mock.patch` passes to it."""
     patches = getattr(function, "patchings", ())
     mocks = [x for x in patches if x.new is sys.modules["unittest.mock"].DEFAULT]
     try:
@@ -246,7 +247,8 @@ def needs_arguments(function: Callable[..., object]) -> bool:
 
 
 class FunctionCase(unittest.FunctionTestCase):
-    # unittest looks for the script's `setUpModule` in this module.
+    # unittest looks up `setUpModule` in the module of the test case's class. The test script runs
+    # as `__main__`.
     __module__ = "__main__"
 
 

@@ -17,7 +17,8 @@ OPTIONS = (
     *("-c", os.devnull, "--noconftest"),
     *("-p", "no:cacheprovider", "-p", "no:faulthandler"),
     *("--assert=plain", "--capture=no", "--tb=line", "--exitfirst"),
-    # Make collection warnings errors, because pytest would otherwise leave these tests out.
+    # pytest leaves out a test that it cannot collect, with just a warning. Make that warning an
+    # error.
     *("-W", "error::pytest.PytestCollectionWarning"),
 )
 
@@ -66,7 +67,7 @@ class ScriptPlugin:
             self.results.problems.append(report.longreprtext.strip().rpartition("\n")[2])
 
     def pytest_keyboard_interrupt(self, excinfo: Any) -> None:
-        """Counts `pytest.exit` as a failure: it skips tests, and may exit with code 0."""
+        """Counts `pytest.exit` as a failure, since it skips tests and may exit with code 0."""
         if not self.results.problems:
             self.results.failures.append(excinfo.value)
 

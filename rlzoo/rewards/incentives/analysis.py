@@ -16,16 +16,17 @@ from rlzoo.rewards.incentives.statistics import Grouping
 LEVEL = 0.05
 # At most this many behaviours are reported for one reward function.
 MAX_BEHAVIOURS = 3
-# The search reports a first behaviour for a reward function only if its correlation with the scores
-# is at least this strong.
+# The search reports a reward function's top behaviour only if its correlation with that function's
+# scores is at least this strong.
 MIN_CORRELATION = 0.2
 # After the first behaviour, another is reported only if it explains at least this additional share
 # of the variance in a reward function's scores.
 MIN_ADDED = 0.1
-# A behaviour ties with the best behaviour if it leaves at most this many times as much variance
-# unexplained.
+# A behaviour ties with the best one if it leaves at most this many times as much of the score
+# variance unexplained.
 TIE = 1.1
-# A fit counts as exact if it leaves less than this share of the variance unexplained.
+# A behaviour explains the scores exactly if it leaves less than this share of their variance
+# unexplained.
 EXACT = 1e-9
 MAX_ALTERNATIVES = 2
 # The curve that tracks a behaviour during training has at most this many points.
@@ -33,14 +34,15 @@ MAX_POINTS = 20
 # Each point of a behaviour's curve is a mean over roughly this many responses or more, if enough
 # were sampled.
 MIN_POINT = 64
-# A behaviour's change during training is reported only if it is at least this large. The threshold
-# is absolute for a share of responses, and relative for a mean such as the length.
+# A behaviour's change during training is reported only if it is at least this large. For a share of
+# responses, 0.01 means one percentage point. For a mean such as the length, it means 1% of the
+# mean.
 MIN_CHANGE = 0.01
 CAUTION = "These are correlations within groups, not proofs of a cause."
 
 
 class Point(NamedTuple):
-    """A point of a behaviour's curve: its mean over some consecutive rollout steps."""
+    """The mean of a behaviour, such as response length, over consecutive rollout steps."""
 
     step: float  # mean step number of the averaged rollout steps
     mean: float
@@ -133,7 +135,8 @@ class Choice(NamedTuple):
     behaviour: Behaviour
     # 1 if the reward function favours more of the behaviour, and -1 if it favours less.
     sign: int
-    p_value: float  # already multiplied by the number of tests
+    # Bonferroni-corrected: already multiplied by the number of significance tests.
+    p_value: float
     alternatives: Sequence[str] = ()
 
 
@@ -161,7 +164,7 @@ class Analysis:
         self.scores = {name: values for name, values in scores.items() if values.any()}
 
     def part_scores(self, name: str) -> Values:
-        """Returns one reward function's [N] scores, centred within each group.
+        """Returns one reward function's [N] scores, each minus the mean of its group.
 
         A missing score counts as 0.
         """
@@ -187,7 +190,7 @@ class Analysis:
         return self.incentives(choices)
 
     def test(self, behaviour: Behaviour) -> list[Incentive]:
-        """Tests one behaviour against each reward function; returns the significant results."""
+        """Tests if each reward function favours a behaviour; returns the significant results."""
         choices = (self.choice(part, behaviour, num_tried=1) for part in self.scores)
         return self.incentives([choice for choice in choices if choice.p_value < self.level])
 
@@ -241,7 +244,7 @@ class Analysis:
         return sorted(incentives, key=lambda incentive: not incentive.is_harmful)
 
     def incentive(self, choice: Choice, level: float) -> Incentive:
-        """Builds an `Incentive` from a behaviour, with its accuracy, trend and examples.
+        """Builds the report on a favoured behaviour, with its accuracy, trend and examples.
 
         `level` is the significance level for the tests of whether such responses differ in accuracy
         and whether they become more common.
@@ -279,8 +282,8 @@ class Analysis:
         return "higher" if self.grouping.p_value(values, self.correct.values) < level else None
 
     def curve(self, values: Values) -> list[Point]:
-        """Returns the mean of `values` [N] over the course of the rollout steps."""
-        # [G] the rollout step of each group
+        """Averages the responses' `values`, [N], into a curve over the rollout steps."""
+        # The rollout step of each group of responses, [num_groups].
         steps = np.array([self.responses[i].step for i in self.grouping.starts])
         means = self.grouping.sums(values) / self.grouping.sizes  # [G]
         distinct = np.unique(steps)
@@ -309,7 +312,8 @@ class Analysis:
             contrast = (favoured[high] - favoured[low]) * (scores[high] - scores[low])
             is_typical = contrast > 0 and (correct[high] < correct[low]) == prefers_wrong
             pairs.append((is_typical, contrast, -high, -low))
-        # The indices are negated so that the earliest pair wins a tie.
+        # The response indices in `pairs` are negated, so that `max` picks the earliest pair in a
+        # tie.
         *_, high, low = max(pairs)
         return self.responses[-high], self.responses[-low]
 

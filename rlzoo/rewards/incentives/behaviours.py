@@ -1,4 +1,7 @@
-"""Defines behaviours: numeric features of a response, such as its length, with descriptions."""
+"""Defines behaviours: numeric features of a response, such as its length.
+
+Each comes with descriptions in words, such as "are longer".
+"""
 
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -10,7 +13,8 @@ import numpy as np
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.rewards.incentives.sample import Response, Values
 
-# Thresholds on the length are tried at these quantiles, to detect rewards with a length limit.
+# These quantiles of the response length are tried as thresholds, to detect rewards that have a
+# length limit.
 LENGTH_QUANTILES = (0.05, 0.15, 0.3, 0.5, 0.7, 0.85, 0.95)
 # A quoted phrase is cut to this many characters.
 MAX_QUOTED = 60
@@ -25,12 +29,13 @@ class Behaviour(NamedTuple):
     `more` and `less` complete the phrase "responses that ...".
     """
 
-    # Behaviours of the same kind, such as length in tokens and in words, mean nearly the same.
+    # A category such as "length". Behaviours in one category mean nearly the same, like length in
+    # tokens and length in words.
     kind: str
     more: str
     less: str
     values: Values  # [N]
-    # The unit of the values; None if they are only 1 and 0.
+    # The unit of `values`, such as "tokens"; None for a yes/no behaviour with values 1 and 0.
     unit: str | None = None
 
 
@@ -49,7 +54,9 @@ def correctness(responses: Sequence[Response]) -> Behaviour:
 
 
 def measures(responses: Sequence[Response]) -> Iterator[Behaviour]:
-    """Yields the measurable behaviours other than phrases, such as length and tool calls.
+    """Yields numeric features of the responses, such as length and number of tool calls.
+
+    Phrases in the text are not among them.
 
     Simpler ones come first, because the first of two equally good behaviours is reported.
     """

@@ -93,7 +93,7 @@ def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
 
 
 def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> list[Group]:
-    """Reads the groups of one rollout file that `choose_groups` selects.
+    """Reads a sample of response groups, picked by `choose_groups`, from one rollout file.
 
     Columns with a value for each token are not read.
     """
@@ -114,8 +114,8 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
         is_counted &= ~table["truncated"].to_numpy()
     group_ids = table["prompt_id"].combine_chunks().dictionary_encode().indices.to_numpy()
     estimates = pc.utf8_length(table["response"]).to_numpy() // CHARACTERS_PER_TOKEN
-    # `length` counts only generated tokens. Use the estimate from the text if it is larger, since
-    # that includes tool results.
+    # `length` counts only generated tokens, while the response text also includes tool results. Use
+    # the token count estimated from the text if that is larger.
     sizes = np.maximum(table["length"].to_numpy(), estimates)
     groups = choose_groups(group_ids, sizes, is_counted, share)
     return [[to_response(x, step, parts) for x in table.take(rows).to_pylist()] for rows in groups]

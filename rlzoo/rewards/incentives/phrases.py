@@ -17,8 +17,8 @@ from rlzoo.rewards.incentives.statistics import Grouping
 MAX_WORDS = 4
 # A phrase is tested only if at least this many responses contain it.
 MIN_RESPONSES = 4
-# A `PhraseTable` ranks its phrases by correlation with the scores, once for whether they occur and
-# once for how often. It returns this many phrases from each end of each ranking.
+# `PhraseTable` ranks phrases by their correlation with the scores: once by presence and once by
+# count. It returns this many phrases from both the top and the bottom of each ranking.
 NUM_BEST = 6
 # Phrases are counted in blocks of this many responses.
 BLOCK = 64
@@ -44,8 +44,10 @@ class Counts(NamedTuple):
     """
 
     hashes: Keys  # [K] the hash of each phrase
-    phrases: Indices  # [E] each entry's phrase, as an index into `hashes`
-    responses: Indices  # [E] index of the response
+    # [E] for each entry, the index of its phrase in `hashes`
+    phrases: Indices
+    # [E] for each entry, the index of its response
+    responses: Indices
     counts: NDArray[np.float32]  # [E]
 
 
@@ -69,7 +71,7 @@ def encode(texts: Sequence[str], unit: Unit) -> list[Keys]:
 
 
 def phrase_hashes(units: Keys, size: int) -> Keys:
-    """Returns a hash for each n-gram of `units`, with n = `size`."""
+    """Returns a hash for each sequence of `size` consecutive ids in `units`."""
     num_phrases = max(0, len(units) - size + 1)
     hashes = np.zeros(num_phrases, np.uint64)
     for offset in range(size):
@@ -79,7 +81,7 @@ def phrase_hashes(units: Keys, size: int) -> Keys:
 
 
 def count_block(units: Sequence[Keys], size: int, first: int) -> tuple[Keys, Indices]:
-    """Counts how often each phrase occurs in each of the BLOCK responses starting at `first`."""
+    """Counts the phrases in each response of one block, `units[first : first + BLOCK]`."""
     block = units[first : first + BLOCK]
     owners = np.repeat(np.arange(first, first + len(block), dtype=np.uint64), [*map(len, block)])
     hashes = phrase_hashes(np.concatenate(block), size)
@@ -128,19 +130,25 @@ class PhraseTable:
         return np.bincount(phrases, values, len(self.table.hashes)).astype(float)
 
     def centred_norms(self, entries: NDArray[np.float32], grouping: Grouping) -> Values:
-        """Returns the norm of each phrase's values after subtracting the group means, [K]."""
+        """Returns the norm of each phrase's `entries` after subtracting the group means, [K].
+
+        `entries` holds either the counts, or 1 for each response that contains the phrase.
+        """
         phrases = self.table.phrases
         groups = grouping.ids[self.table.responses]
         starts = np.flatnonzero(np.diff(phrases * len(grouping.sizes) + groups, prepend=-1))
         group_sums = np.add.reduceat(entries.astype(float), starts)
         of_means = self.phrase_sums(phrases[starts], group_sums**2 / grouping.sizes[groups[starts]])
         squares = self.phrase_sums(phrases, entries.astype(float) ** 2) - of_means
-        # For a phrase that never varies within a group, only rounding errors remain.
+        # If a phrase's count never varies within a group, its sum of squares is just rounding
+        # error. Set it to 0.
         squares[squares < 1e-6] = 0.0
         return np.sqrt(squares)
 
     def best(self, scores: Values) -> Iterator[Behaviour]:
-        """Yields the phrases that correlate most, positively or negatively, with `scores` [N].
+        """Yields the phrases with the most positive and most negative correlation to `scores`.
+
+        `scores` has one value per response.
 
         The scores must be centred within their groups.
         """
@@ -164,7 +172,10 @@ class PhraseTable:
         return Behaviour(verb, f"{verb} {name}", f"do not {verb} {name}", values)
 
     def describe(self, phrase: int, response: int) -> tuple[str, str]:
-        """Returns a verb such as "begin with", and the phrase as spelled in `response`."""
+        """Returns a verb and a quoted phrase for a report, such as "begin with" and "`So`".
+
+        The phrase is spelled as in the response with index `response`.
+        """
         hashes = phrase_hashes(self.units[response], self.size)
         position = int(np.argmax(hashes == self.table.hashes[phrase]))
         text = self.texts[response]
@@ -203,7 +214,7 @@ class Phrases:
         self.num_tried = sum(map(np.count_nonzero, norms))
 
     def best(self, scores: Values) -> Iterator[Behaviour]:
-        """Yields the phrases most correlated with `scores` [N], which are centred by group.
+        """Yields the phrases that correlate most with the group-centred `scores`, [N].
 
         Phrases of fewer words come first. Single numbers and characters come last.
         """

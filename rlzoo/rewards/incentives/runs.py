@@ -34,8 +34,8 @@ from rlzoo.utils.values import leaves, value_at
 
 # At most this many characters of a response are printed.
 MAX_SHOWN = 400
-# Matches the import path of an object that exists only in the user's script, so that no command
-# line can rebuild it.
+# Matches the import path of an object that exists only in the user's script. A run whose config has
+# such a path cannot be repeated from the command line.
 IN_PROGRAM = re.compile(r"(?<![\w./])(rlzoo\.config\.local|__main__)\.")
 
 
@@ -153,7 +153,7 @@ def read_settings(run_dir: Path) -> dict[str, Any]:
 
 
 def read_parts(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
-    """Returns the reward parts in the settings, keyed by their names in the rollout files."""
+    """Returns each reward function's settings, keyed by its name in the rollout files."""
     if not isinstance(settings.get("reward") or {}, Mapping):
         raise TypeError("reward is no mapping")
     parts = part_settings(dict(leaves(settings)))
@@ -161,7 +161,7 @@ def read_parts(settings: Mapping[str, Any]) -> dict[str, PartSetting]:
 
 
 def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> dict[str, float]:
-    """Returns the weight of each reward part that has a column in the rollout files.
+    """Returns the weight of each reward function whose scores are in the rollout files.
 
     If the settings lack some weights, all are fitted so that the columns add up to the rewards. If
     no weights fit, the total reward is treated as a single part.
@@ -184,7 +184,7 @@ def part_weights(groups: Sequence[Group], parts: Mapping[str, PartSetting]) -> d
 def branch_command(
     run_dir: Path, settings: Mapping[str, Any], key: str, incentive: Incentive
 ) -> str:
-    """Returns a command that repeats the run with the weight of one reward part set to 0.
+    """Returns a command that repeats the run with one reward function's weight set to 0.
 
     If possible, the new run starts from a checkpoint that was saved before the behaviour became
     common. Otherwise it starts where the original run did.
@@ -238,7 +238,10 @@ def describe_curve(curve: Sequence[Point], unit: str | None) -> str:
 
 
 def describe_scores(response: Response, part: str) -> str:
-    """Formats a response's scores, such as "wrong, tidy 1, reward 1, advantage +0.54"."""
+    """Formats a response's correctness, rewards and advantage as one line.
+
+    An example is "wrong, tidy 1, reward 1, advantage +0.54", where `tidy` is a reward function.
+    """
     texts = [] if response.correct is None else ["correct" if response.correct else "wrong"]
     if part != WHOLE:
         score = response.parts.get(part, np.nan)
@@ -276,7 +279,10 @@ def describe_behaviour(analysis: Analysis, behaviour: Behaviour) -> str:
 
 
 def describe_silent(part: str, weight: float, analysis: Analysis, has_pattern: bool) -> str:
-    """Returns a sentence that explains why a reward function favours no tested behaviour."""
+    """Returns the note for a reward function that favours none of the tested behaviours.
+
+    The note gives the reason.
+    """
     name = "The reward" if part == WHOLE else f"`{part}`"
     if weight == 0:
         return f"{name} has the weight 0, and teaches nothing."

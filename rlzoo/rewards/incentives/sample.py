@@ -1,4 +1,4 @@
-"""Selects a sample of a run's groups that is small enough to analyse in seconds."""
+"""Samples few enough of a run's response groups that they can be analysed in seconds."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ MAX_RESPONSES = 4096
 MAX_TOKENS = 4_000_000
 # Only this many responses of a group are used.
 MAX_GROUP = 16
-# The total reward is analysed under this name, for example if the reward has no separate parts.
+# The name that stands for the total reward in the analysis. It is used, for example, if the reward
+# does not consist of separate reward functions.
 WHOLE = "reward"
-# Used to estimate a text's number of tokens. The value is deliberately high, so that the estimate
-# is not too large.
+# A text's length is divided by this to estimate its token count. The value is deliberately high, to
+# avoid overestimating the count.
 CHARACTERS_PER_TOKEN = 8
 END_TOKEN = re.compile(r"(<[|\uff5c][^<>]*[|\uff5c]>|</s>|<eos>|<end_of_turn>)\s*\Z")
 
@@ -42,12 +43,12 @@ class Response(NamedTuple):
     correct: bool | None
     reward: float
     advantage: float
-    # The unweighted score of each reward part; NaN where a part does not apply.
+    # The unweighted score from each reward function; NaN if the function does not apply.
     parts: Mapping[str, float]
     turns: int = 1  # how often the policy was called in the episode
 
 
-# At least two of the policy's own responses to one prompt, from one rollout step.
+# Two or more responses that the policy sampled for the same prompt in one rollout step.
 Group = Sequence[Response]
 
 
@@ -58,7 +59,7 @@ def without_end_token(text: str) -> str:
 def choose_groups(
     group_ids: NDArray[Any], sizes: NDArray[Any], is_counted: NDArray[np.bool_], share: float
 ) -> list[Indices]:
-    """Picks groups evenly from a rollout step, and returns the indices of their responses.
+    """Picks evenly spaced groups of a rollout step, and returns their response indices.
 
     The choice reads no score and uses no random numbers.
 
@@ -127,7 +128,7 @@ def sample_rollouts(
 
 
 class Window:
-    """A sliding window of a run's latest groups, within MAX_RESPONSES and MAX_TOKENS."""
+    """Holds a run's latest response groups, up to MAX_RESPONSES and MAX_TOKENS in total."""
 
     def __init__(self) -> None:
         self.groups: deque[Group] = deque()
@@ -146,7 +147,7 @@ class Window:
 
 
 def count_tokens(group: Group) -> int:
-    """Counts a group's tokens, including an estimate of unsampled ones such as tool results."""
+    """Counts a group's tokens; those not generated, such as tool results, are estimated."""
     return sum(
         max(response.length, len(response.text) // CHARACTERS_PER_TOKEN) for response in group
     )

@@ -9,8 +9,8 @@ from rlzoo.rewards.incentives.sample import Values
 
 # The relative rounding error of float32 scores.
 ROUNDING = 1e-6
-# `rise_p_value` uses a normal approximation, which needs this many groups in each third of the
-# sampled groups.
+# `rise_p_value` compares the first third of the sampled groups with the last third. Its normal
+# approximation needs at least this many groups per third.
 MIN_THIRD = 8
 
 
@@ -33,7 +33,7 @@ class Grouping:
         return np.add.reduceat(values, self.starts)
 
     def centred(self, values: Values) -> Values:
-        """Subtracts the group means from [N] values.
+        """Subtracts from each response's value the mean of its group, [N] -> [N].
 
         A group whose values are equal up to rounding gets exactly 0.
         """
@@ -42,7 +42,7 @@ class Grouping:
         return np.where(varies[self.ids], differences, 0.0)
 
     def correlation(self, x: Values, y: Values) -> float:
-        """Returns the correlation of x and y [N] within groups; 0 if either never varies."""
+        """Returns the within-group correlation of x and y, both [N]; 0 if either never varies."""
         x = self.centred(x)
         y = self.centred(y)
         norm = np.sqrt((x * x).sum() * (y * y).sum())
@@ -71,7 +71,7 @@ class Grouping:
         return float(np.exp(-varies.sum() * bernoulli_kl(observed, expected)))
 
     def rise_p_value(self, values: Values) -> float:
-        """Returns the p-value for the hypothesis that `values` [N] rise during the run.
+        """Returns the p-value for an increase of the per-response `values` [N] during the run.
 
         It compares the last third of the groups with the first third.
         """

@@ -1,4 +1,4 @@
-"""Warns during a run if a part of the reward works against correctness (docs/why.md)."""
+"""Warns during training if a reward function favours wrong responses (docs/why.md)."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from rlzoo.utils.warn_once import WarnOnce
 if TYPE_CHECKING:
     from rlzoo.types import Rollouts
 
-# The recent groups are analysed after each of these early rollout steps.
+# The early rollout steps after which recent responses are checked for rewards that favour wrong
+# answers.
 FIRST_LOOKS = (1, 2, 3, 4, 6, 8, 12, 16, 24)
-# After the early steps, the interval between analyses, in rollout steps.
+# After the steps in `FIRST_LOOKS`, the rewards are analysed once every this many rollout steps.
 LOOK_EVERY = 16
 # One rollout step may fill at most this fraction of the sliding window of recent groups.
 STEP_SHARE = 1 / LOOK_EVERY
@@ -26,7 +27,7 @@ log = logging.getLogger(__name__)
 
 
 def look_level(step: int) -> float:
-    """Returns the significance level for the analysis after a rollout step; 0 if none is due.
+    """Returns the significance level for a step's reward analysis; 0 if no analysis is due.
 
     Analysis k gets LEVEL / (k (k + 1)), so the probability of a false warning in a whole run is at
     most LEVEL.
@@ -62,7 +63,7 @@ class IncentiveWatch:
         self.decode = decode
         self.step_share = step_share
         self.window = Window()
-        self.warn_once = WarnOnce(log)  # warns once for each reward part
+        self.warn_once = WarnOnce(log)  # warns once for each reward function
 
     def add(self, rollouts: Rollouts) -> None:
         """Adds a sample of a rollout step's groups to the window of recent groups.
@@ -76,7 +77,7 @@ class IncentiveWatch:
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
 
     def harmful(self, level: float = LEVEL) -> list[Incentive]:
-        """Finds parts of the reward that favour wrong responses, unless already reported.
+        """Finds reward functions (parts) that favour wrong responses, unless already reported.
 
         For each such part, it returns the strongest harmful `Incentive`.
         """
@@ -97,7 +98,7 @@ class IncentiveWatch:
         return [*incentives.values()]
 
     def check(self, rollouts: Rollouts, run_dir: Path | None = None) -> None:
-        """Samples a step's groups, and warns if a part of the reward favours wrong responses.
+        """Samples a step's groups; warns if a reward function (part) favours wrong responses.
 
         Each part causes at most one warning.
 

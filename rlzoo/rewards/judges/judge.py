@@ -95,7 +95,7 @@ ONE_REQUEST = re.compile(r"context|too (?:long|large)|exceed|filter|policy", re.
 
 class Reply(NamedTuple):
     text: str
-    tokens: int  # tokens of the request and the reply together
+    tokens: int  # token count of the request plus the reply
 
 
 @checked
@@ -113,16 +113,16 @@ class Judge:
     accepts_made_up = True
     excludes = True
     default_instructions = INSTRUCTIONS
-    # The placeholders that the instructions must contain.
+    # The placeholders that the judge's prompt (`instructions`) must contain.
     required_fields: ClassVar[Sequence[str]] = ("question", "response")
 
     # The URL of an OpenAI-compatible server, up to and including `/v1`.
     address: Annotated[Text, Effect.NOTHING]
     model: Text  # the model's name on that server
-    # The judge's prompt, with the placeholders {question}, {response}, {answer} and any {COLUMN}.
-    # None uses INSTRUCTIONS. It must ask for a last line `Score: N`, with N from 0 to 1, or `none`.
-    # `RankingJudge` and `RubricJudge` have their own default prompts, and append the request for
-    # the last line themselves.
+    # The judge's prompt, with the placeholders {question}, {response}, {answer} and {COLUMN} for
+    # any data column. None uses INSTRUCTIONS. The prompt must ask the judge to end with a line
+    # `Score: N`, where N is a number from 0 to 1 or `none`. `RankingJudge` and `RubricJudge` have
+    # their own default prompts, and append their own instruction for the last line.
     instructions: Text | None = None
     options: Mapping[str, Any] | None = None  # further fields of the request's body
     # The environment variable that holds the API key. If it is not set, no key is sent.
@@ -144,13 +144,14 @@ class Judge:
         check_template(self.template, self.required_fields, "instructions")
         self.limits = {"max_requests": self.max_requests, "max_tokens": self.max_tokens}
         self.folder = None if self.cache is None else Path(self.cache)
-        # The requests and tokens that were spent on the replies found in the disk cache when it was
-        # first read. The keys are "max_requests" and "max_tokens".
+        # The cost of the replies that were already in the disk cache when it was first read. The
+        # key "max_requests" counts their requests, and "max_tokens" their tokens.
         self.stored: Counter[str] = Counter()
         # The requests and tokens that this rank has spent on new replies.
         self.used: Counter[str] = Counter()
         self.warn_once = WarnOnce(log)
-        self.unsupported: set[str] = set()  # request options that the model has refused
+        # Request options, such as `temperature`, that the server has rejected for this model.
+        self.unsupported: set[str] = set()
         self._lock = threading.Condition()  # notified when a request has ended
         # The requests in flight from all threads, by their hash.
         self._running: dict[str, Future[None]] = {}
@@ -169,7 +170,8 @@ class Judge:
                 try:
                     record = json.loads(line)
                 except ValueError:
-                    continue  # The run was killed while it wrote this line.
+                    # Skip an incomplete line, left by a run that was killed while writing it.
+                    continue
                 reply = Reply(record["reply"], record["tokens"])
                 replies[record["request"]] = reply
                 self.stored += Counter(max_requests=1, max_tokens=reply.tokens)
@@ -199,11 +201,11 @@ class Judge:
         return self.fill(self.template, prompt, "instructions", response=visible_text(text))
 
     def check_row(self, prompt: Prompt) -> None:
-        """Raises a UserError if a prompt lacks a column that a request needs."""
+        """Raises a UserError if a data row lacks a column that the judge's prompt needs."""
         self.request(prompt, "")
 
     def fill(self, template: str, prompt: Prompt, setting: str, **fields: str) -> str:
-        """Fills a template with the prompt's question, answer and data columns, and `fields`."""
+        """Fills a template's placeholders with the question, answer, data columns and `fields`."""
         own = {"question": prompt.full_question, "answer": " or ".join(prompt.accepted_answers)}
         return placeholders.fill(template, own | fields, prompt, f"reward.parts.judge.{setting}")
 
@@ -253,7 +255,7 @@ class Judge:
     def _start_requests(
         self, waiting: deque[tuple[str, dict[str, Any]]], seconds: float
     ) -> set[Future[None]]:
-        """Starts queued requests, up to the limit `concurrency`, which all threads share.
+        """Starts queued requests while fewer than `concurrency` are running across all threads.
 
         It waits up to `seconds` for a free slot. A request that another call has already made is
         not repeated.
@@ -363,7 +365,9 @@ class Judge:
         except RequestException as error:
             reason = f"{type(error).__name__}: {one_line(error)}"
         except (LookupError, TypeError, AttributeError, json.JSONDecodeError):
-            pass  # The body has no reply, but it may give the reason, which is logged below.
+            # The HTTP response contains no reply from the judge. Its body may say why, and is
+            # logged below.
+            pass
         self.warn(reason)
         return None
 
@@ -383,7 +387,7 @@ class Judge:
 
     @property
     def route(self) -> str:
-        """The judge's URL and any proxy on the way to it, for messages."""
+        """The judge's URL for log and error messages, with the proxy if one is used."""
         if self.proxy is None:
             return self.url
         # Remove the user name and password, because this text is logged.
@@ -411,7 +415,7 @@ def visible_text(response: str) -> str:
 
 
 def as_scores(rewards: torch.Tensor, tokens: torch.Tensor) -> Scores:
-    """Packs a judge's [N] scores and the [N] tokens that they cost into `Scores`."""
+    """Builds `Scores` from the judge's score and token cost for each response, both [N]."""
     # The judge gives no correct/wrong labels. If it decides correctness, a score of 1 counts as
     # correct by default. The scores of a `RankingJudge` do not mean correct or wrong, unless
     # `reward.correct_above` is set.
@@ -420,7 +424,7 @@ def as_scores(rewards: torch.Tensor, tokens: torch.Tensor) -> Scores:
 
 
 def proxy_for(url: str) -> str | None:
-    """Returns the proxy for a URL; None for this machine, private networks and `no_proxy`."""
+    """Returns the proxy for a URL, or None for a local, private or `no_proxy` host."""
     try:
         hosts = [str(info[4][0]) for info in getaddrinfo(urlsplit(url).hostname, None)]
         if not any(ip_address(host.partition("%")[0]).is_global for host in hosts):
@@ -470,7 +474,7 @@ def last_score(reply: str) -> re.Match[str] | None:
 
 
 def remarks_first(pattern: re.Pattern[str], reply: str) -> list[re.Match[str]]:
-    """Returns the regex matches in a judge's reply, with the judge's final decision last.
+    """Finds all matches of `pattern` in a judge's reply, and sorts the final decision last.
 
     A match that is only mentioned, in brackets or as a hypothetical, comes before those that the
     judge states.

@@ -14,15 +14,15 @@ BRACES = re.compile(r"\{\{ +([^{}\n]+?) +\}\}|\{([^{}\n]+)\}")
 NAME = re.compile(r"[^\W\d][\w.-]*")
 # Matches a subscript, as in info[topic] and info['topic'].
 SUBSCRIPT = re.compile(r"""\[["']?([^][]+?)["']?\]""")
-# Matches the LaTeX before an argument in braces, as in \boxed{N}, \frac{a}{b} and x^{n}. A
-# backslash followed by just n, r or t does not match. That is a white space escape, left unexpanded
-# by a shell or YAML.
+# Matches the LaTeX that precedes an argument in braces, as in \boxed{N}, \frac{a}{b} and x^{n}. A
+# backslash followed by just n, r or t does not match, because it is a whitespace escape that a
+# shell or YAML left unexpanded.
 LATEX = re.compile(r"(?:\\(?![nrt]\b)[A-Za-z]+(?:\{[^{}]*\})*|[\^_])\Z")
 ABSENT = object()
 
 
 def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str) -> str:
-    r"""Replaces each `{NAME}` or `{{ NAME }}` in a template by a field or a data column.
+    r"""Replaces each `{NAME}` or `{{ NAME }}` with its value from `fields` or the data row.
 
     Braces in the values, in JSON and in LaTeX are kept. A LaTeX argument is filled only if it names
     a field: `\boxed{answer}` becomes `\boxed{42}`. To put a column into a box, write
@@ -39,9 +39,9 @@ def fill(template: str, fields: Mapping[str, str], prompt: Prompt, setting: str)
         name = braces[1] or braces[2]
         latex = LATEX.search(template[: braces.start()])
         if name in fields:
-            # If the placeholder follows a LaTeX command, keep its braces, which enclose the
-            # command's argument. An underscore before it is read as Markdown emphasis, not as
-            # LaTeX.
+            # If the placeholder follows a LaTeX command, keep the braces, since they enclose the
+            # command's argument. An underscore before the placeholder is read as Markdown emphasis,
+            # not as a LaTeX subscript.
             is_argument = latex is not None and latex[0] != "_"
             return f"{{{fields[name]}}}" if is_argument else fields[name]
         if latex:

@@ -139,7 +139,7 @@ class RankingJudge(Judge):
         return request + LAST_LINE.format(count=len(texts))
 
     def read_places(self, reply: str, count: int) -> list[int] | None:
-        """Calls `read_ranking`, and warns if the reply has no valid ranking."""
+        """Parses each response's rank from the judge's reply; warns if the ranking is invalid."""
         places = read_ranking(reply, count)
         if places is None:
             self.warn_of_reply(reply, f"`Ranking: 2 > 1 = 3`, with each number up to {count} once")
@@ -147,7 +147,7 @@ class RankingJudge(Judge):
 
 
 def read_ranking(reply: str, count: int) -> list[int] | None:
-    """Returns each response's place in the last ranking of a reply, [count]; 0 is the best.
+    """Parses the last ranking in a judge's reply into one rank per response; 0 is the best.
 
     The result is None unless the ranking names every response exactly once.
     """
@@ -160,7 +160,7 @@ def read_ranking(reply: str, count: int) -> list[int] | None:
 
 
 def win_rates(places: Sequence[int]) -> torch.Tensor:
-    """Returns the share of the other responses that each one beats, [N]. A tie counts half."""
+    """Returns each response's win rate against the rest of its group, [N]. Ties count half."""
     own = torch.tensor(places)
     margins = (own[None] - own[:, None]).sign().sum(1)  # wins minus losses
     return 0.5 + margins.float() / (2 * (len(places) - 1))

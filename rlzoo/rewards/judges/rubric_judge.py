@@ -49,16 +49,17 @@ ID_KEY = re.compile(r"(\w+_)?(id|idx|index|number|order)", re.IGNORECASE)
 class Criterion(NamedTuple):
     text: str
     points: float = 1.0  # negative if the criterion describes a fault
-    unused: tuple[str, ...] = ()  # keys of the criterion that the judge does not use
-    # Unused keys that hold a number. The user may have meant that number as the criterion's points.
-    # Empty if the criterion already has a key for its points.
+    # The keys in the criterion's dict that the judge does not use.
+    unused: tuple[str, ...] = ()
+    # The unused keys whose value is a number, which the user may have meant as the criterion's
+    # points. Empty if another key already gives the points.
     unread_numbers: tuple[str, ...] = ()
 
 
 @checked
 @dataclass(eq=False)
 class RubricJudge(Judge):
-    """Rewards a response by the share of its prompt's rubric that it meets, from 0 to 1.
+    """Scores a response from 0 to 1 by how much of the prompt's rubric it satisfies.
 
     A rubric is a text, by which the judge gives a score, or a list of criteria. For a list, the
     judge says which criteria are true of the response, without seeing their points. The score is
@@ -125,7 +126,10 @@ class RubricJudge(Judge):
 
 
 def read_rubric(cell: Any) -> str | list[Criterion] | None:
-    """Parses the rubric in a data cell, where a list may be JSON text. Returns None if invalid."""
+    """Parses a rubric from a dataset cell, or returns None if it is invalid.
+
+    A list of criteria may be given as JSON text.
+    """
     if isinstance(cell, str):
         try:
             parsed = load_json(cell)

@@ -17,7 +17,8 @@ from rlzoo.rewards.math.languages import IS, with_spaces, without_copula
 from rlzoo.rewards.math.options import CHECKED, Options, Question
 from rlzoo.rewards.math.spelling import unwrap_text
 
-# Only this many characters on each side of a letter are read, so that the running time is linear.
+# Only this many characters on each side of an option's letter are read, which keeps the running
+# time linear in the text's length.
 CONTEXT = 300
 # At most this many mentions of options are analysed, counted from the end. A text has more only if
 # it repeats itself.
@@ -39,8 +40,9 @@ _CLAUSE_END = re.compile(rf"[,;] |\band$|{_CONJUNCTION}|(?={_THEREFORE})", re.I)
 _ADVERBS = r"(?: (?:\w+ly|also|indeed|thus|therefore|then|most|more)){0,2}"
 _BE = r"(?:is|are|was|(?:must|should|would|will|has to|seems to|appears to) be|seems)"
 
-# The following patterns match the text before an option's letter. If a pattern that supports an
-# option lacks a word, a clause with that word chooses nothing.
+# The following patterns match the text before an option's letter. Those that detect a choice list
+# the accepted words, such as "choose" and "pick". A clause that uses an unlisted synonym chooses no
+# option.
 _LINE_START = re.compile(r"(?:\A|\n)[-•#>+ \t]*(?:\d\d?[.)] )?\Z")
 _ANNOUNCES = re.compile(
     rf"(?:(?:^|{_THEREFORE} |\b(?:I|we)\b.{{0,15}})(?:choose|select|pick|(?:go|going) with)"
@@ -104,14 +106,15 @@ class Mention(NamedTuple):
 
     letters: str
     before: str
-    # The text after the option's letter. If the response repeats the option's wording there,
-    # `after` starts behind that wording.
+    # The text after the option's letter. If the option's wording follows the letter, as in "B.
+    # whale", `after` starts after that wording.
     after: str
     begins_line: bool
     # Whether the letter is clearly an option, as in "(B)", "option B" and "B. whale". A bare letter
     # may be a variable.
     is_marked: bool
-    # Whether a label such as "B." is followed by text that is not known to be that option's text.
+    # Whether a label such as "B." is followed by text that is not recognized as the wording of
+    # option B in the question.
     has_other_text: bool
 
     @property
@@ -120,12 +123,12 @@ class Mention(NamedTuple):
 
     @property
     def rest(self) -> str:
-        """The rest of the sentence after the letter."""
+        """The rest of the sentence after the option's letter."""
         return _SENTENCE_END.split(self.after, maxsplit=1)[0].rstrip(". ")
 
     @property
     def is_label(self) -> bool:
-        """Whether the letter begins a line as a label, and is not the subject of a sentence."""
+        """Whether the option's letter labels a line, as in "B. whale" but not "B is wrong"."""
         return self.begins_line and (self.has_other_text or bool(_ENDS_CLAUSE.match(self.rest)))
 
     @property
@@ -190,20 +193,21 @@ def _final_choice(claims: Sequence[tuple[Mention, Claim]]) -> str | None:
 
 
 def _adds_to_answer(mention: Mention, claim: Claim) -> bool:
-    """Returns True if a mentioned option is chosen in addition to an earlier one, not instead.
+    """Returns whether an option is chosen in addition to an earlier one, not in its place.
 
     A correction is recognized by the other words that come before it.
     """
     if claim is not Claim.CORRECT:
-        # An implied option is added only if it is a single letter. Several letters may be the
-        # rejected options, as in "the others are A and C".
+        # An option that is only implied, as in "The mammal is B", joins the answer only if it is a
+        # single letter. Several letters may be the rejected options, as in "the others are A and
+        # C".
         return claim is Claim.IMPLIED and len(mention.letters) == 1
     follows_verdict = re.search(rf"{CORRECT}\W+(?:and )?$", mention.before[-30:])
     return bool(mention.begins_line or follows_verdict or re.search(r" also| too", mention.rest))
 
 
 def _for_false_statement(claims: Sequence[tuple[Mention, Claim]]) -> list[tuple[Mention, Claim]]:
-    """Adjusts each option's support for a question that asks which option is incorrect.
+    """Reinterprets what a response says about each option if asked for the incorrect one.
 
     If exactly one option is called incorrect, that option is the choice, unless the text explicitly
     chooses an option, as in "I choose B".
@@ -215,7 +219,7 @@ def _for_false_statement(claims: Sequence[tuple[Mention, Claim]]) -> list[tuple[
     return [(mention, swapped.get(claim, claim)) for mention, claim in claims]
 
 
-# Classifying what a clause says about an option
+# The following functions classify whether a clause chooses or rejects an option.
 
 
 def _claim(mention: Mention, is_listed: bool, asked: str) -> Claim:
@@ -294,11 +298,12 @@ def _claim_by_position(mention: Mention, clause: str) -> Claim:
 
 
 def _completes_statement(mention: Mention, clause: str) -> bool:
-    """Returns whether a letter is the conclusion of its clause, or a sentence by itself."""
+    """Returns whether an option's letter concludes its clause or is a sentence by itself."""
     if _COPULA.search(clause):
         return True
     if mention.ends_text and (mention.before.endswith(", ") or clause[-1:].isdigit()):
-        return True  # An example is "It is 12, option B."
+        # The letter ends the text after a comma or a number, as in "It is 12, option B."
+        return True
     if not (mention.ends_text or mention.is_marked):
         return False
     sentence = _sentence_before(mention)
@@ -308,7 +313,7 @@ def _completes_statement(mention: Mention, clause: str) -> bool:
 
 
 def _sentence_before(mention: Mention) -> str:
-    """Returns the words of a letter's sentence that come before the letter.
+    """Returns the text from the start of the sentence up to the option's letter.
 
     If a line ends in a colon, its sentence continues on the next line.
     """
@@ -337,7 +342,7 @@ def _listed_indices(mentions: Sequence[Mention]) -> set[int]:
     return {i for i in listed if not re.search(r"\bis:$", _clause_before(mentions[i]))}
 
 
-# Finding the letters of options in a text
+# The following functions find the letters of multiple-choice options in a text.
 
 
 def _without_markup(text: str) -> str:
@@ -369,13 +374,16 @@ def _find_mentions(text: str, options: Options) -> Iterator[Mention]:
 
 
 def _are_joined(between: str, second: Mention) -> bool:
-    """Returns whether two letters form one list. In "Unlike A, B is correct" they do not."""
+    """Returns whether two option letters form a list, such as "A and B".
+
+    In "Unlike A, B is correct" they do not.
+    """
     begins_clause = between == ", " and second.after.startswith(" is ")
     return len(between) < 20 and bool(_JOINS_LETTERS.fullmatch(between)) and not begins_clause
 
 
 def _read_mention(match: re.Match[str], option: str) -> tuple[Mention, int]:
-    """Builds the `Mention` of one matched letter, and returns it with its end position."""
+    """Builds a `Mention` from a matched option letter; also returns where it ends."""
     text = match.string
     before = text[max(0, match.start() - CONTEXT) : match.start()]
     # Skip the option's text if it comes before the letter, as in "whale (B)".
@@ -390,9 +398,9 @@ def _read_mention(match: re.Match[str], option: str) -> tuple[Mention, int]:
     is_label = bool(match["close"] or has_period)
     has_other_text = is_label and not has_own_text and bool(_OTHER_TEXT.match(after))
     if has_other_text and option and begins_line and after[:2].islower():
-        # Lower-case text after an option's letter counts as an answer only if it shares a word with
-        # that option's text. Otherwise it is read as a sentence about the option, with the letter
-        # as its subject.
+        # Lower-case text after an option's letter counts as an answer only if one of its first
+        # three words is in that option's text. Otherwise it is read as a sentence about the option,
+        # such as "B. lives on land".
         has_other_text = bool({*_tokens(option)} & {*_tokens(after)[:3]})
     is_marked = is_label or has_own_text or bool(match["noun"])
     return Mention(

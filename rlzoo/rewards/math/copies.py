@@ -36,7 +36,7 @@ _NOTATIONS = [
         (r"\\frac ?(\w)(?=\{)", r"\\frac{\1}"),
         (r"(\\frac\{[^{}]{1,40}\})(\w)", r"\1{\2}"),
         (r"(?<=[\w)]) ?\*\* ?(?=[\d(])(?<![A-Za-z]{2} \*\*)", "^"),
-        (r"\*\*", " "),  # Markdown's bold
+        (r"\*\*", " "),  # Removes Markdown's bold markers.
         (r"\\(?:cdot|times)(?![a-z])|(?<=\d) (?:x|times|multiplied by) (?=\d)", " * "),
         (r"\\(?:div|over)(?![a-z])|(?<=\d) (?:divided by|over) (?=\d)", " / "),
         (r"(?<=\d) plus (?=\d)", " + "),
@@ -84,8 +84,8 @@ class Expression(NamedTuple):
     """A sequence of numbers, variables and operators in a text."""
 
     text: str
-    # The canonical form of each side, if the expression is split at its signs of equality and
-    # inequality.
+    # The canonical form of each side of the expression, split at relation signs such as = and <. An
+    # expression without such a sign has one side.
     sides: tuple[Form, ...]
     before: str  # the text between the previous expression and this one
 
@@ -123,7 +123,7 @@ def is_copied(question: str, reference: str, answer: str) -> bool:
 
 
 def _repeats_reference(reference: str, answer: str) -> bool:
-    """Returns whether an answer has the reference answer's text, possibly after "name ="."""
+    """Returns whether an answer repeats the reference answer, alone or after an "="."""
     ending = f"={reference}".replace(" ", "")
     return bool(reference) and f"={answer}".replace(" ", "").endswith(ending)
 
@@ -148,7 +148,7 @@ def _values(text: str, attached_units: bool) -> str:
 
 
 def _allowed_forms(reference: str, values: str, answer: str) -> set[Form]:
-    """Returns the expressions that an answer may share with the question, in canonical form.
+    """Returns the question expressions that an answer may repeat, in canonical form.
 
     They do not count as copied.
 
@@ -176,7 +176,7 @@ def _new_equations(reference: str, answer: str) -> set[Form]:
 # Cached, because the responses of a group share their question.
 @lru_cache(maxsize=1024)
 def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
-    """Returns a question's expressions in canonical form, except for its answer choices.
+    """Returns the canonical forms of a question's expressions, leaving out answer choices.
 
     Each side of an equation is included too.
     """
@@ -194,7 +194,7 @@ def _asked_forms(question: str, attached_units: bool) -> frozenset[Form]:
 
 
 def _forms_as_answers(texts: Iterable[str], attached_units: bool) -> frozenset[Form]:
-    """Returns the canonical forms of the expressions in pieces of a question.
+    """Returns the canonical forms of all expressions in `texts`, the pieces of a question.
 
     The pieces are first normalized in the same way as answers.
     """
@@ -236,11 +236,12 @@ def _has_operation(form: Form) -> bool:
 
 
 def _joined(sides: Sequence[Form]) -> Form:
-    """Combines the canonical forms of an equation's or inequality's sides into one form."""
+    """Joins the sides of an equation or inequality into a single canonical `Form`."""
     return tuple(term for side in sides for term in (("=",), *side))[1:]
 
 
-# Splitting a text into expressions
+# The following functions find the mathematical expressions in a text, and convert them to canonical
+# form.
 
 
 def _expressions(text: str) -> list[Expression]:

@@ -30,8 +30,8 @@ from rlzoo.rewards.math.languages import (
 )
 from rlzoo.rewards.math.spelling import changes_number, unwrap_text
 
-# An answer without \boxed is read from at most this many characters: those after a phrase such as
-# "the answer is", or else those at the end of the response.
+# If a response has no \boxed answer, at most this many characters are searched for its answer. They
+# are taken from after a phrase such as "the answer is", or else from the end of the response.
 MAX_CHARS = 2000
 
 # The tags with which models mark their thinking. The sources are their chat templates, and the
@@ -40,7 +40,8 @@ _WORD = "(?:think(?:ing)?|thoughts?|reason(?:ing)?|analysis|scratchpad|monologue
 _TAG_NAME = rf"(?:\w{{1,20}}[:|_])?{_WORD}(?:_process|_steps|_fast(?:er)?|:\w{{1,20}})?"
 _TOKEN = rf"[\w:]{{0,20}}{_WORD}[\w:]{{0,20}}"
 _IS_END = r"/|(?:[\w:]{0,20}[:_])?end(?:_|of|\|)"
-# Pairs of regular expressions, without groups, for the start and the end of the thinking.
+# Each pair of regular expressions matches the opening and the closing tag of a thinking block. They
+# have no capture groups.
 _TAGS = (
     # Matches tags such as <think>, <thought>, <reasoning>, <seed:think>, <mm:think>,
     # <ifm|think_fast>, <think:6124c78e> and <start_working_out>.
@@ -102,7 +103,7 @@ _SCRIPTS = str.maketrans("٫،؛٪、\u2062\u2063", ".,;%, ,", "٬")
 
 
 def plain(text: str) -> str:
-    """Removes invisible characters, and converts digits and separators to those of English."""
+    """Removes invisible characters, and converts digits and number separators to ASCII."""
     if text.isascii():
         return text
     text = _INVISIBLE.sub("", text).translate(_SCRIPTS)
@@ -110,7 +111,7 @@ def plain(text: str) -> str:
 
 
 def final_section(text: str) -> str:
-    """Returns the text after a response's thinking, or the last `<answer>` element in it."""
+    """Returns the text after a response's thinking, narrowed to its last `<answer>` if any."""
     # Remove wrapper tokens such as <response> or <|begin_of_solution|>, even inside a sentence.
     text = re.sub(_MARK, " ", plain(without_thoughts(text)))
     tag = last_tag(text)
@@ -118,7 +119,7 @@ def final_section(text: str) -> str:
 
 
 def may_have_sections(text: str) -> bool:
-    """Cheaply tests whether a text may have thinking or an `<answer>`; it misses no tag."""
+    """A fast check for thinking or `<answer>` tags; False means that the text has none."""
     return bool(_ANY_TAG.search(text)) or any(phrase in text for phrase in _PHRASES)
 
 
@@ -130,7 +131,7 @@ def without_thoughts(text: str) -> str:
     # Undo the double escaping of LaTeX commands.
     if r"\\boxed" in text:
         text = re.sub(r"\\\\(?=[A-Za-z])", r"\\", text)
-    # GLM writes its box with special tokens.
+    # GLM models mark the answer with special tokens instead of \boxed{}.
     if "<|begin_of_box|>" in text:
         text = text.replace("<|begin_of_box|>", r"\boxed{").replace("<|end_of_box|>", "}")
     if ends := list(END.finditer(text)):
@@ -161,7 +162,7 @@ def last_tag(text: str) -> str | None:
     return (closed or tags)[-1][1] if tags else None
 
 
-# Reading the answers that a response puts in boxes
+# The following code extracts a response's \boxed{} answers.
 
 _BOX_TOKENS = re.compile(
     r"\\(?:boxed|fbox|framebox)(?:\s*(?P<brace>\{)|\s*(?P<bare>-?\d+(?:[.,/]\d+)*)"
@@ -185,8 +186,8 @@ _ALTERNATIVE = re.compile(
     r"\bor\b(?! {1,3}(?:rather|better|actually|more precisely|equivalently|in\b|as\b|approx|about))"
     r"[^\d.!?\n]*$|^[\s$]*/[\s$]*$"
 )
-# The next two patterns match words that change a boxed number, such as "or more" and "million".
-# They begin with 0, because the caller replaces the number by 0.
+# The next two patterns match words after a boxed number that change its meaning, such as "or more"
+# and "million". The patterns begin with "0" because the caller substitutes 0 for the boxed number.
 _BOUND_OR_SCALE = re.compile(
     rf"0 +(?:{LETTER}{{1,12}} +)?(or (?:more|less)) *(?:です|입니다)? *(?:[.!\n]|$)"
     rf"|0 +((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}})"
@@ -243,7 +244,9 @@ def _box_readings(text: str, boxes: list[Box]) -> tuple[str, ...]:
 
 
 def _continuation(rest: str, content: str) -> str:
-    """Returns the words after a boxed number that change it: "or more", "million", "or 9".
+    """Returns the words after a boxed number that change its meaning, such as "or more".
+
+    Other examples are "million" and "or 9".
 
     Args:
         rest: the text after the box.
@@ -287,7 +290,7 @@ def _later_answer(rest: str, boxed: str) -> str | None:
 
 
 def joined_boxes(text: str) -> list[str]:
-    """Returns the contents of the last box and of the boxes that are joined to it."""
+    """Returns the contents of the last box and of boxes joined to it, for example by "and"."""
     boxes = closed_boxes(text)
     return _last_boxes(text, boxes)[0] if boxes else []
 
@@ -329,7 +332,8 @@ def _has_joined_boxes(text: str, answer: str) -> bool:
 
 def closed_boxes(text: str) -> list[Box]:
     """Returns the closed, non-empty boxes of a text. Nested boxes give the innermost content."""
-    # A stack of the open braces, each with the number of boxes that were found before it.
+    # A stack of the braces that are still open. Each is stored with the number of \boxed answers
+    # found before it.
     opened: list[tuple[re.Match[str], int]] = []
     boxes: list[Box] = []
     for token in _BOX_TOKENS.finditer(text):
@@ -386,13 +390,13 @@ def _translate_between(text: str) -> str:
     The translation rules expect numbers on both sides, so zeros stand in for the boxes.
     """
     text = re.sub(rf"(?:(?!\n){_SPACE})+", " ", text).lower()
-    # These words mean "or" in Dutch, Spanish and Italian.
+    # "of" (Dutch) and "o" (Spanish, Italian) mean "or".
     if text.strip() in ("of", "o"):
         return "or"
     return with_spaces(in_english(f"0 {text.strip(' ')} 0"))[1:-1]
 
 
-# Answers without a box
+# The following code finds the answer in a response that has no \boxed{}.
 
 # NEGATION, CORRECT and INCORRECT have no capture groups, so that other patterns can include them.
 NEGATION = r"(?:\b(?:not|no|never|neither|nor|none|cannot)\b|n['’]t\b)"
@@ -417,9 +421,9 @@ _STATED = re.compile(
 # Matches a sentence with two numbers, in which the first is not the answer, such as 3天后还剩42个
 # ("after 3 days, 42 remain").
 _TWO_NUMBERS = rf"[ *]{{0,9}}\d{{1,9}} ?{LETTER}{{2}}[^\d\n.,。，]{{0,60}}\d"
-# Matches "the answer is" in other languages. The phrase must be followed by a value, or by text
-# without any number. Otherwise it may be a heading above the calculation, or begin a sentence that
-# ends with the result.
+# Matches "the answer is" in languages other than English. It matches only if a value follows, or if
+# the remaining text has no number. In other cases the phrase may be a heading above the
+# calculation, or the result may come later in the sentence.
 _STATED_ABROAD = re.compile(
     rf"{ANSWER}[\s*_]{{0,9}}(?:{IS}[ *]{{0,3}}[:：]?|[:：—](?!{_TWO_NUMBERS}))[*_]{{0,3}}"
     r"(?=[ *]{0,9}(?:[$\\(]|-?\d)(?![^\n=]{0,80}[-+*×·/x] ?\d[^\n=]{0,40}=)|\D{1,200}\Z"
@@ -428,8 +432,8 @@ _STATED_ABROAD = re.compile(
 )
 # Matches an "or" before "the answer is", which makes that answer a second guess.
 _SECOND_GUESS = re.compile(r"\bor +(?:the )?(?:final )?$", re.IGNORECASE)
-# Matches words that disown the answer that follows: "wrong answer: 5", "I doubt if the answer is
-# 5".
+# Matches words that reject the answer after them, as in "wrong answer: 5" and "I doubt if the
+# answer is 5".
 _DISOWNED = re.compile(
     rf"(?:\b(?:wrong|incorrect)|(?:\bif|{NEGATION} (?:think|believe)) the) \Z", re.IGNORECASE
 )
@@ -460,8 +464,8 @@ PROSE = re.compile(
     rf"|(?:so|it|is|we|to|of|in|at|by|as|an|on|if|he|be)\b)|(?-i:[{FOREIGN}])",
     re.IGNORECASE,
 )
-# Matches a token that consists of mathematics. A one-letter command such as `\a` can match in two
-# ways, so each one doubles the time that a failed match takes.
+# Matches a token that is mathematical notation rather than a word. A one-letter LaTeX command such
+# as `\a` can match in two ways, so each such command doubles the time of a failed match.
 _MATH = re.compile(
     r"(?:[^A-Za-z\\]|\\(?:[A-Za-z]+|.)|\bsqrt\b|(?<![A-Za-z\\])[A-Za-z]{1,2}(?![A-Za-z]))+"
 )
@@ -479,17 +483,19 @@ _COUNT = (
 _COUNTS = re.compile(rf"{_COUNT}(?:, {_COUNT}){{0,9}},? and {_COUNT}")
 # Matches a number whose digits are grouped by spaces: 2 500 000.
 _GROUPED = re.compile(r"(?<![\d.,])[1-9]\d{0,2}(?:[ \xa0\u202f]\d{3}){1,6}(?!\d)")
-# Matches the first unit in `3 apples or 7 apples`, where both are the same. It does not match `2
-# hours or 120 minutes`.
+# Matches the first "apples" in `3 apples or 7 apples`, where both numbers have the same unit. It
+# does not match in `2 hours or 120 minutes`.
 _SAME_UNIT = re.compile(
     rf"(?<=\d) ({LETTER}{{4}}|{LETTER}{{1,3}}(?!{LETTER})){LETTER}{{0,20}}"
     r" ?,? +(?=or +\S{1,20} \1)"
 )
 _OPERATORS = frozenset("+-*/^=<>×÷·−±≈≤≥")
-# These rules rewrite numbers that a sentence expresses with words.
+# These (pattern, replacement) rules rewrite numbers that are partly in words, such as "3 and a
+# half" and "negative 3".
 _REWRITES = (
     (re.compile(r"(?<=\d) and (?:a|one)[ -]half\b"), " 1/2"),
-    # "3 and 1/2 cups" is a mixed number. The unit shows that it is not a list.
+    # Rewrite "3 and 1/2 cups" as the mixed number "3 1/2 cups". The unit shows that 3 and 1/2 are
+    # not two separate answers.
     (re.compile(r"(?<=\d) and(?= \d/\d\d? [a-z]{3,12}s\b)"), ""),
     (re.compile(r"(?<=\d) x (?=10\^)"), r" \\times "),
     (re.compile(r"(\d(?: [a-z]{1,12})?), not -?\d+(?:[.,/]\d+)*(?=[a-z ]{0,12}\.?$)"), r"\1"),
@@ -516,8 +522,8 @@ class Statement(NamedTuple):
     """An answer that a response states without a box."""
 
     phrase: str  # the answer as stated, such as "January 5" or "x^2+1"
-    # The number or formula in the phrase, if the phrase also has other words. If the phrase is only
-    # the response's last line, the number or formula may come from an earlier line.
+    # The number or formula inside `phrase`, if `phrase` also contains words. If `phrase` is just
+    # the response's last line, this may come from an earlier line.
     expression: str | None
 
 
@@ -658,7 +664,10 @@ def _is_math(token: str) -> bool:
 
 
 def _are_joined(tokens: list[re.Match[str]], i: int) -> bool:
-    """Returns whether tokens i - 1 and i are in one expression: `x = 5`, `3 1/2`, `3 and 7`."""
+    """Returns whether tokens i - 1 and i belong to the same expression.
+
+    Examples are `x = 5`, `3 1/2` and `3 and 7`.
+    """
     before = tokens[i - 1][0]
     after = tokens[i][0]
     if after in ("and", "or") or before in ("and", "or"):

@@ -57,7 +57,8 @@ if TYPE_CHECKING:
 CompareExpressions = Callable[[str, str], Verdict]
 Result = Literal["correct", "wrong", "unverifiable"]
 
-# Longer texts are graded in a worker process with limits, not in this process.
+# If the reference answer and the response together are longer than this, they are graded in a
+# resource-limited worker process instead of in this process.
 MAX_CHARS = 20_000
 # Two numbers are unequal if their relative difference exceeds this. math-verify rounds to six
 # decimal places, so without this check 1e-7 would equal 2e-7.
@@ -89,8 +90,8 @@ _SENTENCE = re.compile(
 )
 # Matches a number followed by what it counts, such as "4 possible values of P".
 _COUNTED = re.compile(r"(\d+) [a-z]{4,}(?: [A-Za-z]+)*")
-# A sentence with one of these words says more than its number, so it cannot be reduced to that
-# number.
+# Matches words such as "not", "if" and "than". A sentence with such a word cannot be reduced to the
+# number in it, because the word adds meaning.
 _CONDITION = re.compile(
     r"\b(?:no|not|never|if|when|unless|except|or|and|all|any|every|than|least|most|from|up|between"
     r"|multiples?|divisible|powers?|roots?|times|twice|half|mod|odd|even|close|next)\b|[不非没]",
@@ -147,16 +148,17 @@ class Grade(NamedTuple):
     """The result of grading a response, with the two answers that were compared."""
 
     result: Result
-    reference: str  # the answer read from the reference answer
+    # The final answer that was extracted from the reference text.
+    reference: str
     answer: str | None  # the answer read from the response; None if it has none
 
 
 class NeedsExpressions(Exception):
-    """Raised if two answers must be compared as expressions, because their text does not decide."""
+    """Raised if comparing two answers as text is inconclusive, so they must be parsed."""
 
 
 def grade(reference: str, response: str, question: str = "") -> Grade:
-    """Grades a response as in training, with the limits of `rlzoo.rewards.math.VerifierPool`.
+    """Grades a response as in training, under the resource limits of `VerifierPool`.
 
     Args:
         reference: the reference answer, with or without a box.
@@ -194,7 +196,7 @@ def _pool() -> "VerifierPool":
 def correctness(
     reference: str, response: str, compare: CompareExpressions, question: str = ""
 ) -> Verdict:
-    """Returns the verdict on whether a response's final answer equals the reference answer.
+    """Grades whether a response's final answer equals the reference answer.
 
     Args:
         compare: compares the two answers as expressions, if their text does not decide.
@@ -266,7 +268,9 @@ def _grade_value(wanted: str, answer: str, compare: CompareExpressions) -> Verdi
 def _repeats_answer(
     wanted: str, response: str, options: Options, compare: CompareExpressions
 ) -> bool:
-    """Returns whether a response boxes the correct answer in several forms, as "0.5 or 1/2".
+    """Returns whether a response has several joined boxes that are all correct.
+
+    An example is "0.5 or 1/2", with each value in its own box.
 
     Such boxes restate one answer, and are not guesses.
     """
@@ -375,7 +379,7 @@ def _read_letters(section: str, question: Question) -> str | None:
 
 
 def _unlabelled_option(line: str, options: Options) -> str | None:
-    """Returns the answer in a line that names options without a label: `whale`, `b`, `ABD`.
+    """Reads a line that is just an option's text (`whale`) or bare letters (`b`, `ABD`).
 
     The result is None for any other line.
     """
@@ -387,7 +391,7 @@ def _unlabelled_option(line: str, options: Options) -> str | None:
 
 
 def _read_value(wanted: str, section: str, options: Options | None = None) -> str | None:
-    """Extracts the value that a text without a box states.
+    """Extracts the final value from a text that has no boxed answer.
 
     If a number is expected, the digits in symbols such as `cm^2` are ignored. Otherwise they are
     kept, because the reference answer may itself be such a symbol.
@@ -430,7 +434,7 @@ def _has_letters(value: str) -> bool:
 
 
 def _single_choice_options(question: str, wanted: str) -> Options:
-    """Returns a question's options, or {} if the reference answer names several of them."""
+    """Returns the multiple-choice options, or {} if the reference answer picks several."""
     options = split_question(question).options
     if not options or _named_option(wanted, options):
         return options
@@ -440,7 +444,7 @@ def _single_choice_options(question: str, wanted: str) -> Options:
 def _grade_choice(
     wanted: str, answer: str, options: Options, compare: CompareExpressions
 ) -> Verdict | None:
-    """Grades an answer by the option that it chooses; None if the options do not decide.
+    """Grades an answer by the option that it picks; None if that is inconclusive.
 
     An answer may choose at most one option.
     """
@@ -459,8 +463,8 @@ def _grade_choice(
         letters = _options_with_value(value, options, compare)
         if letters and chosen not in letters:
             return Verdict.WRONG
-        # If words follow the chosen letter, they only explain it. If a value follows that matches
-        # no option, return None so that the caller compares the value itself.
+        # Words after the chosen letter are just an explanation. But if the letter is followed by a
+        # value that matches no option, return None, so that the caller grades that value instead.
         if not letters and not PROSE.search(finish(value)):
             return None
     if correct:
@@ -486,7 +490,10 @@ def _named_option(answer: str, options: Options) -> str | None:
 
 
 def _options_with_text(value: str, options: Options) -> list[str]:
-    """Returns the letters of the options whose text `value` repeats, with or without a label."""
+    """Returns the letters of the options whose text equals `value`.
+
+    `value` may begin with the option's label, such as "(B)".
+    """
     texts = {letter: tight(_as_plain_text(option)) for letter, option in options.items()}
     value = _as_plain_text(value)
     label = _LABEL.match(value)
@@ -515,15 +522,17 @@ def _is_value_of(letter: str, value: str, options: Options, compare: CompareExpr
     It is ambiguous if it also equals an option with a different text.
     """
     if _grade_value(options[letter], value, compare) is not Verdict.RIGHT:
-        return False  # Returning early avoids most of the comparisons below.
+        # This early return saves comparing `value` with every option in most cases.
+        return False
     return {options[x] for x in _options_with_value(value, options, compare)} == {options[letter]}
 
 
-# Comparing answers as text
+# The following functions compare two answers as text or plain numbers, before falling back to
+# parsing them as expressions.
 
 
 def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
-    """Compares two answers that `with_units` has normalized, and returns the verdict."""
+    """Grades an answer against the reference answer; both are normalized by `with_units`."""
     if tight(wanted) == tight(answer):
         return Verdict.RIGHT
     # Look for "a.m." or "p.m." in both answers.
@@ -546,7 +555,7 @@ def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> V
 
 
 def _compare_values(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
-    """Compares two answers whose names and units have been removed, and returns the verdict."""
+    """Grades an answer against the reference, once units and names like "x =" are removed."""
     if wanted == answer or _are_same_bound(wanted, answer):
         return Verdict.RIGHT
     wanted = _as_number(wanted, answer)
@@ -609,7 +618,10 @@ def as_numbers(wanted: str, answer: str) -> tuple[Fraction | None, Fraction | No
 
 
 def _plain_number(text: str) -> str:
-    """Removes a number's percent sign and thousands separators, and moves its minus in front."""
+    """Removes a number's percent sign and thousands separators.
+
+    It also moves a minus sign to the front of a fraction.
+    """
     text = normalise(text.strip()).rstrip("\\%")
     if _THOUSANDS.fullmatch(text):
         return text.replace(",", "")
@@ -641,13 +653,13 @@ def _compare_numbers(wanted: str, answer: str) -> Verdict | None:
 
 
 def tight(text: str) -> str:
-    """Normalizes the spaces, fraction commands and one-character indices of a text."""
+    """Normalizes spaces and LaTeX for comparison: dfrac becomes frac, x^{2} becomes x^2."""
     text = re.sub(r"\\[dtc]frac(?![a-z])", r"\\frac", _SPACE.sub("", text))
     return re.sub(r"([_^])\{(\w)\}", r"\1\2", text)
 
 
 def _with_scales(wanted: str, answer: str) -> list[tuple[str, str]]:
-    """Turns words such as "million" into factors, and returns the answer pairs to compare.
+    """Expands words such as "million"; returns the (reference, answer) pairs to compare.
 
     If only one answer has such a word, a pair without it is included, because a reference answer of
     5 may count millions.
@@ -741,8 +753,8 @@ def _without_name(wanted: str, answer: str) -> tuple[str, str]:
         return wanted, answer
     name, _, value = wanted.rpartition("=")
     if value and _is_name(name) and not re.search(r"^\s*[-\d]|[-+*/^]", _outside_groups(name)):
-        # Only a plain name before "=" is removed. An equation such as 2x + z = 1 is kept whole, so
-        # the answer "1" does not match it.
+        # Remove only a plain name before "=", such as x. A reference answer such as 2x + z = 1 is
+        # kept whole, so that the answer "1" does not match it.
         return value.strip(), answer
     name, _, value = answer.rpartition("=")
     return (wanted, value.strip()) if value and _is_name(name) else (wanted, answer)
@@ -770,8 +782,10 @@ def _differ_in_text(wanted: str, answer: str) -> bool:
     if bases[0] and bases[1]:
         return bases[0][1].lstrip("0") != bases[1][1].lstrip("0") or bases[0][2] != bases[1][2]
     if (_RELATION.match(wanted) is None) != (_RELATION.match(answer) is None):
-        return True  # 5 differs from "> 5".
-    return any(  # 5 differs from "5 or more".
+        # Only one answer starts with a comparison sign, as with "5" and "> 5".
+        return True
+    # The answers also differ if only one is open-ended, as with "5" and "5 or more".
+    return any(
         (bound.search(wanted) is None) != (bound.search(answer) is None) for bound in _OPEN_ENDED
     )
 

@@ -1,4 +1,6 @@
-"""Translates the words that change an answer into English: "or", "or more", "million" and others.
+"""Translates words that affect an answer's meaning, such as "or more", into English.
+
+Other examples are "or" and "million".
 
 The rest of the verifier knows these words only in English, and treats any other word after a number
 as a unit. Each list has words separated by `|`; a final `*` stands for an ending of up to six
@@ -50,7 +52,8 @@ _PERHAPS = any_of(
     "maybe|perhaps|possibly|else|also|vielleicht|auch|peut-être|quizá*|tal vez|talvez|forse"
     "|возможно|может быть|可能|也许|是|为|아마"
 )
-# These words for "or" also have other meanings, so they count only between two values.
+# These foreign words for "or" also have other meanings, so they are translated only between two
+# values.
 _SHORT_OR = any_of("ó|hay|au|tai|vai|ili|ya|か|이나|나")
 AND = any_of(
     "und|sowie|et|oraz|och|og|ve|és|și|dan|và|και|и|і|та|و|और|तथा|এবং|ও|మరియు|மற்றும்|和|与|與"
@@ -107,7 +110,8 @@ _PERCENT = any_of(
     "|بالمائة|प्रतिशत|শতাংশ|パーセント|퍼센트|เปอร์เซ็นต์"
 )
 _DOZEN = any_of("dutzend|douzaine*|docena*|dúzia*|dozzin*|дюжин*|दर्जन|ダース")
-# Words for "is", which come before the value in a sentence.
+# Words for "is" in various languages, which come before the value in a sentence such as "The answer
+# is 5".
 IS = any_of(
     "is|are|was|were|be|equals|ist|sind|lautet|beträgt|est|sont|vaut|es|son|é|são|è|sono|adalah|là"
     "|ni|to|равно|равен|равна|будет|составляет|это|هو|هي|है|হল|হলো|是|为|為|等于|は|은|는|คือ"
@@ -166,8 +170,8 @@ _AFTER_VALUE = (
     rf"((?:[\d)}}\]$]|(?<![A-Za-z])[A-J])(?:[{UNSPACED}]{{1,3}}?|(?<=\d) {LETTER}{{3,20}})??,?)"
 )
 _BEFORE_VALUE = r"(?=[-−]?\d|\$|\\[(\[]|\\boxed|\\d?frac|[a-z](?:_\{?\d\}?)?\s?=|[A-J](?![A-Za-z]))"
-# A comparison after one of these negations is not rewritten, because "It cannot be less than 5" may
-# end a proof that 5 is the answer.
+# A comparison such as "less than" is not rewritten to "<" after one of these negations. The reason
+# is that "It cannot be less than 5" may conclude a proof that the answer is 5.
 _NOT_NEGATED = "(?<!not be )(?<!not )(?<!no )(?<!nicht )(?<!pas )(?<!не )"
 _BEFORE_NUMBER = r"(?=[\s}]{0,3}(?:\$|\\\()?[-−]?\d)"
 
@@ -249,7 +253,7 @@ _WORDS = re.compile(
 
 
 def in_english(text: str) -> str:
-    """Translates the words that change an answer into English, and keeps all other words."""
+    """Translates words such as "or more" and "million" into English; keeps all other words."""
     if not _HAS_WORD.search(text):
         return text
     text = _WRAPPED_SCALE.sub(r" \1", text)
@@ -261,7 +265,7 @@ def in_english(text: str) -> str:
 
 
 def with_spaces(text: str) -> str:
-    """Converts punctuation to English, and puts spaces around text in `UNSPACED` scripts.
+    """Converts punctuation to ASCII, and puts spaces around text in `UNSPACED` scripts.
 
     This separates a number from a word in Chinese or Thai, for example. `5km` stays unchanged.
     """
@@ -287,7 +291,7 @@ def without_copula(text: str) -> str:
 
 
 def comparable_word(text: str) -> str:
-    """Lower-cases an answer in words, and translates "yes" and "no" into English."""
+    """Lower-cases a verbal answer, and translates foreign "yes" and "no" into English."""
     text = without_copula(text).casefold()
     if _YES.fullmatch(text):
         return "yes"
@@ -308,7 +312,7 @@ def _power_of(word: str) -> int:
 
 
 def _numeral_value(numeral: str) -> int:
-    """Returns the value of a numeral that consists of digits and scale words.
+    """Returns the value of a numeral made of digits and scale words, such as 1亿2000万.
 
     A scale word multiplies all smaller terms before it.
     """

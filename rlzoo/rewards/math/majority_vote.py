@@ -18,8 +18,8 @@ from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.warn_once import WarnOnce
 
-# The candidates in a group's vote are its most frequent distinct answers, at most this many. They
-# are limited because each candidate is compared with all other answers.
+# At most this many of a group's most frequent answers are candidates for the majority. The limit
+# exists because each candidate is compared with all other answers.
 MAX_CANDIDATES = 8
 
 log = logging.getLogger(__name__)
@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 class Pair(NamedTuple):
     candidate: str
     answer: str
-    # The question, if it is multiple-choice. Otherwise it is left empty, so that different groups
-    # can share the result of a comparison.
+    # The question's text if it is multiple-choice, and "" otherwise. With "", groups with different
+    # questions can share the result of comparing the same two answers.
     question: str
 
 
@@ -63,14 +63,15 @@ class MajorityVote(MathReward):
         on_progress: Callable[[int], None] | None = None,
         is_training: bool = True,
     ) -> Scores:
-        """Scores by each group's vote; in validation, by the reference answer if there is one.
+        """Scores responses by majority vote. Validation uses the reference answer if present.
 
         See `rlzoo.rewards.base.Reward`.
         """
         answered = [i for i, prompt in enumerate(prompts) if prompt.answer.strip()]
         if not is_training and len(answered) == len(prompts):
             return super().__call__(prompts, texts, truncated, on_progress)
-        # Grade against a dummy reference answer, only so that the workers extract the answers.
+        # Grade against the dummy reference answer "0". This call serves only to extract each
+        # response's answer into `self.answers_read`.
         self.verify(["0"] * len(texts), texts, on_progress)
         pairs = zip(self.answers_read, prompts, strict=True)
         answers = [answer if may_win(answer, p.full_question) else None for answer, p in pairs]
@@ -92,7 +93,7 @@ class MajorityVote(MathReward):
         return scores._replace(parts={"reference": reference} if answered else {})
 
     def vote(self, prompts: Sequence[Prompt], answers: Sequence[str | None]) -> list[bool]:
-        """Returns whether each answer agrees with the majority of its group, [N]."""
+        """Returns for each response whether its answer agrees with its group's majority."""
         groups = group_indices(prompts, range(len(prompts)))
         counts = [Counter(answer for i in rows if (answer := answers[i])) for rows in groups]
         questions = [prompts[rows[0]].full_question for rows in groups]
@@ -141,7 +142,7 @@ def may_win(answer: str | None, question: str = "") -> bool:
     An empty box, "unknown" and a copy of the question are not, because the policy would learn to
     agree on them.
     """
-    # A remaining \boxed means that the verifier found no content in the box.
+    # If the extracted answer still contains \boxed, the verifier found no content in the box.
     if not answer or "\\boxed" in answer:
         return False
     return unusable_reference(rf"\boxed{{{answer}}}") is None and not is_copied(

@@ -16,7 +16,7 @@ from rlzoo.rewards.math.spelling import unwrap_text, with_units
 # Maps each option's letter to its value, normalized by `with_units`.
 Options = Mapping[str, str]
 
-# The options that an answer names
+# The following code reads which multiple-choice options an answer names.
 
 _OPTION = r"[(\[]?(?<![A-Za-z])([A-J])(?![A-Za-z'])[)\].]{0,2}"
 _SEPARATOR = r"(?:\s*(?:[,;/&+]|\band\b|\bor\b))+\s*|\s+"
@@ -39,7 +39,7 @@ _OPTION_LABEL = re.compile(r"(?<!\w)([A-J])\*{0,2}[).:](?!\w)")
 
 
 def choice_set(text: str) -> frozenset[str] | None:
-    """Returns the letters of an answer that only names options: `B`, `(B)`, `A, C and D`, `ABD`.
+    """Returns the option letters if an answer has nothing else: `(B)`, `A, C and D`, `ABD`.
 
     The result is None for any other answer, which may be a word or a product.
     """
@@ -53,7 +53,7 @@ def choice_set(text: str) -> frozenset[str] | None:
 
 
 def labelled_choice(text: str) -> str | None:
-    """Returns the letter of one option that is given with its text: `(B) 12`, `B. a square`."""
+    """Returns the option's letter from an answer such as `(B) 12` or `B. a square`."""
     text = _OPTION_PREFIX.sub("", text.strip(), count=1)
     label = _LABELLED_OPTION.match(text)
     if label is None or _SECOND_LABEL.search(text, label.end() - 1):
@@ -81,7 +81,7 @@ def named_letters(answer: str) -> frozenset[str] | None:
 
 
 def stated_letters(statement: Statement | None) -> frozenset[str] | None:
-    """Returns the letters of the options that a `Statement` names, or None."""
+    """Returns the option letters in an unboxed answer (a `Statement`), or None."""
     return named_letters(without_copula(with_units(statement.phrase))) if statement else None
 
 
@@ -100,12 +100,12 @@ def without_listed_options(text: str) -> str:
 
 
 def _is_chosen(line: str) -> bool:
-    """Returns whether a line in a list of options states a choice."""
+    """Returns whether a line in a list of options marks an option as the answer."""
     return bool(CHECKED.search(line) or stated_letters(explicit_statement(line)))
 
 
 def has_options(text: str) -> bool:
-    """Returns whether a text has the labels of options A and B, one after the other."""
+    """Returns whether a text has the option label A, with B as the next label."""
     return "AB" in "".join(_OPTION_LABEL.findall(text))
 
 
@@ -119,10 +119,10 @@ def repeats_options(question: str, section: str) -> bool:
     return " ".join(section.split()) in " ".join(question.split())
 
 
-# The options that a question lists
+# The following code finds the multiple-choice options in a question.
 
-# Only this many candidate lists of options are tried. Trying all would take quadratic time on a
-# hostile answer.
+# A question or an answer may seem to contain many lists of options. Only this many are tried, since
+# trying all would take quadratic time on a hostile answer.
 MAX_LISTS = 6
 _FONT = r"\\(?:text\w{0,6}|math(?:rm|bf)|mbox) ?"
 _GAP = r"(?:[ ~]|\\[ ,;:]){0,4}"
@@ -134,7 +134,8 @@ _STYLED_LABEL = re.compile(
 # Matches a label inside a text command, as in \text{(A) none}.
 _LABEL_IN_TEXT = re.compile(rf"({_FONT}\{{) ?(\([A-J]\))")
 _PUNCTUATION = str.maketrans("（）．：", "().:")
-# The ways to write labels, each with the minimum number of labels that counts as a list.
+# Each entry is a pattern for one style of option label, such as "(A)" or "a)", and the minimum
+# number of such labels that counts as a list of options.
 _LABEL_STYLES = (
     (re.compile(r"^[-*•$ \t]{0,9}[(\[]?([A-J])(?:\)[.:](?!\d)|[).:\]、])", re.M), 2),
     (re.compile(r"(?<![A-Za-z])\(([A-J])\)(?:[.:](?!\d))?"), 2),
@@ -177,7 +178,7 @@ def split_question(question: str) -> Question:
 
 
 def _alphabetical_runs(labels: Iterator[re.Match[str]]) -> list[list[re.Match[str]]]:
-    """Groups labels into sequences A, B, C and so on.
+    """Groups the option labels found in a text into sequences A, B, C and so on.
 
     Each label extends the latest sequence that ends with the letter before it.
     """
@@ -195,7 +196,7 @@ def _alphabetical_runs(labels: Iterator[re.Match[str]]) -> list[list[re.Match[st
 
 
 def _are_names(labels: Sequence[re.Match[str]]) -> bool:
-    """Returns whether the same word precedes all letters, as in "Team A: 12, team B: 7"."""
+    """Returns whether each label follows the same word, as in "Team A: 12, team B: 7"."""
     texts = [label.string[max(0, label.start() - 20) : label.start()] for label in labels]
     words = [re.findall(r"[a-z]+ \Z", text.lower()) for text in texts]
     return all(word and word == words[0] for word in words)

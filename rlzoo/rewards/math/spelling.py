@@ -71,7 +71,7 @@ _FOR_ALL = re.compile(
 
 
 def _flat_unit(match: re.Match[str]) -> str:
-    """Moves a unit's exponents out of its font command.
+    """Moves a unit's exponents out of the LaTeX font command that encloses the unit.
 
     Otherwise their braces would hide the end of the command from the other patterns.
     """
@@ -103,7 +103,7 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         # "1./3" do not parse.
         (r"(?<=[0-9])\.(?![0-9.]|\\overline|\\bar|\\dot)", ""),
         (r"(?<=[0-9])\{\.\}(?=[0-9])", "."),
-        # Remove the separators of the Indian grouping of digits.
+        # Remove the separators from numbers with Indian digit grouping, as in 1{,}00{,}000.
         (r"(?<![\d.,}])[1-9]\d?(?:\{,\}\d\d)+\{,\}\d{3}(?!\d)", _without_separators),
         (r"(?<![\d.,])[1-9]\d{0,2}(?:\.\d{3}){2,}(?![.\d])", _without_separators),
         (r"(?<![\d.,])[1-9]\d{0,2}\.\d{3}(?=\{,\}\d)", _without_separators),
@@ -132,8 +132,9 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"(?<![A-Za-z\\])pi(?![A-Za-z])", r"\\pi "),
         (r"^([-+]?)infinity$", r"\1\\infty"),
         (r"\^\s*(-\s*[0-9]+)", r"^{\1}"),
-        # Remove a degree sign, and a C or F after it, at the end of the answer or before a comma, a
-        # semicolon or a closing bracket. Elsewhere it may mean pi/180, as in \sin 30^\circ + 1.
+        # Remove a degree sign, with any C or F after it. This applies at the end of the answer, and
+        # before a comma, a semicolon or a closing bracket. Elsewhere the sign may mean pi/180, as
+        # in \sin 30^\circ + 1.
         (
             r"\s*(?:\^\s*\{?\s*(?:\\circ|\\degree|o)(?![a-z])\s*\}?|\\degree(?![a-z]))\s*"
             rf"(?:(?:{TEXT}\{{\s*)?[CF]\}}?)?\s*(?=$|[,;)\]}}])",
@@ -227,7 +228,8 @@ def with_units(answer: str) -> str:
         answer = text[1].strip(" .")
     before, sign, _ = answer.partition(r"\pm")
     if sign and before.count("{") > before.count("}") and not re.search(r",|\\\{", answer):
-        # math-verify does not read a \pm within braces, as in \frac{3 \pm \sqrt{5}}{2}.
+        # Write out both values, because math-verify does not read a \pm within braces, as in
+        # \frac{3 \pm \sqrt{5}}{2}.
         answer = ", ".join(answer.replace(sign, operator) for operator in "+-")
     return answer
 
@@ -332,8 +334,8 @@ _EVERYDAY = (
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
 _LOWER_CASE_UNITS = frozenset(map(str.lower, UNITS))
 _METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # matches units such as m^2 and m/s^2
-# These units are recognized even directly after a number, as in 5km. Other units normally need a
-# space, because 2nm and 3mg may be products of variables.
+# These units are recognized even without a space after the number, as in 5km. Other units normally
+# need a space, because 2nm and 3mg may be products of variables.
 _ATTACHED = frozenset(
     "km cm mm kg mL ml ft lb lbs hr hrs min sec mph Hz kHz MHz GHz kJ kW MW kN eV kV MB GB".split()
 )
@@ -351,14 +353,14 @@ _FUNCTIONS = frozenset(
     "sin cos tan cot sec csc log exp sqrt max min mod det infinity frac theta alpha beta".split()
 )
 _VARIABLES = frozenset("abcduvwxyz")
-# Words that would otherwise look like products of variables
+# English words that would otherwise be mistaken for products of variables, such as b*a*d.
 _WORDS = frozenset(
     "act acts ads amp amps ant ants any apt apts art arts bad baud bay bud buy cab cub cud dab day"
     " dub wad wavy wax way yaw".split()
 )
 
-# Matches a number in any notation, optionally after "x = ". It ends at the first letter that is not
-# part of a LaTeX command.
+# Matches a number in any notation, optionally after "x = ". The match ends at the first letter that
+# is not part of a LaTeX command.
 _VALUE = re.compile(
     r"(?:[^=<>\d]{1,60}=\s*)?"
     r"(?:[-+\d.,/*^(){}\[\] ]|\\(?:[dtc]?frac|sqrt|pi|cdot|times|pm|approx)(?![a-zA-Z])|\\%)+"
@@ -396,7 +398,9 @@ def without_units(answer: str, attached: bool = False) -> str:
 
 
 def changes_number(words: Sequence[str], several: bool = False) -> bool:
-    """Returns whether the words after a number change it: `5 or more`, `12 feet 3`, `7 dozen`.
+    """Returns whether the words after a number change its meaning, as in `5 or more`.
+
+    Other examples are `12 feet 3` and `7 dozen`.
 
     Args:
         several: whether the words follow several numbers, as in `3 and 3 more`.
@@ -451,7 +455,8 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
         return False
     outside = re.sub(r"\\(?:cdot|times|Omega|mu)(?![a-z])", "", _WRAPPED.sub("", text))
     if not re.search(r"[A-Za-z]", outside):
-        return True  # All letters are in another script, or inside \text{...}.
+        # It is a unit, since each letter is either non-Latin or inside \text{...}.
+        return True
     if text[0].isalpha() and words[0] not in _ATTACHED:
         return attached and ((len(text) == 1 and text in UNITS) or bool(_METRES.fullmatch(text)))
     if len(words[0]) >= 3 and not any(_may_be_product(word) for word in words):

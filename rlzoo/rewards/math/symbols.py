@@ -12,8 +12,8 @@ from rlzoo.rewards.math.spelling import UNITS, unwrap_text
 
 # To decide whether a symbol is a unit or a variable, this many characters before it are read.
 CONTEXT = 60
-# A name such as CO_2 is replaced by this harmless word. Its digit is then not read as a number, and
-# a quantity before the name keeps its meaning.
+# A name such as CO_2 is replaced by this placeholder word, so that its digit is not read as a
+# number. A quantity before the name, as in "24 g of CO_2", keeps its meaning.
 NEUTRAL = "units"
 
 _UNIT_WORDS = (
@@ -76,7 +76,10 @@ def _without_power(symbol: re.Match[str]) -> str:
 
 
 def _without_index(symbol: re.Match[str]) -> str:
-    """Replaces a chemical formula, or an indexed name after a preposition, by a plain word."""
+    """Replaces a name such as `CO_2`, or the `x_1` in "for x_1", by the word "units".
+
+    This applies to chemical formulas, and to subscripted names that follow a preposition.
+    """
     name = symbol[0]
     if not re.search(r"\d", name) or _follows(_AFTER_COPULA, symbol):
         return name

@@ -57,11 +57,11 @@ _LATEX = LatexExtractionConfig(
         basic_latex=True, units=False, malformed_operators=True, nits=True, boxed="all"
     ),
 )
-# Numbers are evaluated to this many digits when they are compared.
+# Numbers are evaluated to this many digits before they are compared.
 _DIGITS = 40
 EXACT = Fraction(0)
-# These expressions are parsed before the first fork. The parser builds its tables on first use, and
-# the workers then inherit them.
+# These expressions are parsed before the first worker process is forked. The parser builds its
+# tables on first use, so the workers inherit the finished tables.
 _WARM_UP = (
     r"\boxed{3x^2 - x(x+1)}",
     r"\boxed{2\sqrt{3} + \pi}",
@@ -83,7 +83,7 @@ def start() -> None:
 
 
 def grade(reference_answer: str, response: str, tolerance: Fraction, question: str = "") -> bytes:
-    """Grades a response, and returns one byte for the verdict, then the extracted answer."""
+    """Grades a response; returns a `Verdict` byte followed by the extracted answer."""
     result = verdict(reference_answer, response, tolerance, question)
     return bytes([result]) + encode_answer(answer_read(reference_answer, response, question))
 
@@ -91,7 +91,7 @@ def grade(reference_answer: str, response: str, tolerance: Fraction, question: s
 def verdict(
     reference_answer: str, text: str, tolerance: Fraction = EXACT, question: str = ""
 ) -> Verdict:
-    """Returns the verdict on whether the final answer of `text` equals the reference answer.
+    """Checks whether the final answer in `text` equals the reference answer.
 
     Some answers take unlimited time or memory, so call this in a process that can be killed.
 
@@ -132,7 +132,7 @@ def symbolic_verdict(reference_answer: str, text: str) -> Verdict:
 
 
 def parse_in_two_stages() -> None:
-    """Makes latex2sympy parse with SLL prediction first, and with LL only if that fails.
+    """Makes latex2sympy parse in ANTLR's fast SLL mode, and in LL mode only if that fails.
 
     ANTLR recommends this (PredictionMode): SLL gives either the same parse tree as LL or a syntax
     error. LL alone does not cache its full-context look-ahead and takes three times as long on
@@ -207,7 +207,8 @@ def _differ_at_a_point(wanted: Basic | str, answer: Basic | str) -> bool:
         return False
     names = sorted(symbol.name for symbol in pair[0].free_symbols)
     if names != sorted(symbol.name for symbol in pair[1].free_symbols):
-        # Leave different variable names to math-verify, which treats x and X as equal.
+        # If the two formulas have different variable names, let math-verify decide, since it treats
+        # x and X as equal.
         return False
     values = {name: Float(0.7 + 0.37 * i) for i, name in enumerate(names)}
     try:
@@ -230,7 +231,8 @@ def _are_far(wanted: Parsed, answer: Parsed) -> bool:
         a, b = (x.evalf(_DIGITS) for x in pair)
         size = max(abs(a), abs(b))
         if size < 10**-_DIGITS and any(x.is_zero is None for x in pair):
-            return False  # These are only rounding errors in an expression that equals 0.
+            # Both values are 0, apart from rounding errors.
+            return False
         limit = TOLERANCE if any(x.has(Float) for x in pair) else 10 ** (10 - _DIGITS)
         return bool(abs(a - b) > limit * size)
     except Exception:
@@ -265,7 +267,8 @@ def parse_answer(answer: str) -> Parsed:
     answer = re.sub(r"\\?%", r"\\cdot\\frac{1}{100}", answer)
     # Rename \gamma, which the grammar would read as the gamma function or Euler's constant.
     symbols = re.sub(r"\\gamma(?![A-Za-z])", r"\\varsigma", answer)
-    # "first_match" takes the full box or nothing, never a number somewhere in it.
+    # With "first_match", math-verify parses the whole content of \boxed{...} or nothing. It never
+    # picks out a single number.
     parsed: Parsed = parse(
         rf"\boxed{{{symbols}}}", (_LATEX,), extraction_mode="first_match", parsing_timeout=None
     )

@@ -19,8 +19,8 @@ from rlzoo.utils.values import AtLeast1
 # A response that equals no reference answer. It is used to test whether reference answers can be
 # parsed.
 NO_ANSWER = r"\boxed{\text{no answer at all}}"
-# If a prompt has several accepted answers, a response is graded against each of them. It gets the
-# best verdict, in this order.
+# If a prompt has several accepted answers, a response is graded against each of them and gets its
+# best result. This tuple lists the results from best to worst.
 PRECEDENCE = (Verdict.RIGHT, Verdict.WRONG, Verdict.UNVERIFIABLE)
 
 
@@ -113,14 +113,15 @@ class VerifierPool(WorkerPool):
                     unparsed.append(i)
         for i, answer in enumerate(answers):
             if not read[i] and verdicts[i] is Verdict.UNVERIFIABLE:
-                # No worker reported an answer, for example because it was too long or hit a limit.
+                # No worker reported an extracted answer, for example because the answer was too
+                # long or grading hit a limit. Use the response's boxed answer instead.
                 read[i] = encode_answer(boxed_answer(answer) or "").decode()
         self.answers_read = [text or None for text in read]
         self.unparsed_indices = unparsed
         return verdicts
 
     def _graded_part(self, response: str) -> str:
-        """Returns the part of a response that is graded: its last boxes, or else its end."""
+        """Returns the text to grade: a response's last boxed answers, or else its end."""
         text = shorten(response)
         if len(text) > self.max_answer_chars and not final_answers(text):
             return text[-self.max_answer_chars :]
@@ -153,8 +154,8 @@ class MathReward(VerifierPool):
     def __init__(self, *, wrong: Annotated[float, Effect.REWARDS] = 0.0, **pool: Any) -> None:
         super().__init__(**pool)
         self.wrong = wrong
-        # One cached instance of each grader class. A generated task names its grader class in
-        # `Prompt.grader`.
+        # Caches one instance of each grader class. A procedurally generated task names its grader
+        # class in `Prompt.grader`.
         self.graders: dict[type[Any], Any] = {}
 
     def __call__(
@@ -202,7 +203,7 @@ class MathReward(VerifierPool):
     def _score(
         self, prompts: list[Prompt], texts: list[str], on_progress: Callable[[int], None]
     ) -> tuple[list[float], list[str | None]]:
-        """Returns each response's score, NaN if it is unverifiable, and its answer."""
+        """Returns each response's score (NaN if unverifiable) and its extracted answer."""
         pairs = [(i, answer) for i, p in enumerate(prompts) for answer in p.accepted_answers]
         verdicts = self.verify(
             [answer for _, answer in pairs],

@@ -34,8 +34,8 @@ REPLY_LENGTH = 3  # the number of tokens in a tool's reply
 PART_WEIGHTS = (1.0, 0.5)
 MODEL_SCORES = ("old_logprobs", "ref_logprobs", "entropy", "values")
 TEACHER_SCORES = ("teacher_logprobs", "hinted_logprobs")
-# Maps an implementation of `policy_scores` to the names of its results. A synthetic example
-# supplies all of these results, so the implementations listed here need not run.
+# Maps a `policy_scores` method to the names of the tensors that it returns. A synthetic example
+# supplies all of these tensors, so the listed methods need not run.
 REPLACED_RESULTS: dict[object, tuple[str, ...]] = {
     PolicyAlgorithm.policy_scores: ("logprobs", "entropy"),
     PPO.policy_scores: ("logprobs", "entropy", "values"),
@@ -83,7 +83,7 @@ class Response:
 
     @cached_property
     def mask(self) -> Tensor:
-        """[L] bool, True on the tokens that the policy has generated."""
+        """[L] bool, one per token: True if the policy generated it, False in a tool's reply."""
         if self.reply_after is None:
             return torch.ones(self.length, dtype=torch.bool)
         mask = torch.ones(self.length + REPLY_LENGTH, dtype=torch.bool)
@@ -92,7 +92,7 @@ class Response:
 
     @cached_property
     def old_scores(self) -> Scores:
-        """The models' outputs before the update, as [L] tensors by name."""
+        """The models' per-token outputs before the update, as [L] tensors by name."""
         policy = self.new_scores["logprobs"]
         old = self._spread(torch.tensor(self.probability).log())
         return {
@@ -106,7 +106,10 @@ class Response:
 
     @cached_property
     def new_scores(self) -> Scores:
-        """The results of `policy_scores` during the update, as [L] tensors by name."""
+        """The per-token log-probs, entropy and values, [L] each, during the update.
+
+        They stand in for the results of `policy_scores`.
+        """
         logprobs = torch.tensor(self.probability).log() + torch.tensor(self.ratio).log()
         return {
             "logprobs": self._spread(logprobs),
@@ -115,7 +118,7 @@ class Response:
         }
 
     def _spread(self, values: PerToken | Tensor) -> Tensor:
-        """Returns [L] with these values on the generated tokens, and 0 on a tool's reply."""
+        """Returns a per-token tensor, [L]: `values` on generated tokens, 0 on a tool's reply."""
         values = torch.as_tensor(values, dtype=torch.float32).expand(self.length)
         return torch.zeros(len(self.mask)).masked_scatter(self.mask, values)
 
@@ -170,8 +173,8 @@ class ExampleStep(Step):
         has_own_scores = not self.replaced_results or overrides(algo, "score_batch")
         needs_models = has_own_scores or {*passes.read_scores} - {*MODEL_SCORES}
         score: Callable[..., None] = passes.score if needs_models else self._declare_scores
-        # The scores are overwritten with the example's values twice: before `add_scores`, which may
-        # read them, and again after it.
+        # Overwrite the model outputs with the synthetic example's values twice: before the
+        # `add_scores` hook, which may read them, and again after the hook.
         with (
             mock.patch.object(algo.mismatch, "check"),
             mock.patch.object(passes, "score", partial(self._score, score)),
@@ -196,12 +199,15 @@ class ExampleStep(Step):
         return Response(float(self.rollouts.rewards[index]), self.rollouts.sizes[index])
 
     def _declare_scores(self, rollouts: Rollouts, *args: Any, **kwargs: Any) -> None:
-        """Fills the scores with zeros instead of running the models; `_score` overwrites them."""
+        """Stores zeros for the per-token model outputs, instead of running the models.
+
+        `_score` then overwrites the zeros.
+        """
         for name in {"old_logprobs", *self.algo.logprob_passes.read_scores}:
             rollouts.scores[name] = [torch.zeros(size) for size in rollouts.sizes]
 
     def _score(self, compute: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Runs `compute`, then overwrites its scores with the synthetic example's values."""
+        """Runs `compute`, then overwrites the model outputs with the synthetic values."""
         compute(*args, **kwargs)
         if self.policy_copies is None:
             self.policy_copies = self._find_policy_copies()
@@ -252,7 +258,7 @@ class ExampleStep(Step):
 
     @cached_property
     def whole(self) -> Losses:
-        """The losses with all responses in one microbatch. Empty if no response trains."""
+        """The losses if all responses form one microbatch. Empty if no response is trained on."""
         return self.losses(shift=self._replace_scores) if self.rows else Losses()
 
     def pushes(self, num_tokens: int) -> list[Push]:
@@ -280,7 +286,7 @@ class ExampleStep(Step):
 
 
 class ExampleRunner:
-    """Runs examples, each from the state that an algorithm has before its first rollout step.
+    """Runs synthetic rollout steps, each from the algorithm's state before its first step.
 
     Args:
         generated: the real responses of that step, from which examples take a prompt and token ids.
@@ -296,8 +302,8 @@ class ExampleRunner:
         self.algo = algo
         self.generated = generated
         self.eos_token_id = eos_token_id
-        # Many models pad with the end-of-sequence token. The examples do too, to expose a loss that
-        # mistakes that token for padding.
+        # The synthetic examples pad with the end-of-sequence token, as many models do. This exposes
+        # a loss that mistakes a real end-of-sequence token for padding.
         algo.pad_token_id = eos_token_id
         self.snapshot = Snapshot(algo)
         self.errors: list[str] = []
@@ -386,7 +392,7 @@ class ExampleRunner:
         return parts
 
     def _make_tokens(self, response: Response, index: int) -> Tensor:
-        """Returns [L] token ids that differ from response to response."""
+        """Makes up the [L] token ids of a synthetic response; they vary with its `index`."""
         pool = self._token_pool
         tokens = pool[(index * LENGTH + torch.arange(len(response.mask))) % len(pool)]
         if not response.truncated:

@@ -39,7 +39,7 @@ class Explanation:
 
     @property
     def pushes(self) -> dict[str, dict[str, Values]]:
-        """The numbers of the table, keyed by a block's title and then by a row's label.
+        """The measured gradients that the printed table shows, by section title and row label.
 
         A dash in the table is None here. The dictionary is empty if the class cannot be measured.
         """
@@ -47,12 +47,12 @@ class Explanation:
 
     @property
     def differences(self) -> list[tuple[str, str]]:
-        """The rows in which the two algorithms differ, as (block title, row label)."""
+        """The table rows where the compared algorithms differ, as (section title, row label)."""
         pairs = zip(self.behavior.blocks, self.beside.blocks if self.beside else (), strict=False)
         return [(one.title, label) for one, other in pairs for label in differing_rows(one, other)]
 
     def figure(self) -> "Figure":
-        """Plots the gradient on a token in four panels.
+        """Plots, in four panels, the gradient that the algorithm puts on a token's log-prob.
 
         The x-axes are pass rate, response length, importance ratio and log(reference / policy).
 
@@ -64,7 +64,7 @@ class Explanation:
         return self._plot()
 
     def _plot(self, note: str = "") -> "Figure":
-        # Imported lazily: matplotlib is slow to load, and the table does not need it.
+        # Imported lazily: matplotlib is slow to load, and printing an explanation does not need it.
         from rlzoo.testing.explanation.figure import plot_explanation
 
         if self.behavior.curves is None:
@@ -72,7 +72,10 @@ class Explanation:
         return plot_explanation(self.behavior, self.beside, note)
 
     def _describe_unplotted(self) -> str:
-        """Returns a note on the differences that only the table shows, or "" if there are none."""
+        """Returns a note on where the two algorithms differ in ways that the figure omits.
+
+        Only the printed table shows these differences. Returns "" if there are none.
+        """
         plotted = {(block.title, row) for block in self.behavior.blocks for row in block.plotted}
         unplotted = [title for title, row in self.differences if (title, row) not in plotted]
         if not unplotted:
@@ -139,7 +142,7 @@ def explain_algorithm(
     try:
         return Explanation(behavior, measure(other))
     except UserError as error:
-        # Some arguments, such as a teacher, are found missing only when a run starts.
+        # Some missing arguments, such as a teacher model, are detected only when a run starts.
         raise beside_error(other, error) from error
 
 
@@ -158,7 +161,7 @@ def as_subject(
 
 
 def check_constructors(subject: Subject, beside: Subject | None) -> None:
-    """Builds both algorithms, so that a bad argument fails before either is measured."""
+    """Builds both algorithms under comparison, so a bad argument fails before measuring."""
     known = constructor_signature(subject.cls).parameters
     for name in subject.arguments.keys() - known.keys():
         if similar := get_close_matches(name, ["beside", "datamodule"], n=1, cutoff=0.8):
@@ -188,7 +191,7 @@ def beside_error(beside: Subject, error: Exception) -> UserError:
 
 
 class MeasuringLoop(CheckedLoop):
-    """A loop that measures its algorithm once the first responses are generated, and then ends."""
+    """A training loop that generates responses once, measures the gradients, and stops."""
 
     behavior: Behavior
 
@@ -250,7 +253,7 @@ def measure_grpo() -> Behavior:
 
 
 def list_notes(measurements: Measurements) -> list[str]:
-    """Returns notes on what the table does not show, or what a reader could misread."""
+    """Returns notes for the gradient table: what it omits, and what could be misread."""
     runner = measurements.runner
     notes = []
     if not runner.algo.uses_advantages:

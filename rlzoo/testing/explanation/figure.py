@@ -37,7 +37,7 @@ X_TICKS: dict[str, dict[float, str]] = {
 
 @rc_context(STYLE)
 def plot_explanation(behavior: Behavior, beside: Behavior | None, note: str = "") -> Figure:
-    """Plots the gradient on a token in four panels.
+    """Plots, in four panels, the gradient that an algorithm puts on a token's log-prob.
 
     The x-axes are pass rate, response length, importance ratio and log(reference / policy).
 

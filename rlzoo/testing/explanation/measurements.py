@@ -1,4 +1,4 @@
-"""Defines the synthetic steps of `explain_algorithm`, and reads rows and curves from them.
+"""Builds and measures the synthetic rollout steps of `explain_algorithm`.
 
 The measured quantity is the "push": the negative gradient of the loss at a token's log-prob.
 """
@@ -29,15 +29,16 @@ from rlzoo.testing.explanation.examples import (
 
 CORRECT = Response(1)
 WRONG = Response(0)
-# A group of equal rewards can get a variance above 0 through rounding. That depends on the reward's
-# value, so several values are tried.
+# Rounding errors can give a group of equal rewards a variance above 0. Whether they do depends on
+# the reward's value, so several values are tried.
 INEXACT_REWARDS = (0.1, 0.35, 0.7, 0.9, 0.95)
 PLOTTED_GROUP_SIZE = 8
 RATIOS = (0.5, 0.9, 1, 1.1, 2, 8)
 ENGINE_RATIOS = (0.25, 0.8, 1, 1.5, 4, 8)
-DISTANCES = (-20, -1, 0, 1, 5, 20)  # values of log(reference / policy) for the table, in nats
+# The values of log(reference / policy) in the table that `explain_algorithm` prints, in nats.
+DISTANCES = (-20, -1, 0, 1, 5, 20)
 PLOTTED_RATIOS = (0.05, *(2 ** (x / 4) for x in range(-10, 13)))
-# The values of log(reference / policy) that the figure plots, in nats.
+# The values of log(reference / policy) that `explain_algorithm` plots, in nats.
 PLOTTED_DISTANCES = tuple(x / 2 for x in range(-4, 5))
 # To locate a clipping threshold, the search splits an interval of ratios into `SEARCH_PARTS` parts,
 # and repeats that `SEARCH_ROUNDS` times.
@@ -46,15 +47,15 @@ SEARCH_ROUNDS = 5
 MAX_CLIPS = 3
 SCORES_OF_MODELS = {"reference": ("ref_logprobs",), "teacher": TEACHER_SCORES}
 
-# A row of the table. None stands for a missing value, as for a response that does not exist or does
-# not train. The row is empty if a hook raised an error.
+# One row of the table that `explain_algorithm` prints. None marks a missing value, for example if
+# the response does not exist or is not trained on. The row is empty if a hook raised an error.
 Values = tuple[float | None, ...]
 Curve = dict[float, float | None]
 FAILED: Values = ()
 
 
 class Block(NamedTuple):
-    """A section of the table, which shows how a token's gradient depends on one input.
+    """A section of the printed `Explanation`: how a token's gradient depends on one input.
 
     Attributes:
         title: the name of the block.
@@ -76,7 +77,7 @@ class Block(NamedTuple):
 
 
 class Curves(NamedTuple):
-    """The curves of the figure, with one field for each panel.
+    """The curves that `explain_algorithm` plots, with one field for each panel.
 
     In each field, the curve of a correct response comes before that of a wrong one. `reference` has
     only the curve of a correct response.
@@ -109,7 +110,7 @@ def mean(values: Iterable[float | None]) -> float | None:
 
 
 def are_close(first: Values, second: Values) -> bool:
-    """Returns whether two rows are equal up to rounding errors."""
+    """Returns whether two table rows of measured values are equal up to rounding errors."""
     if len(first) != len(second) or [x is None for x in first] != [x is None for x in second]:
         return False
     one, other = ([x or 0.0 for x in row] for row in (first, second))
@@ -117,7 +118,7 @@ def are_close(first: Values, second: Values) -> bool:
 
 
 class Measurements:
-    """Measures the blocks of the table and the curves of the figure for one algorithm."""
+    """Measures one algorithm's gradients for the table and figure of `explain_algorithm`."""
 
     def __init__(self, runner: ExampleRunner) -> None:
         self.runner = runner
@@ -164,12 +165,15 @@ class Measurements:
         return tuple(float(push.logprobs.mean()) for push in self.runner.run(example) or ())
 
     def by_token(self, responses: Group, index: int = 0, score: str = "logprobs") -> Values:
-        """Returns the negative loss gradient on `score` at each token of response `index`."""
+        """Returns -d(loss)/d(score) at each token of response `index`.
+
+        `score` names a model output, such as "logprobs" or "entropy".
+        """
         pushes = self.runner.run(Example((responses,)))
         return FAILED if pushes is None else tuple(getattr(pushes[index], score).tolist())
 
     def change(self, responses: Group, **changes: Any) -> Values:
-        """Applies `changes` to the first response; returns how its token gradients change."""
+        """Edits the first response with `changes`; returns the change in its token gradients."""
         changed = (replace(responses[0], **changes), *responses[1:])
         pairs = zip(self.by_token(changed), self.by_token(responses), strict=False)
         return tuple((after or 0.0) - (before or 0.0) for after, before in pairs)
@@ -196,7 +200,9 @@ class Measurements:
     def by_factor(
         self, field: str, factors: Sequence[float], sign: int, one_token: bool = False
     ) -> Values:
-        """Returns the negative loss gradient at advantage `sign`, for each ratio in `factors`.
+        """Returns the negative loss gradient for each probability ratio in `factors`.
+
+        The advantage is `sign`, +1 or -1.
 
         `field` names the ratio that varies.
 
@@ -321,7 +327,7 @@ class Measurements:
         return Block("Ratio", description, "policy / old policy", RATIOS, rows, plotted=[*plotted])
 
     def ratio_curve(self, sign: int) -> tuple[Curve, Values]:
-        """Returns the gradient as a function of the importance ratio, and the clip thresholds.
+        """Returns a curve of gradient against importance ratio, and the clipping thresholds.
 
         A threshold is a ratio at which the push becomes 0 or stops being 0. The curve has extra
         points near each.
@@ -338,7 +344,7 @@ class Measurements:
             if inner:
                 curve = dict(sorted((curve | measure(np.concatenate(inner).tolist())).items()))
         middles = [(low + high) / 2 for low, high in clip_intervals(curve)]
-        # Only the digits that the search has determined are kept.
+        # Round each clipping threshold to the precision that the search has reached.
         clips = tuple(round(x, 4 if x < 2 else 3) for x in middles)
         return curve, clips or (None,)
 
@@ -441,8 +447,9 @@ class Measurements:
         has_effect = not (is_constant(correct + replied) and is_constant(wrong))
         change = self.change(group(1, 1, 0, 0), reference=on_middle_token(1, 0))
         rows["extra push from a KL penalty at token 3"] = change
-        # A KL term in the loss affects only the changed token, which `reference_block` already
-        # shows. So only an effect on the other tokens counts here.
+        # A KL term in the loss affects only the token whose reference log-prob was changed.
+        # `reference_block` already shows that effect, so only an effect on the other tokens counts
+        # here.
         has_effect |= not is_constant(change[:2] + change[3:], 0)
         description = (
             "the push on each generated token in the group [1, 0]. The tool reply has"
@@ -453,7 +460,7 @@ class Measurements:
         return Block("Token position", description, "token number", positions, rows, has_effect)
 
     def token_block(self, field: str, values: tuple[float, ...]) -> Block:
-        """Measures responses whose tokens differ in their "probability" or their "entropy"."""
+        """Measures gradients in responses whose tokens vary in `field`: probability or entropy."""
         responses = group(1, 0, **{field: (values, values)})
         rows: dict[str, Values] = {}
         has_effect = False
@@ -476,7 +483,7 @@ def correct_and_wrong(curves: Sequence[Curve]) -> dict[str, Values]:
 
 
 def clip_intervals(curve: Curve) -> list[tuple[float, float]]:
-    """Returns the first few intervals of ratios that contain a clipping threshold.
+    """Returns the first few importance-ratio intervals that contain a clipping threshold.
 
     These are neighbouring points of the curve of which exactly one has a push of 0.
     """

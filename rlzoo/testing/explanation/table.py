@@ -13,7 +13,8 @@ from rlzoo.testing.explanation.measurements import Block, Curves, Values, are_cl
 WIDTH = 100  # characters
 LABEL_WIDTH = 46
 CELL_WIDTH = 9
-NOISE = 2e-6  # Smaller gradients are rounding errors, and print as 0.
+# Gradients below this value are rounding errors, and print as 0.
+NOISE = 2e-6
 
 
 class Behavior(NamedTuple):

@@ -11,12 +11,13 @@ from scipy.optimize import isotonic_regression
 
 from rlzoo.evaluation.statistics import seed_interval, student_quantile
 
-# The tolerance for rounding: a mean of equal scores may differ from them by this much.
+# A tolerance for floating-point rounding. The mean of identical scores may differ from that score
+# by this much.
 ROUNDING = 1e-9
 
 
 class Curve(NamedTuple):
-    """A learning curve: the training cost and the score at each of V validations.
+    """A learning curve: the training cost and the score at each validation (V in total).
 
     It belongs to one run, or is a mean over seeds.
     """
@@ -69,7 +70,7 @@ def mean_curve(curves: Sequence[Curve]) -> Curve:
 
 
 def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
-    """Returns the bounds of the band that shows the variation between seeds.
+    """Returns the bounds of a learning curve's error band across seeds.
 
     The result is [2, validations]: the lower and the upper bound of `seed_interval`. That is the
     95% interval of the mean for three or more seeds, the two scores for two seeds, and NaN for one.
@@ -79,7 +80,7 @@ def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
 
 
 def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
-    """Returns the training cost of the reference divided by that of a compared variant.
+    """Returns the reference variant's training cost divided by another variant's.
 
     Both costs are measured up to the point at which the reference's final score is reached.
 
@@ -102,7 +103,7 @@ def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
 
 
 def ratio_interval(pairs: Sequence[tuple[Curve, Curve]]) -> tuple[float, float]:
-    """Returns the 95% interval of `cost_ratio`, by a jackknife over seeds on its logarithm.
+    """Returns the 95% interval of `cost_ratio`, using a jackknife over seeds in log space.
 
     The bounds are NaN with fewer than three seeds, or if leaving out a seed makes the ratio NaN.
     """

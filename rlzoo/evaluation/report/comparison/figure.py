@@ -24,9 +24,10 @@ from rlzoo.evaluation.statistics import interval_name
 DPI = 300
 POINTS = 8  # font size of all text
 MARGIN = 0.6  # inches reserved beside the panels for the y-axis
-HANDLE = 0.55  # width in inches of a legend's line sample, including its padding
-# The reference variant is black. Any two colors differ in brightness, and each of the first 35
-# lines has a unique combination of marker and dash pattern.
+# the width in inches of the short line beside each legend label, including its padding
+HANDLE = 0.55
+# Line colors; the first, black, is for the reference variant. Any two colors differ in brightness.
+# Each of the first 35 plotted lines also has a unique combination of marker and dash pattern.
 COLORS = ("#000000", "#e69f00", "#0072b2", "#e0563f", "#3b1f7a", "#8fd6b4")
 MARKERS = "os^DvPX"
 DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))

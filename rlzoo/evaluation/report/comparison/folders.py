@@ -24,7 +24,8 @@ from rlzoo.evaluation.report.comparison.warning_notes import read_run_warnings
 from rlzoo.evaluation.scores import evaluated_suites, read_scores, suite_folder
 from rlzoo.logs.run_settings import latest_settings, read_settings
 
-# `TrainedRun.evaluate` writes to this folder, unless it is given settings other than `k`.
+# The folder to which `TrainedRun.evaluate` writes if it is called with no settings, or with only
+# `k`.
 DEFAULT_EVALUATION = "evaluation/default"
 # An evaluation writes this file after all its responses, so the file shows that it has finished.
 FIGURES = "figures.json"
@@ -150,7 +151,7 @@ def study_of(path: Path) -> StudyIndex | None:
 
 
 def common_study(folders: Sequence[Folder]) -> StudyIndex | None:
-    """Returns the `study.json` of the one study that produced all the folders, or None.
+    """Returns the `study.json` if all folders come from the same study, and otherwise None.
 
     It is also None if the user has given any folder a name.
     """
@@ -257,7 +258,7 @@ def training_seed(evaluation: Path) -> int | None:
 
 
 def number_seeds(results: Sequence[Result]) -> list[Result]:
-    """Numbers the evaluations of each variant 0, 1, ... as a substitute for missing seeds.
+    """Assigns the seeds 0, 1, ... to a variant's evaluations if real seeds are missing.
 
     If any evaluation of a variant lacks a seed, all of that variant's evaluations are numbered.
 

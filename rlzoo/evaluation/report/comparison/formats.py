@@ -26,7 +26,7 @@ UNKNOWN = Mean(math.nan, 0)
 
 
 class Subtable(NamedTuple):
-    """Some columns of the comparison table, as text.
+    """A subset of the comparison table's columns, formatted as text.
 
     A cell may wrap at its line breaks, and `**` marks bold text.
     """
@@ -106,7 +106,7 @@ def all_pairs(comparison: Comparison) -> dict[str, Any]:
 
 
 def json_means(means: dict[Metric, Mean], last_key: str) -> dict[str, dict[str, Any]]:
-    """Converts each benchmark's mean to JSON with `value`, `low`, `high` and one more key.
+    """Converts each benchmark's mean to a dict of `value`, `low`, `high` and one more key.
 
     That key is `last_key`, which is `stderr` or `p_value`.
     """
@@ -212,7 +212,7 @@ def cost_cells(row: Row, comparison: Comparison, metric: Metric) -> dict[str, st
 
 
 def detail_cells(row: Row, metric: Metric) -> dict[str, str]:
-    # Each value is the column's heading and its number of decimals.
+    # Maps the name of each statistic to its column heading and number of decimals.
     columns = {
         "first": (f"first {metric.title}", decimals(metric)),
         "best": (f"best {metric.title}", decimals(metric)),
@@ -244,8 +244,8 @@ def score_text(score: Mean | None, metric: Metric) -> str:
         return MISSING
     digits = decimals(metric)
     text = number(score.value, digits)
-    # Only a mean over questions has a standard error. The confidence interval of such a mean need
-    # not be symmetric, so both bounds are shown.
+    # A finite standard error means that the score is averaged over questions, not over seeds. Its
+    # confidence interval need not be symmetric, so both bounds are shown.
     if math.isfinite(score.stderr):
         return f"{text}\n({number(score.low, digits)}–{number(score.high, digits)})"
     if score.size == 2:

@@ -22,14 +22,17 @@ class Mean(NamedTuple):
     """
 
     value: float
-    size: int  # the number of seeds, pairs of seeds, or questions
+    # the sample size: the number of seeds, of seed pairs, or of questions
+    size: int
     low: float = math.nan  # `low` and `high` bound the 95% interval.
     high: float = math.nan
     smallest: float = math.nan  # `smallest` and `largest` are the extreme scores among the seeds.
     largest: float = math.nan
     stderr: float = math.nan  # the standard error, set only for a mean score over questions
     p: float = math.nan  # the p-value, set only for a difference
-    p_holm: float = math.nan  # the p-value after Holm's correction for all tests in the table
+    # the p-value after Holm's correction for multiple testing, over all tests in the comparison
+    # table
+    p_holm: float = math.nan
 
 
 def pair_seeds(
@@ -63,7 +66,7 @@ def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
 
 
 def question_scores(metric: Metric, result: Result) -> list[list[float]]:
-    """Returns the score of each question, as one list for each benchmark of the metric."""
+    """Returns the per-question scores, with one list for each benchmark in `metric.suites`."""
     return [[*result.benchmarks[x].by_question[metric.kind].values()] for x in metric.suites]
 
 

@@ -1,4 +1,4 @@
-"""Chooses the scores by which results can be compared."""
+"""Chooses the metrics on which runs and evaluations can be compared."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -17,7 +17,8 @@ class Metric(NamedTuple):
     """A column of scores: accuracies in percent, or mean rewards."""
 
     kind: str
-    k: int | None  # the k of avg@k or pass@k; None if it differs between the results
+    # the k of avg@k or pass@k; None if the compared runs or evaluations differ in k
+    k: int | None
     # The benchmarks over which the metric is averaged. If empty, the metric is the final validation
     # score.
     suites: tuple[str, ...] = ()
@@ -35,7 +36,7 @@ class Metric(NamedTuple):
 
     @property
     def title(self) -> str:
-        """The name with its unit."""
+        """The metric's name with its unit, such as "avg@4, %"."""
         return self.name if self.kind == "reward" else f"{self.name}, %"
 
     @property

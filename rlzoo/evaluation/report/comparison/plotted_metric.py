@@ -157,7 +157,7 @@ def stored_points(name: str, cost: str, result: Result) -> Points:
 
 
 def drift_entropy_points(cost: str, result: Result) -> Points:
-    """Reads the entropy that a study has measured with `drift: true`.
+    """Reads the entropy that was measured by a study with the setting `drift: true`.
 
     The last value is left out, since it was measured on validation prompts and the others on
     training prompts.

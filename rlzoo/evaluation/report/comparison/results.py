@@ -29,7 +29,10 @@ Labels = tuple[str, ...]
 
 
 def score_column(kind: str, k: int | None) -> str:
-    """Returns a score's column name, such as `avg_at_8`, or `avg_at_k` if k varies (None)."""
+    """Returns a score's column name, such as `avg_at_8`, or `avg_at_k` if `k` is None.
+
+    None means that k varies.
+    """
     return kind if kind == "reward" else f"{kind}_at_{k or 'k'}"
 
 
@@ -72,7 +75,8 @@ class Benchmark(NamedTuple):
 
     k: int
     means: dict[str, float]
-    by_question: dict[str, dict[str, float]]  # empty if only the means were stored
+    # maps each kind of score to {question id: score}; empty if only the means were stored
+    by_question: dict[str, dict[str, float]]
 
 
 @dataclass
@@ -83,13 +87,13 @@ class Result:
     """
 
     labels: Labels
-    # The training seed, or None if none is known, as for the untrained model. `number_seeds` may
-    # replace it by a running number.
+    # The training seed, or None if it is unknown, as for the untrained model. `number_seeds` may
+    # replace it with 0, 1, ...
     seed: int | None
     # Maps each cost and score column to its values, one for each validation.
     curve: dict[str, list[float]] = field(default_factory=dict)
-    # Values of the whole run: its costs and, if they were measured, the final policy's entropy and
-    # KL from the initial one.
+    # The run's total costs, plus the final policy's entropy and its KL divergence from the initial
+    # policy if these two were measured.
     totals: dict[str, float] = field(default_factory=dict)
     benchmarks: dict[str, Benchmark] = field(default_factory=dict)
     has_ended: bool = True

@@ -31,9 +31,9 @@ class StudyIndex(NamedTuple):
     """The content of `study.json`, which tells other commands how to compare a study's results."""
 
     design: Design
-    # Maps the name of each run directory to the run's variant, in the study's order. The
-    # directories are next to `study.json`. The mapping is empty in the folder of a study that keeps
-    # its runs elsewhere.
+    # Maps each run directory's name to the run's variant, in the order in which the study lists its
+    # runs. The directories are next to `study.json`. The mapping is empty if the study keeps its
+    # runs in another folder.
     runs: dict[str, Labels]
     # The folder of the study's evaluation, relative to each run directory.
     evaluation: str | None = None

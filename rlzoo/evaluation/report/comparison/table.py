@@ -1,4 +1,4 @@
-"""Computes every number of a comparison, and adds a note for each that cannot be computed."""
+"""Computes a comparison table's numbers, with a note for each that cannot be computed."""
 
 import math
 from collections.abc import Sequence
@@ -30,9 +30,12 @@ class Reach(NamedTuple):
     """The training cost at which a variant reaches the final score of the reference variant."""
 
     target: float
-    num_reached: int  # how many individual runs reach the target
+    # how many of the variant's runs reach the reference variant's final score
+    num_reached: int
     num_runs: int
-    cost: float  # the cost at which the mean curve reaches the target; NaN if it never does
+    # the training cost at which the mean learning curve reaches the target score; NaN if it never
+    # does
+    cost: float
     is_interpolated: bool
 
 
@@ -48,8 +51,8 @@ class Row:
     cost: float = math.nan  # the mean cost up to the last validation
     reach: Reach | None = None
     cost_ratio: Mean | None = None
-    # The validation score minus the reference variant's, at equal training cost. It is set only if
-    # their total costs differ.
+    # This variant's validation score minus the reference variant's, measured at equal training
+    # cost. It is set only if the two variants differ in total cost.
     at_equal_cost: Mean | None = None
     details: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
@@ -74,7 +77,9 @@ class Comparison(NamedTuple):
     against: str
     validation: Metric | None
     metrics: list[Metric]  # the validation score, then the metrics of the benchmarks
-    is_over_questions: bool  # whether intervals and tests are over questions instead of seeds
+    # whether confidence intervals and significance tests are computed over questions instead of
+    # over seeds
+    is_over_questions: bool
     rows: list[Row]
     notes: list[str]  # footnotes that apply to the whole table
     warnings: list[str]  # the warnings that the runs logged; see `warning_notes`
@@ -189,7 +194,9 @@ def add_differences(row: Row, reference: Row, comparison: Comparison) -> None:
 
 
 def add_details(row: Row, metric: Metric) -> None:
-    """Adds the first and best validation score, the final pass@k, and the totals to a row.
+    """Adds a variant's first and best validation score, final pass@k and totals to its row.
+
+    The totals are values of the whole run, such as its training costs.
 
     Only the runs that were validated after training count. A value is left out unless all of them
     have it.
@@ -259,7 +266,7 @@ def add_cost_ratio(row: Row, pairs: Sequence[tuple[Curve, Curve]]) -> None:
 
 
 def correct_p_values(comparison: Comparison) -> None:
-    """Sets `p_holm` of all tests, and adds a note on the effect of multiple comparisons."""
+    """Sets the Holm-corrected p-value of each test, and adds a note on multiple testing."""
     tests = [
         (row.differences, metric)
         for row in comparison.rows
