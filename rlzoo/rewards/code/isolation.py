@@ -35,7 +35,8 @@ CAPABILITY_VERSION = 0x20080522
 
 # The sandbox's root file system is mounted here, because this folder exists on every Linux.
 ROOT = "/proc"
-FOLDER = "/sandbox"  # with full isolation, the only folder that programs can write to
+# With full isolation, programs can write only to this folder.
+FOLDER = "/sandbox"
 # If root started the run, sandboxed programs get user ids starting at this number. No Linux
 # distribution uses these ids. In a container with a smaller range of user ids, they start lower;
 # see `own_uid`.
