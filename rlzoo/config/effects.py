@@ -59,7 +59,10 @@ class Action(Enum):
 
 
 class Caller(IntEnum):
-    """The operations that compare two runs' settings. Each is a column of `ACTIONS`."""
+    """Why two runs' settings are being compared, such as for a resume or an evaluation.
+
+    Each value is a column of `ACTIONS`, the table that says which changes are allowed.
+    """
 
     EXACT = 0  # a resume with resume=exact
     WEIGHTS = 1  # a resume with resume=weights

@@ -101,8 +101,8 @@ class Options(NamedTuple):
             matches = [i for i, text in enumerate(self.texts) if text in names]
             position = matches[0] if len(matches) == 1 else -1
         elif answer_format == "letter":
-            # Look up the answer letter in the data's option labels first, and otherwise in the
-            # letters that the prompt shows.
+            # The data may label its options differently from the prompt. Look up the answer
+            # in the data's labels first, and otherwise in the prompt's letters.
             labels = self.labels if label in self.labels else [*self.letters]
             position = labels.index(label) if label in labels else -1
         elif answer_format.startswith("index") and re.fullmatch("[0-9]{1,2}", answer):

@@ -48,8 +48,8 @@ MAX_INTERVAL = 16
 MEASUREMENTS_PER_DOUBLING = 4
 # The output head's weight is converted to float32 in chunks of this many rows.
 HEAD_ROWS = 8192
-# After this many steps with a nearly deterministic policy, `lr="auto"` warns that it will not raise
-# the learning rate for such a policy.
+# `lr="auto"` raises the learning rate until the policy changes enough, but not while the policy is
+# nearly deterministic, which hides any change. It warns after this many such steps.
 WARNING_STEPS = 4
 MEASURING = "the measurement of step_kl"
 

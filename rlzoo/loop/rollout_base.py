@@ -250,7 +250,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
 
     def clear_gpu(self) -> int:
         # Start the engine before putting it to sleep. Even a sleeping engine occupies some GPU
-        # memory, and that memory must be allocated by now.
+        # memory, and the trainer must not count on that memory.
         self.begin()
         return self.engine_control.clear_gpu()
 

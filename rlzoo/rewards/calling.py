@@ -115,7 +115,9 @@ class Part:
     def call(
         self, arguments: Sequence[object], keywords: Mapping[str, object]
     ) -> tuple[object, list[str]]:
-        """Calls the reward; returns its result and a list of unparsable reference answers.
+        """Calls the reward; returns its result and a list of prompt ids.
+
+        The list has an id for each response whose reference answer or tests cannot be used.
 
         Unless the reward limits its own time, the call runs in a thread that is abandoned after
         `seconds`.

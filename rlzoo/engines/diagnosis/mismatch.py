@@ -271,8 +271,8 @@ class MismatchMonitor:
         limit = max(FAR, self.rounding) if self.limit == "auto" else self.limit
         if first:
             return limit
-        # `self.first`, the first step's mean difference, can be None: checkpoints of old rlzoo
-        # versions do not store it.
+        # `self.first` is the first step's mean difference between trainer and engine log-probs. It
+        # can be None, since checkpoints of old rlzoo versions do not store it.
         return max(limit, math.inf if self.first is None else LATER_FACTOR * self.first)
 
     def exceeds_limit(self, first: bool) -> bool:

@@ -256,7 +256,10 @@ def step_seconds(run: Run) -> dict[str, list[float]]:
 
 
 def objective_data(run: Run) -> dict[str, Any] | None:
-    """Returns training's prompt weights by accuracy, or None with too few response groups."""
+    """Returns how strongly training weights a prompt, as a function of the prompt's accuracy.
+
+    Returns None if the run has too few response groups.
+    """
     weights = objective_if_known(run.folder)
     return weights and {
         name: None if values is None else [rounded(v) for v in values.tolist()]

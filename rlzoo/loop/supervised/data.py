@@ -177,7 +177,8 @@ class SFTDataModule(lightning.LightningDataModule):
         self.on_overlap = on_overlap
         self.seed = default_seed() if seed is None else seed
         self._is_seed_given = seed is not None
-        # Caches the current pool of examples (see `POOL`) as (index of the pool, examples).
+        # Examples are loaded in chunks, each for `POOL` updates. This caches the current chunk as
+        # (its index, its examples).
         self._pool: tuple[int, list[Pair]] = (-1, [])
         # Maps the index of a pass over the corpus to the shuffled order of examples in that pass.
         self._orders: dict[int, Array] = {}

@@ -116,8 +116,8 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"\s\s+", " "),
         (rf"{TEXT}\{{\s*(-?[0-9][0-9.,/]*)\s*\}}", r"\1"),
         (rf"{TEXT}\{{\s*(-?[0-9][0-9.,/]*)\s+([A-Za-z%(][^{{}}]*)\}}", r"\1\\text{ \2}"),
-        # Move numbers out of \text, so that \text{3, 5}, 12\text{ to 15} and 12\text{ feet 3} are
-        # not read as 3 or 12 with a unit.
+        # Move numbers out of \text. Otherwise \text{3, 5} would be read as 3 with a unit, and both
+        # 12\text{ to 15} and 12\text{ feet 3} as 12 with a unit.
         (rf"{TEXT}\{{\s*([,;]?)\s*(-?[0-9][^{{}}]*)\}}", r"\1 \2"),
         (rf"(?<=[0-9])(\s*{TEXT}\{{[,;\s]*[A-Za-z ]+\s)(-?[0-9][^{{}}]*)\}}", r"\1}\2"),
         (r"\\mathrm\s*\{([eid])\}", r"\1"),
