@@ -360,7 +360,8 @@ def test_algorithm_has_a_table_or_a_reason(name):
         options["teacher"] = "tiny"
     explanation = explain_algorithm(pkgutil.resolve_name(options.pop("_target_")), None, **options)
     if name in REASONS:
-        assert REASONS[name] in str(explanation)
+        unwrapped = " ".join(str(explanation).split())
+        assert REASONS[name] in unwrapped
         assert explanation._repr_png_() is None
         with pytest.raises(UserError, match="has no table"):
             explanation.figure()
