@@ -1,18 +1,11 @@
-"""`UserError`, helpers for error messages, and atomic writes of files."""
+"""`UserError`, and helpers for error messages."""
 
 import errno
-import json
 import os
 import re
 import sysconfig
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
-from importlib import import_module, metadata
 from pathlib import Path
-from typing import Any
-
-from packaging.requirements import Requirement
 
 # The values of OSError.errno that mean a full disk or quota.
 FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -78,94 +71,6 @@ def write_error(
             )
         cause = cause.__cause__ or cause.__context__
     return None
-
-
-@contextmanager
-def atomic_write(path: Path, rank: int = 0) -> Iterator[Path]:
-    """Yields a temporary path next to `path`, to be renamed to `path` when the block ends.
-
-    So `path` is never half written. After an error the temporary file is removed, since on a full
-    disk it would use up the remaining space.
-
-    Args:
-        rank: this process's rank, if several processes may write the file at once.
-    """
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.{rank}.partial" if rank else f"{path.name}.partial")
-    try:
-        yield temporary
-        os.replace(temporary, path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-
-
-def write_json(path: Path, content: Any, rank: int = 0) -> None:
-    """Writes a JSON file with `atomic_write`."""
-    text = json.dumps(content, indent=2) + "\n"
-    with atomic_write(path, rank) as temporary:
-        temporary.write_text(text, encoding="utf-8")
-
-
-def install_command(extra: str) -> str:
-    """Returns the pip command that installs the packages of an optional feature.
-
-    The command lists the packages themselves. pip cannot find rlzoo by name, since it is installed
-    from a checkout or a git URL.
-
-    Args:
-        extra: a key of `options.extras_require` in setup.cfg, such as "peft".
-    """
-    packages = extra_packages(extra)
-    # Without DS_IGNORE_CUDA_DETECTION, DeepSpeed's setup.py fails on a machine that has a GPU but
-    # no nvcc.
-    variable = "DS_IGNORE_CUDA_DETECTION=1 " if extra in ("deepspeed", "train") else ""
-    # The packages of the pip extra are unknown if rlzoo is not installed, or if the checkout is
-    # newer than the installation.
-    if not packages:
-        return f"{variable}pip install -e '.[{extra}]'"
-    return f"{variable}pip install {' '.join(packages)}"
-
-
-def extra_packages(extra: str) -> list[str]:
-    """Lists the requirements of one of rlzoo's pip extras, quoted for the shell.
-
-    The list includes the requirements of nested extras.
-    """
-    try:
-        requirements = metadata.requires("rlzoo-llm") or []
-    except metadata.PackageNotFoundError:
-        return []
-    packages = []
-    for requirement in map(Requirement, requirements):
-        marker = requirement.marker
-        if not marker or not marker.evaluate({"extra": extra}) or marker.evaluate({"extra": ""}):
-            continue
-        requirement.marker = None
-        if requirement.name == "rlzoo-llm":
-            packages += [x for name in sorted(requirement.extras) for x in extra_packages(name)]
-        else:
-            packages.append(f"'{requirement}'")
-    return list(dict.fromkeys(packages))
-
-
-def import_optional(module: str, extra: str, purpose: str) -> Any:
-    """Imports a module of an optional package.
-
-    Args:
-        extra: see `install_command`.
-        purpose: what needs the package; the start of the error message.
-
-    Raises:
-        UserError: the package is not installed.
-    """
-    try:
-        return import_module(module)
-    except ImportError as error:
-        raise UserError(
-            f"{purpose} needs {module.partition('.')[0]}, which is not installed ({error})."
-            f" Install it: {install_command(extra)}"
-        ) from error
 
 
 def convert_text(file: object) -> str:

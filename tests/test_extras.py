@@ -10,7 +10,8 @@ from packaging.requirements import Requirement
 
 from rlzoo.cli import doctor_checks
 from rlzoo.config import environment_class
-from rlzoo.errors import UserError, install_command
+from rlzoo.errors import UserError
+from rlzoo.utils.optional_packages import install_command
 from tests.helpers.doc_pages import ROOT, rows_of
 
 

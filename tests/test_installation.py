@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from rlzoo.errors import install_command
+from rlzoo.utils.optional_packages import install_command
 
 ROOT = Path(__file__).resolve().parents[1]
 ALONE = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rlzoo.errors import write_json
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.retries import HttpRetry
 from rlzoo.utils.warn_once import WarnOnce
 

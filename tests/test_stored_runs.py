@@ -131,7 +131,9 @@ ACCEPTED_IN = {
     "rlzoo.environments.examples.calculator": ("tool",),
     **dict.fromkeys(("os.makedirs", "own.makedirs", "rlzoo.errors.os.makedirs", "open"), ()),
     **dict.fromkeys(("library.other", "library.Other", "own.other.__call__", "this.s"), ()),
-    **dict.fromkeys(("rlzoo.errors.write_json", "rlzoo.export.export", "run.shipped.reward"), ()),
+    **dict.fromkeys(
+        ("rlzoo.utils.atomic_files.write_json", "rlzoo.export.export", "run.shipped.reward"), ()
+    ),
 }
 
 

@@ -15,9 +15,10 @@ import torch
 from lightning.pytorch.plugins.io import AsyncCheckpointIO, CheckpointIO, TorchCheckpointIO
 from torch.distributed.checkpoint.api import CheckpointException
 
-from rlzoo.errors import UserError, atomic_write, write_error
+from rlzoo.errors import UserError, write_error
 from rlzoo.models.checkpoints import UNFINISHED
 from rlzoo.models.serialization.nested import CONTAINERS, Converter, KeyPath
+from rlzoo.utils.atomic_files import atomic_write
 
 # Matches the errors that `torch.save` raises when a write fails.
 TORCH_WRITES = re.compile(r"unexpected pos \d+|failed writing|file write failed")

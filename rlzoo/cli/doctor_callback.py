@@ -15,8 +15,8 @@ from rlzoo.callbacks.state import Run
 from rlzoo.cli.doctor_records import STACK_SIGNAL, RankRecord, record_file, stack_file
 from rlzoo.cli.doctor_training import describe_layout
 from rlzoo.engines.capabilities import capabilities
-from rlzoo.errors import write_json
 from rlzoo.logs.ledger import vllm_bytes
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.ranks import rank_status
 
 # Maps the classes of engines and strategies to their names in conf/.

@@ -23,11 +23,12 @@ from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_values, node_types, raise_problems
-from rlzoo.errors import UserError, describe_raised, write_error, write_json
+from rlzoo.errors import UserError, describe_raised, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
 from rlzoo.logs.details import log_to_terminal
 from rlzoo.loop.launch.run_dir import make
 from rlzoo.models.paths import model_directory
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.own_files import require_own, reserve, write_text
 from rlzoo.utils.values import (

@@ -259,6 +259,7 @@ NAMES: dict[str, str] = {
     "rlzoo.models.policy.eos_token_ids": "rlzoo.models.tokenizer.eos_token_ids",
     "rlzoo.models.policy.response_text": "rlzoo.models.tokenizer.response_text",
     "rlzoo.strategies.DeepSpeed": "rlzoo.strategies.deepspeed.DeepSpeed",
+    "rlzoo.errors.install_command": "rlzoo.utils.optional_packages.install_command",
     "rlzoo.types.rollouts.collect_per_token": "rlzoo.types.rollout_fields.collect_per_token",
     "rlzoo.types.rollouts.join_rollouts": "rlzoo.types.join_rollouts",
     **{

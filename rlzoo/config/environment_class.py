@@ -8,7 +8,8 @@ from typing import Any
 
 from rlzoo.compatibility import present_name
 from rlzoo.config.signatures import is_listed, signature_of
-from rlzoo.errors import UserError, install_command
+from rlzoo.errors import UserError
+from rlzoo.utils.optional_packages import install_command
 from rlzoo.utils.targets import target_of
 
 METHODS = (

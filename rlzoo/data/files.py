@@ -15,7 +15,8 @@ from filelock import FileLock
 
 import rlzoo
 from rlzoo.data.lazy import Array
-from rlzoo.errors import UserError, atomic_write, first_line
+from rlzoo.errors import UserError, first_line
+from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.input_limits import TEXT, data_limits_lifted
 
 FORMATS = {  # file extension -> format

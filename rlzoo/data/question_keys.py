@@ -16,9 +16,9 @@ import pyarrow.parquet as pq
 
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, index_prompts
 from rlzoo.data.rollout_files import MEDIA
-from rlzoo.errors import atomic_write
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import row_key
+from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import reserve
 
 QUESTION_KEYS = "question_keys.npy"

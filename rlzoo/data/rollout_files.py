@@ -22,7 +22,7 @@ from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.image_columns import BASE64_IMAGE
 from rlzoo.data.json_text import json_excess
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
 from rlzoo.logs.early_ends import abort_cause
 from rlzoo.models.loading import limits_of
 from rlzoo.models.tokenizer import decode_all
@@ -40,6 +40,7 @@ from rlzoo.types.fields import (
 from rlzoo.types.images import Images
 from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.types.turns import Turn, turns_fit
+from rlzoo.utils.atomic_files import atomic_write
 
 # A file can be replayed only if it has these columns.
 REQUIRED = (

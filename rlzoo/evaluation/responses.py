@@ -38,7 +38,7 @@ from rlzoo.data.rollout_files import (
 )
 from rlzoo.data.tasks.grading import ENTRY, TaskPool
 from rlzoo.engines.base import SamplingParams
-from rlzoo.errors import UserError, atomic_write, write_json
+from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS as CONDITIONS
 from rlzoo.evaluation.conditions import REWARD, changed_conditions
 from rlzoo.evaluation.scores import (
@@ -59,6 +59,7 @@ from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt
 from rlzoo.types.images import IMAGE
 from rlzoo.types.prompts import to_bytes
+from rlzoo.utils.atomic_files import atomic_write, write_json
 from rlzoo.utils.ranks import all_gather, world
 
 log = logging.getLogger(__name__)

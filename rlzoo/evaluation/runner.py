@@ -32,7 +32,7 @@ from rlzoo.data.lazy import check_same_on_ranks, has_images
 from rlzoo.data.log import without_data_log
 from rlzoo.data.prompt_log import prompt_text, writes_prompts
 from rlzoo.data.templates import has_answers
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import (
     GENERATION,
     REWARD,
@@ -88,6 +88,7 @@ from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.cluster import check_processes, cluster_plugins, is_first, why_no_cuda
 from rlzoo.utils.network import set_gloo_interface
 from rlzoo.utils.own_files import reserve, write_text

@@ -14,12 +14,12 @@ from typing import Any, Literal
 
 from pydantic import TypeAdapter, ValidationError
 
-from rlzoo.errors import write_json
 from rlzoo.logs.loggers import read_rows
 from rlzoo.logs.machine import process_namespace, start_time
 from rlzoo.logs.pace import RunProgress
 from rlzoo.logs.progress import describe_progress
 from rlzoo.logs.run_settings import latest_settings
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 
 STATUS_FILE = "status.json"

@@ -20,12 +20,14 @@ from lightning.fabric.loggers.logger import rank_zero_experiment
 from lightning.pytorch.loggers import TensorBoardLogger
 from lightning.pytorch.utilities import rank_zero_only
 
-from rlzoo.errors import UserError, install_command, write_json
+from rlzoo.errors import UserError
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, Rows, RunLogger
 from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.logs.run_settings import latest_settings
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.optional_packages import install_command
 from rlzoo.utils.own_files import require_own, reserve
 from rlzoo.utils.paths import expand_home
 from rlzoo.utils.values import AtLeast0, PathText, Text, leaves

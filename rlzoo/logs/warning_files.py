@@ -15,7 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rlzoo.errors import atomic_write, is_user_code
+from rlzoo.errors import is_user_code
+from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.cluster import is_first, log_name
 from rlzoo.utils.own_files import reserve
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
 from rlzoo.memory.activations import measure_activations
@@ -26,6 +26,7 @@ from rlzoo.memory.speed import (
 from rlzoo.memory.workload import Hardware
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.flops import Gpu
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.targets import Node
 from rlzoo.utils.values import value_at

@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 from pydantic import PositiveInt, TypeAdapter, ValidationError
 
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
 from rlzoo.memory.forecast import Forecast
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.ranks import world
 

@@ -20,12 +20,13 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
 from rlzoo.compatibility import find_data_state, upgrade_checkpoint
-from rlzoo.errors import UnreadableCheckpoint, UserError, first_line, import_optional
+from rlzoo.errors import UnreadableCheckpoint, UserError, first_line
 from rlzoo.logs.run_folder import BEST, SAVED, numbered_files
 from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.lora.frozen_weights import with_frozen_weights
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
 from rlzoo.models.serialization.stand_ins import PATH_MODULES, enum_member
+from rlzoo.utils.optional_packages import import_optional
 
 # The format version of a checkpoint that contains all weights.
 FORMAT = 2

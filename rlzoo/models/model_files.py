@@ -12,12 +12,13 @@ from safetensors import safe_open
 from torch import Tensor, nn
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
-from rlzoo.errors import UserError, one_line, write_json
+from rlzoo.errors import UserError, one_line
 from rlzoo.models.defaults import DECLARED, defaults_of_config
 from rlzoo.models.gather import collect_on_cpu
 from rlzoo.models.images import takes_images
 from rlzoo.models.loading import model_directory, model_file
 from rlzoo.models.quantization import plain_config
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.private_names import set_private
 
 # A new weight file is started after this many bytes. Host memory holds one file at a time.

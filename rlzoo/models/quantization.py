@@ -18,8 +18,9 @@ from torch import Tensor, nn
 from transformers import BitsAndBytesConfig, PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.errors import UserError, import_optional
+from rlzoo.errors import UserError
 from rlzoo.models.vocabulary import product_dtype
+from rlzoo.utils.optional_packages import import_optional
 
 Quantization = Literal["nf4", "fp4"]
 # A state_dict key that contains this string belongs to a 4-bit weight's `quant_state` (its scales

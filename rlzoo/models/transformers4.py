@@ -14,7 +14,7 @@ from typing import Any
 from huggingface_hub import try_to_load_from_cache
 from transformers import PretrainedConfig
 
-from rlzoo.errors import write_json
+from rlzoo.utils.atomic_files import write_json
 
 Json = dict[str, Any]
 NOT_COPIED = {

@@ -18,7 +18,6 @@ from lightning.pytorch.utilities.types import STEP_OUTPUT
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from rlzoo.errors import import_optional
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
 from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights
@@ -26,6 +25,7 @@ from rlzoo.models.gather import is_partitioned, track_prefetches
 from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
 from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.optional_packages import import_optional
 from rlzoo.utils.private_names import changed_library, require_private
 from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import AtLeast0, Positive

@@ -21,7 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from rlzoo.compatibility.folders import has_unrecorded_run, released_files
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
+from rlzoo.utils.atomic_files import atomic_write
 
 log = logging.getLogger(__name__)
 

@@ -12,11 +12,11 @@ from safetensors.torch import save_file
 import rlzoo
 from rlzoo.cli.study.drift import has_drift, read_drift
 from rlzoo.cli.study.evaluation import Evaluation
-from rlzoo.errors import write_json
 from rlzoo.evaluation.provenance import training_conditions, weight_conditions
 from rlzoo.evaluation.scores import suite_folder
 from rlzoo.models.loading import TINY
 from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.utils.atomic_files import write_json
 from tests.evaluation import evaluations
 from tests.evaluation.report.generated import write_evaluation, write_run
 from tests.helpers import number_run

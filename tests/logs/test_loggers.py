@@ -8,8 +8,9 @@ from hydra.utils import instantiate
 from lightning.pytorch.loggers import TensorBoardLogger
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
 from rlzoo.logs.loggers import CSVLogger
+from rlzoo.utils.atomic_files import atomic_write
 from rlzoo_bench.helpers._equal import equal_but_time
 
 CONF = Path(__file__).parents[2] / "conf"

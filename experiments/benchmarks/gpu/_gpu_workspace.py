@@ -24,10 +24,10 @@ import torch
 from transformers import AutoModelForCausalLM, PreTrainedModel, Qwen2Config
 
 from rlzoo.cli.child_process import last_line
-from rlzoo.errors import install_command
 from rlzoo.logs.loggers import read_rows
 from rlzoo.models.loading import TINY
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.utils.optional_packages import install_command
 from rlzoo_bench import ROOT
 
 GB = 1e9

@@ -30,7 +30,8 @@ from typing import Any
 import torch
 
 from rlzoo.cli.child_process import INTERRUPTED, child_process, last_line
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
+from rlzoo.utils.atomic_files import write_json
 from rlzoo_bench.gpu._gpu_items import ITEMS
 from rlzoo_bench.gpu._gpu_workspace import Failed, ItemReport, Workspace, why_no_tests
 

@@ -23,12 +23,13 @@ from typing import Any, NamedTuple
 import psutil
 
 from rlzoo.data.answers import normalize_number
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
 from rlzoo.evaluation.tables import markdown_table
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.plain import MathVerifyPool
 from rlzoo.rewards.math.verifier import VerifierPool
 from rlzoo.rewards.pool import WorkerPool
+from rlzoo.utils.atomic_files import write_json
 from rlzoo_bench.rewards._laws import law_cases
 
 

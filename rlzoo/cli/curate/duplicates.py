@@ -41,11 +41,12 @@ from rlzoo.cli.curate.stage import cells, short
 from rlzoo.data.lazy import first_occurrences
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptSource
-from rlzoo.errors import UserError, import_optional
+from rlzoo.errors import UserError
 from rlzoo.rewards.math.spelling import normalise, number
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_hash
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.optional_packages import import_optional
 from rlzoo.utils.values import AtLeast1, ShareAbove0
 
 log = logging.getLogger(__name__)

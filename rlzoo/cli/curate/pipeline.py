@@ -26,7 +26,8 @@ from rlzoo.compatibility.records import upgrade_stage_record
 from rlzoo.config.comparison import compare, summary, with_action
 from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.records import Record
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
+from rlzoo.utils.atomic_files import atomic_write
 
 log = logging.getLogger(__name__)
 

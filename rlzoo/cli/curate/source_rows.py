@@ -20,8 +20,9 @@ from rlzoo.data.columns import RECORDED, TEMPLATE_ARGUMENTS, Columns, Layout
 from rlzoo.data.formats import JSON
 from rlzoo.data.prompts import FilePrompts, PromptSource
 from rlzoo.data.tables import InvalidRow, Row, parse
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
+from rlzoo.utils.atomic_files import atomic_write
 
 log = logging.getLogger(__name__)
 

@@ -17,9 +17,10 @@ from rlzoo.data.lazy import hash_prompts
 from rlzoo.data.prompts import FilePrompts, PromptSource
 from rlzoo.data.rows import RowReader
 from rlzoo.data.tables import InvalidRow, LongRow, Row, Table, shorten
-from rlzoo.errors import UserError, atomic_write
+from rlzoo.errors import UserError
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
+from rlzoo.utils.atomic_files import atomic_write
 
 BATCH = 4096  # the number of rows that are read at a time
 # These columns are internal to the curation stages and are not written to the output file.

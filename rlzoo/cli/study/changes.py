@@ -15,12 +15,13 @@ from rlzoo.config.comparison import Difference, compare, summary, with_action
 from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.records import Record, keys_of_outputs, make_record
 from rlzoo.declarations import Effect
-from rlzoo.errors import UserError, first_line, write_json
+from rlzoo.errors import UserError, first_line
 from rlzoo.evaluation.report.comparison.results import Labels, Result
 from rlzoo.logs.run_settings import START_KEYS, latest_settings, read_settings, resume_files
 from rlzoo.logs.status import has_ended, read_json
 from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.loop.launch.run_dir import locate_checkpoint
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.values import leaves
 
 # The suffix of the file that records a run's settings, data and code. The file lies next to the run

@@ -18,7 +18,6 @@ from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.rollout_files import read_rollouts
 from rlzoo.engines.base import Request
 from rlzoo.engines.transformers.engine import TransformersEngine
-from rlzoo.errors import write_json
 from rlzoo.evaluation.model import sampling_params
 from rlzoo.evaluation.provenance import is_of_latest_weights, training_conditions, weight_conditions
 from rlzoo.evaluation.report.comparison.measurements import DRIFT
@@ -28,6 +27,7 @@ from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_frozen, load_policy
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.types import BatchRow, collate
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.rng import response_seed
 from rlzoo.utils.targets import build
 

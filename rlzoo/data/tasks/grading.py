@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from rlzoo.errors import UserError, import_optional, one_line
+from rlzoo.errors import UserError, one_line
 from rlzoo.rewards.math.extraction import (
     encode_answer,
     final_answers,
@@ -29,6 +29,7 @@ from rlzoo.rewards.math.extraction import (
 from rlzoo.rewards.math.spelling import unwrap_text
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.types import Prompt
+from rlzoo.utils.optional_packages import import_optional
 
 # Under this key, `Prompt.row` holds the data that reasoning-gym needs to score an answer.
 ENTRY = "reasoning_gym"

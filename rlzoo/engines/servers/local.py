@@ -20,8 +20,9 @@ from rlzoo.engines.servers.command import LOCALHOST, ServerSettings, inherited_v
 from rlzoo.engines.servers.http import Replicas
 from rlzoo.engines.vllm.base import VLLMBase
 from rlzoo.engines.vllm.errors import MAX_CAUSE
-from rlzoo.errors import UserError, install_command
+from rlzoo.errors import UserError
 from rlzoo.utils import supervisor
+from rlzoo.utils.optional_packages import install_command
 
 # Matches the last line of a stack trace or of an argparse error. It also matches pydantic's "Value
 # error, ...", since pydantic gives its reason on the line after the exception.

@@ -31,7 +31,7 @@ from rlzoo.engines.stop_strings import StopSearch, StopStrings
 from rlzoo.engines.vllm.hub_layout import to_hub_layout
 from rlzoo.engines.vllm.kernels import kernel_variables
 from rlzoo.engines.vllm.overrides import architectures, hf_overrides
-from rlzoo.errors import UserError, install_command
+from rlzoo.errors import UserError
 from rlzoo.logs.machine import restored_affinity
 from rlzoo.models.gather import stored_weights
 from rlzoo.models.images import reads_images
@@ -44,6 +44,7 @@ from rlzoo.models.loading import (
     short_list,
 )
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.optional_packages import install_command
 from rlzoo.utils.values import AtLeast1, PathText
 from rlzoo.utils.warn_once import WarnOnce
 

@@ -16,7 +16,7 @@ from typing import IO, Any
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.compatibility.folders import released_files
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
 from rlzoo.logs.machine import available_cores
 from rlzoo.logs.run_folder import (
     FILES,
@@ -33,6 +33,7 @@ from rlzoo.logs.run_folder import (
     run_files,
 )
 from rlzoo.logs.run_settings import resume_files
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.cluster import is_first, log_name
 from rlzoo.utils.own_files import (
     RECORD,

@@ -13,7 +13,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.callbacks.state import Run
-from rlzoo.errors import UserError, write_json
+from rlzoo.errors import UserError
 from rlzoo.export import write_card
 from rlzoo.logs.early_ends import main_fact
 from rlzoo.logs.ledger import TOKEN_USES
@@ -23,6 +23,7 @@ from rlzoo.logs.progress import format_count
 from rlzoo.logs.prompt_counts import describe_prompts
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.targets import effective_name
 

@@ -13,9 +13,10 @@ from transformers import (
     PreTrainedTokenizerBase,
 )
 
-from rlzoo.errors import UserError, import_optional
+from rlzoo.errors import UserError
 from rlzoo.models.loading import explain_errors, read_model
 from rlzoo.models.saving import match_permissions
+from rlzoo.utils.optional_packages import import_optional
 
 if TYPE_CHECKING:  # gguf is an optional dependency.
     from gguf import GGUFReader

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
-from rlzoo.errors import first_line, write_json
+from rlzoo.errors import first_line
 from rlzoo.models.defaults import DECLARED
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.images import auto_class
@@ -19,6 +19,7 @@ from rlzoo.models.lora.adapters import ADAPTER, PolicyWeights, plain_name
 from rlzoo.models.lora.experts import adapter_of_experts
 from rlzoo.models.model_files import saved_config
 from rlzoo.models.origin import stop_conditions
+from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.values import leaves
 
 # Config keys with these endings do not affect the log-probs.

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.errors import UserError, import_optional, one_line
+from rlzoo.errors import UserError, one_line
 from rlzoo.models.gather import (
     collect_on_cpu,
     full_shape,
@@ -46,6 +46,7 @@ from rlzoo.models.model_files import plain_view
 from rlzoo.models.quantization import dequantize, quant_state, replaces_conv1d, with_quant_states
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically
 from rlzoo.utils.introspection import check_argument
+from rlzoo.utils.optional_packages import import_optional
 from rlzoo.utils.private_names import changed_library, set_private
 from rlzoo.utils.ranks import world
 from rlzoo.utils.values import AtLeast1, Positive, ShareBelow1, Text

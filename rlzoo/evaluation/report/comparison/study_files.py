@@ -10,7 +10,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlzoo.errors import UserError, atomic_write, write_json
+from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import (
     Benchmark,
     Design,
@@ -19,6 +19,7 @@ from rlzoo.evaluation.report.comparison.results import (
     score_column,
 )
 from rlzoo.logs.warning_files import parse_warning
+from rlzoo.utils.atomic_files import atomic_write, write_json
 from rlzoo.utils.own_files import remove_own, reserve
 
 log = logging.getLogger(__name__)

@@ -1,0 +1,35 @@
+"""Writes files so that no reader sees them half written."""
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+
+@contextmanager
+def atomic_write(path: Path, rank: int = 0) -> Iterator[Path]:
+    """Yields a temporary path next to `path`, to be renamed to `path` when the block ends.
+
+    So `path` is never half written. After an error the temporary file is removed, since on a full
+    disk it would use up the remaining space.
+
+    Args:
+        rank: this process's rank, if several processes may write the file at once.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f"{path.name}.{rank}.partial" if rank else f"{path.name}.partial")
+    try:
+        yield temporary
+        os.replace(temporary, path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+def write_json(path: Path, content: Any, rank: int = 0) -> None:
+    """Writes a JSON file with `atomic_write`."""
+    text = json.dumps(content, indent=2) + "\n"
+    with atomic_write(path, rank) as temporary:
+        temporary.write_text(text, encoding="utf-8")
