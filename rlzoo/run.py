@@ -46,8 +46,10 @@ from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line,
 from rlzoo.logs.details import is_for_terminal
 from rlzoo.logs.warning_files import recording_warnings
 from rlzoo.utils.closed_output import output_may_close
-from rlzoo.utils.cluster import check_processes, is_first, port_in_use, run_name
+from rlzoo.utils.cluster import is_first
 from rlzoo.utils.garbage import command_process, large_imports
+from rlzoo.utils.launch_checks import check_processes, port_in_use
+from rlzoo.utils.run_names import run_name
 
 # The exit code of a run that failed, or that rlzoo refused to start.
 FAILED = 2

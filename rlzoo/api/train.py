@@ -40,13 +40,8 @@ from rlzoo.logs.run_folder import INPUTS, Content, folder_content
 from rlzoo.loop.launch.inputs import check_folder, check_start, resumed_data_limits
 from rlzoo.loop.launch.run_dir import unchanged_if_refused
 from rlzoo.models.freeing import free_large_algorithms
-from rlzoo.utils.cluster import (
-    check_processes,
-    is_first,
-    launchers_rank,
-    srun_ranks,
-    under_torchrun,
-)
+from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, under_torchrun
+from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.values import leaves
 

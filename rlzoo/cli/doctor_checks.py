@@ -18,7 +18,7 @@ from rlzoo.cli.doctor_records import Finding
 from rlzoo.cli.doctor_training import Machine, training_findings
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.loop.launch.run_dir import installed
-from rlzoo.utils.cluster import DRIVER, driver_version, why_no_cuda
+from rlzoo.utils.cuda_driver import DRIVER, driver_version, why_no_cuda
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.optional_packages import install_command
 

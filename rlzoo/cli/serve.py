@@ -62,7 +62,7 @@ def build_engine(cfg: DictConfig) -> "VLLMServerEngine":
     from rlzoo.models.images import takes_images
     from rlzoo.models.loading import load_config, longest_sequence
     from rlzoo.models.vocabulary import wants_float32_head
-    from rlzoo.utils.cluster import run_name
+    from rlzoo.utils.run_names import run_name
     from rlzoo.utils.targets import build
 
     model = load_config(cfg.model.path, cfg.model.trust_remote_code)

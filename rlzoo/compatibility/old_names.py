@@ -260,6 +260,9 @@ NAMES: dict[str, str] = {
     "rlzoo.models.policy.response_text": "rlzoo.models.tokenizer.response_text",
     "rlzoo.strategies.DeepSpeed": "rlzoo.strategies.deepspeed.DeepSpeed",
     "rlzoo.errors.install_command": "rlzoo.utils.optional_packages.install_command",
+    "rlzoo.utils.cluster.DRIVER": "rlzoo.utils.cuda_driver.DRIVER",
+    "rlzoo.utils.cluster.driver_version": "rlzoo.utils.cuda_driver.driver_version",
+    "rlzoo.utils.cluster.why_no_cuda": "rlzoo.utils.cuda_driver.why_no_cuda",
     "rlzoo.types.rollouts.collect_per_token": "rlzoo.types.rollout_fields.collect_per_token",
     "rlzoo.types.rollouts.join_rollouts": "rlzoo.types.join_rollouts",
     **{

@@ -17,7 +17,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import AddedResponses, Limits, StepCosts, run_length, step_costs
 from rlzoo.models.defaults import declared_defaults, default_lr, model_defaults
-from rlzoo.utils.cluster import job_name, run_name
+from rlzoo.utils.run_names import job_name, run_name
 from rlzoo.utils.values import LearningRate
 
 PLACEHOLDERS = (

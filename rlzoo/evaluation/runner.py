@@ -89,7 +89,9 @@ from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
 from rlzoo.utils.atomic_files import write_json
-from rlzoo.utils.cluster import check_processes, cluster_plugins, is_first, why_no_cuda
+from rlzoo.utils.cluster import cluster_plugins, is_first
+from rlzoo.utils.cuda_driver import why_no_cuda
+from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.network import set_gloo_interface
 from rlzoo.utils.own_files import reserve, write_text
 

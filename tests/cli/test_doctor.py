@@ -97,7 +97,9 @@ def test_last_run_that_passed_is_resumed(failing_gpus, expected, tmp_path, monke
 def test_runs_start_their_own_ranks_in_a_batch_job(tmp_path, monkeypatch):
     for name in ("SLURM_JOB_ID", "SLURM_NTASKS", "SLURM_NTASKS_PER_NODE"):
         monkeypatch.setenv(name, "8")
-    program = "from rlzoo.utils.cluster import check_launcher; check_launcher(devices=2, nodes=1)"
+    program = (
+        "from rlzoo.utils.launch_checks import check_launcher; check_launcher(devices=2, nodes=1)"
+    )
     with child_process([sys.executable, "-c", program], tmp_path / "output") as process:
         assert process.wait() == 0, last_line(tmp_path / "output")
 

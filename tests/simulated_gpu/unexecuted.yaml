@@ -7,7 +7,7 @@ They are for a machine without a usable GPU.:
   - 'rlzoo/cli/doctor_checks.py::gpus: return Finding("FIX"'
   - "rlzoo/engines/servers/command.py::ServerSettings.check: raise"
   - "rlzoo/loop/trainer_checks.py::check_accelerator: refuse"
-  - "rlzoo/utils/cluster.py::why_no_cuda:"
+  - "rlzoo/utils/cuda_driver.py::why_no_cuda:"
 
 They follow a failure of CUDA, NCCL or vLLM, which no stand-in has.:
   - "rlzoo/engines/servers/weight_transfer.py::sync_client.Client._post:"

@@ -22,16 +22,10 @@ from torch.distributed import TCPStore
 from rlzoo.callbacks import RankWatch, rank_watch
 from rlzoo.config.composition import flags_first
 from rlzoo.errors import UserError
-from rlzoo.utils import cluster as ranks
-from rlzoo.utils.cluster import (
-    check_launcher,
-    check_processes,
-    cluster_plugins,
-    is_first,
-    job_name,
-    log_name,
-    run_name,
-)
+from rlzoo.utils import run_names
+from rlzoo.utils.cluster import cluster_plugins, is_first, log_name
+from rlzoo.utils.launch_checks import check_launcher, check_processes
+from rlzoo.utils.run_names import job_name, run_name
 from tests.helpers import warm
 from tests.helpers.forked import Program, Ranks
 
@@ -163,7 +157,7 @@ def test_a_notebook_cannot_start_several_processes(monkeypatch):
 
 
 def test_runs_that_start_in_the_same_second_have_two_directories(monkeypatch):
-    monkeypatch.setattr(ranks, "datetime", Clock("day/time"))
+    monkeypatch.setattr(run_names, "datetime", Clock("day/time"))
     assert [run_name() for _ in range(3)] == ["day/time", "day/time-2", "day/time-3"]
 
 
@@ -184,7 +178,7 @@ def test_processes_of_torchrun_keep_the_run_name_of_rank_0(monkeypatch):
     names = []
     for rank, time in (("0", "first"), ("1", "second"), ("0", "third")):
         launched(monkeypatch, TORCHRUN | here | {"RANK": rank})
-        monkeypatch.setattr(ranks, "datetime", Clock(time))
+        monkeypatch.setattr(run_names, "datetime", Clock(time))
         names.append(run_name())
     assert names == ["first"] * 3
 

@@ -33,7 +33,7 @@ from rlzoo.models.allocator import has_expandable_segments
 from rlzoo.models.loading import load_config
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.utils.cluster import DRIVER, driver_version, why_no_cuda
+from rlzoo.utils.cuda_driver import DRIVER, driver_version, why_no_cuda
 from rlzoo_bench.families._vllm_models import save_model
 from rlzoo_bench.generation.sampling_bias import QUESTIONS
 from rlzoo_bench.gpu._gpu_hook import Alternating

@@ -96,8 +96,10 @@ from rlzoo.models.loading import load_config
 from rlzoo.models.lora.adapters import check_lora
 from rlzoo.models.trained_template import NO_TEXTS
 from rlzoo.samplers.base import Sampler
-from rlzoo.utils.cluster import check_launcher, chosen_name, cluster_plugins, is_first
+from rlzoo.utils.cluster import cluster_plugins, is_first
+from rlzoo.utils.launch_checks import check_launcher
 from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.run_names import chosen_name
 from rlzoo.utils.targets import is_kind, target_of
 
 log = logging.getLogger(__name__)

@@ -5,8 +5,8 @@ import torch
 from omegaconf import OmegaConf
 
 from rlzoo.errors import UserError
-from rlzoo.utils import cluster as devices
-from rlzoo.utils.cluster import check_processes
+from rlzoo.utils import cuda_driver
+from rlzoo.utils.launch_checks import check_processes
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ def test_reason_for_an_unusable_gpu_is_given_at_start(cuda, driver, words, tmp_p
     file = tmp_path / "version"
     if driver is not None:
         file.write_text(f"{driver}\n")
-    monkeypatch.setattr(devices, "DRIVER", file)
+    monkeypatch.setattr(cuda_driver, "DRIVER", file)
     monkeypatch.setattr(torch.version, "cuda", cuda)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)  # NVML counts them all the same
@@ -37,8 +37,8 @@ def test_reason_for_an_unusable_gpu_is_given_at_start(cuda, driver, words, tmp_p
 
 def test_where_torch_has_a_gpu_nothing_is_looked_at(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(devices, "driver_version", lambda file: "1.0")
-    assert devices.why_no_cuda() is None
+    monkeypatch.setattr(cuda_driver, "driver_version", lambda file: "1.0")
+    assert cuda_driver.why_no_cuda() is None
 
 
 def test_more_gpus_than_there_are_names_their_number(monkeypatch):
