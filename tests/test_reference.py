@@ -13,7 +13,7 @@ from rlzoo.config.composition import compose_config
 from rlzoo.data.rollout_files import ORDER
 from rlzoo.logs import run_folder
 from rlzoo.types.rollout_fields import FIELDS
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ from rlzoo.models.checkpoints import run_state
 from rlzoo.models.origin import ORIGIN
 from rlzoo.models.paths import SETTINGS
 from rlzoo.models.trained_template import trained_template
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 from tests.evaluation import evaluations
 from tests.helpers import warm
 from tests.helpers.released import FIXTURES, RUNS

@@ -43,7 +43,7 @@ from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, under_torchrun
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 if TYPE_CHECKING:
     from lightning import Callback

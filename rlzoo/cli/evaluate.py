@@ -31,6 +31,7 @@ from rlzoo.models.paths import model_directory
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.own_files import require_own, reserve, write_text
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.values import (
     AtLeast0,
     AtLeast1,
@@ -40,7 +41,6 @@ from rlzoo.utils.values import (
     ShareAbove0,
     Text,
     Threads,
-    leaves,
 )
 
 # These top-level settings apply to every benchmark of the evaluation.

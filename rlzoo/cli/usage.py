@@ -25,8 +25,8 @@ from rlzoo.config.signatures import is_known
 from rlzoo.config.subclasses import OPTIMIZATION, RUN_VALUES, class_with_defaults
 from rlzoo.models.defaults import AUTO_LR_BELOW, declared_defaults, default_lr
 from rlzoo.utils.introspection import constructor_signature
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import target_of
-from rlzoo.utils.values import leaves
 
 GROUPS = (
     "algo",

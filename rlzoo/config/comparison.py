@@ -33,8 +33,8 @@ from rlzoo.config.records import Record
 from rlzoo.config.signatures import is_known
 from rlzoo.declarations import Effect
 from rlzoo.models.weight_digests import are_same_weights
+from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.targets import is_node
-from rlzoo.utils.values import leaves, value_at
 
 # Stands in for the value of a setting that one of the two compared runs lacks.
 MISSING = object()

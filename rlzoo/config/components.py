@@ -33,7 +33,7 @@ from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 GROUPS = ("data", "reward", "engine", "environment", "sampler")
 ALGORITHM = "Pass it to the algorithm: GRPO(..., {name}=...)."

@@ -39,8 +39,8 @@ from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.rewards.deciding import deciding_parts
+from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.targets import target_of
-from rlzoo.utils.values import leaves, value_at
 
 log = logging.getLogger(__name__)
 

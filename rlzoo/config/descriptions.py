@@ -18,8 +18,8 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.utils.introspection import constructor_arguments, constructor_signature
+from rlzoo.utils.plain_values import MAX_ITEMS, described, is_described
 from rlzoo.utils.targets import is_routine, target_of
-from rlzoo.utils.values import MAX_ITEMS, described, is_described
 
 Target = Callable[..., Any]
 

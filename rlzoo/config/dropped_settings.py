@@ -22,8 +22,8 @@ from rlzoo.utils.introspection import (
     constructor_signature,
     defaulted_arguments,
 )
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import is_kind, target_of
-from rlzoo.utils.values import leaves
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,8 @@ from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import parse_placeholder
 from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.errors import UserError
-from rlzoo.utils.values import Positive, leaves, value_at, value_text
+from rlzoo.utils.plain_values import leaves, value_at
+from rlzoo.utils.values import Positive, value_text
 
 # Top-level keys that a configuration may lack.
 OPTIONAL_KEYS = ("lr", "critic_lr", "environment", "tokenizer")

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rlzoo.errors import UserError
-from rlzoo.utils.values import plain_value
+from rlzoo.utils.plain_values import plain_value
 
 
 def plain_setting(name: str, value: Any) -> Any:

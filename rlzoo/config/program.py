@@ -24,8 +24,8 @@ from rlzoo.config.other_libraries import explain
 from rlzoo.config.plain_values import plain_setting
 from rlzoo.config.texts import TEXT_KEYS, escape
 from rlzoo.errors import UserError
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.run_names import run_name
-from rlzoo.utils.values import leaves
 
 # The directory names that the runs of this program have used.
 _used_names: list[str] = []

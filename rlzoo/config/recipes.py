@@ -17,7 +17,7 @@ from omegaconf import DictConfig
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.texts import text
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 RECIPE = "experiment"
 

@@ -22,7 +22,7 @@ from rlzoo.config.effects import (
 )
 from rlzoo.declarations import Effect
 from rlzoo.models.policy import load_policy
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 
 @dataclass(frozen=True)

@@ -19,8 +19,8 @@ from rlzoo.config.source_nodes import reward_keys
 from rlzoo.config.subclasses import has_constructor
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import constructor_signature
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import is_node, target_of
-from rlzoo.utils.values import value_at
 
 
 def add_reward_presets(cfg: DictConfig) -> None:

@@ -2,7 +2,7 @@
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.utils.values import unescape
+from rlzoo.utils.plain_values import unescape
 
 MIXTURE = "rlzoo.data.mixture.Mixture"
 # The top-level key that holds the reward of each data set in a mixture. Null means that the data

@@ -9,7 +9,7 @@ from hydra.errors import HydraException
 
 from rlzoo.config.texts import text
 from rlzoo.types.sources import Arguments, arguments_of, named_sources, source_keys
-from rlzoo.utils.values import ESCAPED, leaves
+from rlzoo.utils.plain_values import ESCAPED, leaves
 
 # The key under which a mixture's data set stores the names chosen with `data=NAME`, `reward=NAME`
 # and `template=NAME`. If the reward's name were stored directly under `reward`, a setting such as

@@ -31,7 +31,7 @@ from rlzoo.types.sources import (
     naming_source,
     source_keys,
 )
-from rlzoo.utils.values import ESCAPED, leaves, unescape
+from rlzoo.utils.plain_values import ESCAPED, leaves, unescape
 
 SOURCE = "rlzoo.types.sources.Source"
 # In `data.shared`, this value marks a setting as not shared: each data set of the mixture keeps its

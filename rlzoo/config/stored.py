@@ -32,8 +32,8 @@ from rlzoo.logs.run_settings import (
     without_calls,
 )
 from rlzoo.models.stored_paths import RunLocation
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import is_node, target_of
-from rlzoo.utils.values import value_at
 
 log = logging.getLogger(__name__)
 

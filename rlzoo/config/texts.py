@@ -13,7 +13,7 @@ from typing import Any
 from hydra.core.override_parser.types import Override, Quote, QuotedString
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.utils.values import ESCAPED, leaves
+from rlzoo.utils.plain_values import ESCAPED, leaves
 
 # A setting holds prompt text if its dotted key ends in one of these names.
 TEXT_KEYS = ("system", "user_prefix", "user_suffix", "stop")

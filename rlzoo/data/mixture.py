@@ -22,7 +22,7 @@ from rlzoo.types.sources import (
     source_keys,
 )
 from rlzoo.utils.introspection import checked
-from rlzoo.utils.values import unescape
+from rlzoo.utils.plain_values import unescape
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

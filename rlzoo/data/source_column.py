@@ -18,7 +18,7 @@ from rlzoo.data.tables import Table, first_rows, has_column, parse
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 from rlzoo.types.sources import SOURCE_COLUMN, checked_weights
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 log = logging.getLogger(__name__)
 

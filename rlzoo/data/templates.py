@@ -52,7 +52,8 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.images import SMALLER_IMAGES, vision
 from rlzoo.utils.introspection import checked
-from rlzoo.utils.values import AtLeast1, plain_value, unescape
+from rlzoo.utils.plain_values import plain_value, unescape
+from rlzoo.utils.values import AtLeast1
 from rlzoo.utils.warn_once import WarnOnce
 
 # Not imported at run time, so that a process can import prompts without loading transformers.

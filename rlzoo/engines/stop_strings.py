@@ -20,7 +20,7 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from rlzoo.errors import UserError
 from rlzoo.models.loading import explain_errors, limits_of, model_directory, model_file
-from rlzoo.utils.values import unescape
+from rlzoo.utils.plain_values import unescape
 from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)

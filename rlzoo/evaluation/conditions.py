@@ -21,7 +21,7 @@ from rlzoo.config.records import Record
 from rlzoo.errors import UserError
 from rlzoo.evaluation.scores import evaluated_suites, read_columns, suite_folder
 from rlzoo.logs.run_settings import read_settings, resume_files
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 Conditions = Mapping[str, Any]
 

@@ -31,7 +31,7 @@ from rlzoo.models.tokenizer import eos_token_ids
 from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 NO_SAMPLING_TEST = "an evaluation has none"
 LAST = "checkpoints/last.ckpt"

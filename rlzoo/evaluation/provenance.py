@@ -20,7 +20,7 @@ from rlzoo.logs.run_settings import latest_settings, resume_files
 from rlzoo.logs.status import has_ended, has_final_policy, last_step, read_summary
 from rlzoo.loop.launch.run_dir import locate_checkpoint
 from rlzoo.models.weight_digests import weight_digests
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 
 def is_training_run(folder: Path) -> bool:

@@ -11,7 +11,7 @@ from rlzoo.data.files import is_hub_name
 from rlzoo.export.settings import write_settings
 from rlzoo.logs.loggers import AVG, VAL_REWARD, read_rows
 from rlzoo.utils.own_files import foreign_files, has_record, write_text
-from rlzoo.utils.values import plain_value, unescape, value_at
+from rlzoo.utils.plain_values import plain_value, unescape, value_at
 
 CARD = """\
 ---

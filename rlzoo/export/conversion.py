@@ -29,7 +29,7 @@ from rlzoo.models.staging import UNFINISHED
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.trained_template import trained_template
 from rlzoo.utils.own_files import record
-from rlzoo.utils.values import unescape
+from rlzoo.utils.plain_values import unescape
 
 log = logging.getLogger(__name__)
 

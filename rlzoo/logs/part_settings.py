@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rlzoo.types.sources import source_keys
-from rlzoo.utils.values import unescape
+from rlzoo.utils.plain_values import unescape
 
 # Both patterns match the start of a dotted config key. SOURCE_KEY matches
 # `reward_by_source.SOURCE`, the reward of one data set. PART_KEY matches one reward function:

@@ -18,7 +18,7 @@ import yaml
 
 from rlzoo.compatibility import upgrade_config
 from rlzoo.errors import UserError, one_line
-from rlzoo.utils.values import ESCAPED
+from rlzoo.utils.plain_values import ESCAPED
 
 # These settings control how a process starts, such as from which checkpoint. They are not training
 # settings.

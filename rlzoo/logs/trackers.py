@@ -30,7 +30,8 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.optional_packages import install_command
 from rlzoo.utils.own_files import require_own, reserve
 from rlzoo.utils.paths import expand_home
-from rlzoo.utils.values import AtLeast0, PathText, Text, leaves
+from rlzoo.utils.plain_values import leaves
+from rlzoo.utils.values import AtLeast0, PathText, Text
 
 # A table, as a list of values for each column.
 Table = Mapping[str, list[Any]]

@@ -20,8 +20,8 @@ from rlzoo.memory.layouts import layout_of
 from rlzoo.memory.offload import NoOffload, Offload
 from rlzoo.memory.reductions import leeway_of
 from rlzoo.models.checkpoints import run_state
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.ranks import all_gather
-from rlzoo.utils.values import value_at
 
 
 def describe_layout(inputs: MemoryInputs) -> str:

@@ -25,7 +25,7 @@ from rlzoo.engines.auto import has_bfloat16
 from rlzoo.errors import UserError
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.strategies import FSDP
-from rlzoo.utils.values import described
+from rlzoo.utils.plain_values import described
 
 log = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.flops import Gpu
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import Node
-from rlzoo.utils.values import value_at
 
 FILE = "forecast.json"
 # The upper limit for `tokens_per_microbatch=auto`, by device type. Larger microbatches are not

@@ -12,8 +12,8 @@ from rlzoo.learning.traits import Described
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.memory.formulas import Sharding
 from rlzoo.types import NormOf, OptimizerFactory
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import Node, is_kind, target_of
-from rlzoo.utils.values import value_at
 
 ZERO_STAGES: dict[int, Sharding] = {1: "zero1", 2: "zero2", 3: "zero3"}
 

@@ -16,7 +16,7 @@ from rlzoo.models.paths import (
     model_directory,
     training_settings,
 )
-from rlzoo.utils.values import unescape
+from rlzoo.utils.plain_values import unescape
 
 log = logging.getLogger(__name__)
 

@@ -31,8 +31,9 @@ from rlzoo.types.score_records import ScoreRecord
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
+from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.targets import Node, build, target_of
-from rlzoo.utils.values import Share, plain_value
+from rlzoo.utils.values import Share
 from rlzoo.utils.warn_once import WarnOnce
 
 # The name under which a reward function is stored if it makes up the whole reward.

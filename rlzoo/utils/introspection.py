@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 from rlzoo.declarations import Declaration, declarations_in, without_declarations
 from rlzoo.errors import UserError
 from rlzoo.utils.paths import expand_home
-from rlzoo.utils.values import WrongValueError, convert_argument, described, is_path
+from rlzoo.utils.plain_values import described
+from rlzoo.utils.values import WrongValueError, convert_argument, is_path
 from rlzoo.utils.weak_cache import weak_cache
 
 Class = TypeVar("Class", bound=type)
@@ -330,7 +331,7 @@ def constructor_arguments(instance: object) -> dict[str, Any]:
     """Returns the arguments that an object was built with, or {} if it did not record them.
 
     The result has the arguments that the object's class accepts, including defaults. They are in
-    the form of `rlzoo.utils.values.described`: plain values, with a text such as `<function
+    the form of `rlzoo.utils.plain_values.described`: plain values, with a text such as `<function
     my_reward>` in place of each object.
     """
     if dataclasses.is_dataclass(instance):

@@ -12,12 +12,9 @@ import os
 import re
 import types
 import typing
-from collections.abc import Callable, Iterator, Mapping, MutableSequence, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from decimal import Decimal
-from enum import Enum
-from functools import cache, partial, reduce
-from numbers import Integral, Real
+from functools import cache, reduce
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Union
 
@@ -25,6 +22,8 @@ from annotated_types import Ge, Gt, Le, Lt, MinLen
 from pydantic import ConfigDict, StringConstraints, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 from pydantic_core import SchemaError
+
+from rlzoo.utils.plain_values import DESCRIPTION, described, plain_value
 
 
 class Hint(NamedTuple):
@@ -44,9 +43,6 @@ class WrongValueError(ValueError):
     """
 
 
-# An escaped `${`, which OmegaConf does not read as an interpolation. It is used in settings such as
-# prompt texts; see `rlzoo.config.texts`.
-ESCAPED = "$\N{WORD JOINER}{"
 # Marks a string as the path of a file or folder, in which ~ means the home folder.
 IS_PATH = "path"
 # Marks a number as an upper limit, which may be infinite.
@@ -116,13 +112,6 @@ FACTORY_ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "scheduler": {"num_warmup_steps": AtLeast0, "num_training_steps": AtLeast1},
 }
-
-# When settings are recorded, a list of at most this many items is kept item by item. A longer list
-# is assumed to hold numbers or data set rows.
-MAX_ITEMS = 16
-# Matches a placeholder such as `<function my_reward>`, which `described` writes in place of an
-# object.
-DESCRIPTION = re.compile(r"<\w+ \S+>")
 
 
 def convert_value(annotation: Any, value: object) -> Any:
@@ -408,112 +397,3 @@ def mentions(annotation: Any, item: object) -> bool:
 def refuses(annotation: Any) -> bool:
     """Returns whether an annotation forbids setting its argument in a configuration."""
     return InvalidValue in (annotation, *typing.get_args(annotation))
-
-
-def leaves(node: Any, prefix: str = "", whole: str = "") -> Iterator[tuple[str, Any]]:
-    """Yields (dotted key, value) for each leaf of nested mappings. Empty mappings are leaves.
-
-    Args:
-        whole: a mapping that contains this key is yielded as one value, and not flattened.
-    """
-    if not isinstance(node, Mapping) or not node or whole in node:
-        yield prefix, node
-        return
-    for name, child in node.items():
-        yield from leaves(child, f"{prefix}.{name}" if prefix else str(name), whole)
-
-
-def value_at(node: Any, key: str, default: Any = None) -> Any:
-    """Returns the value at a dotted key in nested mappings, or `default` if there is none."""
-    for name in key.split("."):
-        if not isinstance(node, Mapping) or name not in node:
-            return default
-        node = node[name]
-    return node
-
-
-def unescape(text: str) -> str:
-    """Restores each escaped `${` in a text, so that it reads as the user wrote it."""
-    return text.replace(ESCAPED, "${")
-
-
-def plain_value(value: Any, *, lossless: bool = False) -> Any:
-    """Converts a value to dicts, lists, strings, numbers, booleans and None.
-
-    Args:
-        lossless: whether the result must work in place of the value in any constructor. If so,
-            tuples stay tuples, and arrays and enums count as objects.
-
-    Raises:
-        TypeError: the value is or contains an object that cannot be converted.
-    """
-    if value is None or type(value) in (bool, str):
-        return value
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    # `Real` also matches NumPy's numbers.
-    if isinstance(value, Real) and not isinstance(value, Enum):
-        return int(value) if isinstance(value, Integral) else float(value)
-    convert = partial(plain_value, lossless=lossless)
-    if isinstance(value, Mapping):
-        return {convert(key): convert(item) for key, item in value.items()}
-    if isinstance(value, MutableSequence):
-        return [convert(item) for item in value]
-    if lossless and type(value) is tuple:
-        return tuple(convert(item) for item in value)
-    if lossless:
-        raise TypeError(f"{type(value).__name__} is no plain type")
-    return plain_equivalent(value)
-
-
-def plain_equivalent(value: Any) -> Any:
-    """Converts enums, arrays and similar objects to plain Python values.
-
-    The result keeps the object's content but loses its methods.
-    """
-    if isinstance(value, Enum):
-        return plain_value(value.value)
-    # Arrays, tensors and their scalar items all have `tolist`.
-    if hasattr(type(value), "tolist"):
-        return plain_value(value.tolist())
-    if isinstance(value, Decimal):
-        return float(value)
-    if isinstance(value, str | bytes):
-        return value
-    if isinstance(value, Sequence):
-        return [plain_value(item) for item in value]
-    raise TypeError(f"{type(value).__name__} is no plain type")
-
-
-def described(value: Any) -> Any:
-    """Converts a value to plain types; objects become placeholders such as `<function f>`.
-
-    An array counts as one object. So does a list of more than `MAX_ITEMS` items, such as the rows
-    of a data set, unless all items are numbers.
-    """
-    if isinstance(value, Mapping):
-        return {str(key): described(item) for key, item in value.items()}
-    if isinstance(value, MutableSequence | tuple):
-        if len(value) <= MAX_ITEMS or all(isinstance(item, Real) for item in value):
-            return [described(item) for item in value]
-    elif isinstance(value, str) or not has_items(value):
-        with suppress(TypeError):
-            return plain_value(value)
-    return f"<{type(value).__name__} {getattr(value, '__name__', 'object')}>"
-
-
-def has_items(value: object) -> bool:
-    """Returns whether a value is a sequence or an array. NumPy and torch scalars are not."""
-    is_array = hasattr(type(value), "tolist") and getattr(value, "shape", None) != ()
-    return is_array or isinstance(value, Sequence)
-
-
-def is_described(value: Any) -> bool:
-    """Returns whether a value contains a placeholder such as `<function my_reward>`.
-
-    `described` writes these in place of objects.
-    """
-    if isinstance(value, dict):
-        return any(map(is_described, value.values()))
-    items = value if isinstance(value, list) and len(value) <= MAX_ITEMS else [value]
-    return any(isinstance(item, str) and DESCRIPTION.fullmatch(item) for item in items)

@@ -33,8 +33,8 @@ from rlzoo.loop.launch.preflight import max_updates
 from rlzoo.loop.prompt_choice import chooses_prompts
 from rlzoo.loop.replay import restore_step, training_record
 from rlzoo.utils.overriding import effective_class
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import target_of
-from rlzoo.utils.values import leaves
 from tests.helpers import warm
 from tests.helpers.forked import forks_for_spawn
 from tests.helpers.recorded import recorded_rollouts

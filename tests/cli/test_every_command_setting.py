@@ -13,8 +13,8 @@ from rlzoo.config.signatures import signature_of
 from rlzoo.config.texts import text
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import constructor_arguments
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import build
-from rlzoo.utils.values import leaves
 from tests.helpers.every_setting import Setting
 
 pytestmark = pytest.mark.slow

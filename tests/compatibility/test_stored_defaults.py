@@ -7,7 +7,7 @@ import yaml
 from rlzoo.cli.study import changes
 from rlzoo.config.records import Record
 from rlzoo.evaluation.report.runs import Run, differing_settings
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 CPU = {"accelerator": "cpu", "precision": "32-true"}
 GPU = {"accelerator": "gpu", "precision": "32-true"}

@@ -25,7 +25,7 @@ from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import VARIADIC, constructor_signature
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 ROOT = Path(__file__).parents[2]
 

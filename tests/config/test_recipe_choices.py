@@ -13,7 +13,7 @@ from rlzoo.config.recipes import read_layers, recipe_warnings
 from rlzoo.config.sweeps import JobLoader
 from rlzoo.errors import UserError
 from rlzoo.loop.launch.inputs import check_start
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 FOLDER = conf_dir() / "experiment"
 RECIPES = sorted(str(x.relative_to(FOLDER).with_suffix("")) for x in FOLDER.rglob("*.yaml"))

@@ -22,7 +22,7 @@ from rlzoo.config.schema import check_settings
 from rlzoo.config.settings import freeze
 from rlzoo.config.texts import escape
 from rlzoo.errors import UserError
-from rlzoo.utils.values import ESCAPED
+from rlzoo.utils.plain_values import ESCAPED
 
 
 class Rule(enum.StrEnum):

@@ -15,7 +15,8 @@ from omegaconf.errors import OmegaConfBaseException
 from rlzoo.config import schema, signatures
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.composition import PARTS, compose_in_program, conf_dir
-from rlzoo.utils.values import fits, leaves, refuses
+from rlzoo.utils.plain_values import leaves
+from rlzoo.utils.values import fits, refuses
 
 NO_GROUPS = ("curate", "experiment")  # of another command; values for the keys of the other groups
 GROUPS = sorted(x.name for x in conf_dir().iterdir() if x.is_dir() and x.name not in NO_GROUPS)

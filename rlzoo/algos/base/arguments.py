@@ -19,7 +19,8 @@ from rlzoo.utils.introspection import (
     constructor_signature,
     constructors,
 )
-from rlzoo.utils.values import FACTORY_ARGUMENTS, described, plain_value
+from rlzoo.utils.plain_values import described, plain_value
+from rlzoo.utils.values import FACTORY_ARGUMENTS
 
 # In saved hyperparameters, this placeholder replaces a function or an object.
 NOT_SAVED = "<not saved>"

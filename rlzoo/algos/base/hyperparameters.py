@@ -9,7 +9,8 @@ from lightning.fabric.utilities.data import AttributeDict
 from rlzoo.algos.base import arguments
 from rlzoo.models.serialization.nested import with_attribute_access
 from rlzoo.models.serialization.saving import holds_settings, is_plain_numpy
-from rlzoo.utils.values import LearningRate, described
+from rlzoo.utils.plain_values import described
+from rlzoo.utils.values import LearningRate
 
 
 class HyperparameterRecord:

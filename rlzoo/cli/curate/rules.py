@@ -27,17 +27,9 @@ from rlzoo.rewards.math.verifier import NO_ANSWER, VerifierPool
 from rlzoo.rewards.streaming import increments
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.own_files import reserve
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.rng import derive_seed
-from rlzoo.utils.values import (
-    AtLeast1,
-    NonNegative,
-    PathText,
-    Seed,
-    Share,
-    ShareAbove0,
-    Text,
-    leaves,
-)
+from rlzoo.utils.values import AtLeast1, NonNegative, PathText, Seed, Share, ShareAbove0, Text
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from rlzoo.logs.status import has_ended, read_json
 from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.loop.launch.run_dir import locate_checkpoint
 from rlzoo.utils.atomic_files import write_json
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 # The suffix of the file that records a run's settings, data and code. The file lies next to the run
 # directory.

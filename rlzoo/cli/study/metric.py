@@ -12,7 +12,7 @@ from rlzoo.config.placeholders import is_supervised
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.plotted_metric import DRIFT_KL, SCORE, column_of, suggestion
 from rlzoo.logs.metric_table import is_built_in, metric_table, name_pattern
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 # Classes from these packages log only metrics that are listed in metrics.yaml.
 KNOWN_PACKAGES = ("rlzoo.", "torch.", "transformers.", "lightning.Trainer")

@@ -39,8 +39,8 @@ from rlzoo.loop.launch.run_dir import LOG
 from rlzoo.loop.supervised.data import keys_of_corpus
 from rlzoo.models.loading import load_config
 from rlzoo.types import Prompt
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build, is_node
-from rlzoo.utils.values import value_at
 
 # These settings determine a run's train/test overlap: runs with equal values have the same overlap.
 DATA_SETTINGS = (

@@ -16,7 +16,7 @@ from rlzoo.config.texts import text
 from rlzoo.errors import UserError, first_line
 from rlzoo.loop.launch.run_dir import locate_checkpoint
 from rlzoo.run import expand_arguments
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 RUN_DIR = "RUN_DIR"
 # Only one thread at a time may compose settings, because Hydra's state is global.

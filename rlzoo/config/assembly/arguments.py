@@ -6,7 +6,7 @@ from typing import Any
 
 from rlzoo.errors import UserError
 from rlzoo.utils import introspection
-from rlzoo.utils.values import described, is_described, leaves
+from rlzoo.utils.plain_values import described, is_described, leaves
 
 # The config group in conf/ whose keys are the data module's arguments.
 GROUP = "datamodule"

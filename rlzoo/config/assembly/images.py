@@ -23,8 +23,8 @@ from rlzoo.errors import UserError
 from rlzoo.models.images import check_takes_images, takes_images
 from rlzoo.models.policy import IMAGES_REFUSED, load_policy
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import target_of
-from rlzoo.utils.values import leaves
 
 log = logging.getLogger(__name__)
 

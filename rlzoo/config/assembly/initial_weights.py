@@ -11,7 +11,7 @@ from rlzoo.learning.traits import needs_reference_model
 from rlzoo.models.paths import is_address
 from rlzoo.models.weight_digests import weight_digests
 from rlzoo.utils.overriding import overrides
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 ENGINE_MODELS = ("engine.policy", "engine.transformers.policy")
 

@@ -32,7 +32,7 @@ from rlzoo.memory.layouts import Candidate, Layout, layout_of
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.workload import Workload
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 AUTO_STRATEGY = "rlzoo.strategies.auto"
 

@@ -11,8 +11,8 @@ from rlzoo.memory.inputs import MemoryInputs, optimizer_name
 from rlzoo.memory.workload import Workload
 from rlzoo.models.lora.adapters import lora_settings
 from rlzoo.utils.overriding import overrides
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import Node, is_kind, is_node, target_of
-from rlzoo.utils.values import value_at
 
 # An algorithm must not override these hooks under DeepSpeed. Each value is the advice for the error
 # message.

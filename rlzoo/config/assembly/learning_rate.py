@@ -10,7 +10,7 @@ from rlzoo.config.placeholders import declared_lr, placeholder_arguments, writte
 from rlzoo.config.settings import Settings, add_settings, remove_setting
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.utils.introspection import RECORD
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 OF_OPTIMIZER = "algo.optimizer.lr"
 

@@ -52,8 +52,8 @@ from rlzoo.models.flops import Gpu, installed_gpu
 from rlzoo.models.loading import load_config
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
-from rlzoo.utils.values import value_at
 
 log = logging.getLogger(__name__)
 

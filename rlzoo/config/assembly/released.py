@@ -39,8 +39,8 @@ from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.loading import load_config
 from rlzoo.samplers.auto import Auto
 from rlzoo.utils.introspection import RECORD, constructor_signature, defaulted_arguments
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import ancestors, target_of
-from rlzoo.utils.values import value_at
 
 
 def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:

@@ -15,7 +15,8 @@ from rlzoo.utils.introspection import (
     defaulted_arguments,
 )
 from rlzoo.utils.overriding import effective_class
-from rlzoo.utils.values import LearningRate, value_at
+from rlzoo.utils.plain_values import value_at
+from rlzoo.utils.values import LearningRate
 
 # These algorithm arguments are not settings. `policy` is the model, and the others are derived from
 # the tokenizer and the reward.

@@ -28,8 +28,8 @@ from rlzoo.models.trained_template import (
 )
 from rlzoo.types.sources import naming_source
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.plain_values import unescape, value_at
 from rlzoo.utils.targets import build
-from rlzoo.utils.values import unescape, value_at
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import SHAPE
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.utils.values import plain_value, value_at
+from rlzoo.utils.plain_values import plain_value, value_at
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
 # Errors about memory suggest command-line settings. This added text explains how to pass those

@@ -14,7 +14,8 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.pool import workers_for
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
-from rlzoo.utils.values import AtLeast0, Text, plain_value
+from rlzoo.utils.plain_values import plain_value
+from rlzoo.utils.values import AtLeast0, Text
 
 log = logging.getLogger(__name__)
 

@@ -81,9 +81,10 @@ from rlzoo.errors import UserError, write_error
 from rlzoo.models.images import reads_images
 from rlzoo.types.images import vision
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.ranks import all_gather, sharing_errors, world
 from rlzoo.utils.server_split import ServerSplit, check_one_machine, check_server_choice
-from rlzoo.utils.values import AtLeast1, Hint, PathText, Positive, Text, plain_value
+from rlzoo.utils.values import AtLeast1, Hint, PathText, Positive, Text
 
 log = logging.getLogger(__name__)
 

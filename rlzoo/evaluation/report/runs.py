@@ -30,7 +30,7 @@ from rlzoo.logs.part_settings import PART_KEY, part_settings
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import has_ended, read_json, read_summary
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 # Maps a Hydra config group to the setting that identifies the chosen option. Choosing an option
 # also changes other settings.

@@ -20,7 +20,7 @@ from rlzoo.models.lora.experts import adapter_of_experts
 from rlzoo.models.model_files import saved_config
 from rlzoo.models.origin import stop_conditions
 from rlzoo.utils.atomic_files import write_json
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 # Config keys with these endings do not affect the log-probs.
 WITHOUT_EFFECT = (

@@ -30,7 +30,7 @@ from rlzoo.rewards.incentives.analysis import (
 from rlzoo.rewards.incentives.behaviours import Behaviour, Pattern, printable
 from rlzoo.rewards.incentives.files import RunSample, read_sample, step_files
 from rlzoo.rewards.incentives.sample import WHOLE, Group, Response
-from rlzoo.utils.values import leaves, value_at
+from rlzoo.utils.plain_values import leaves, value_at
 
 # At most this many characters of a response are printed.
 MAX_SHOWN = 400

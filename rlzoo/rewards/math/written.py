@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any
 
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 
 # Matches a number such as 3.83e35 that fills a cell, a box, or the line after ####.
 _SCIENTIFIC = re.compile(

@@ -17,7 +17,7 @@ from rlzoo.cli.plan import plan_run
 from rlzoo.config.schema import check_settings
 from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from rlzoo.models.loading import longest_sequence
-from rlzoo.utils.values import leaves
+from rlzoo.utils.plain_values import leaves
 from tests.config.composed import compose
 from tests.helpers.recipes import FILES, NAMED, PAPERS
 

@@ -37,7 +37,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.models.weight_digests import are_same_weights, weight_digests
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.samplers import GVM
-from rlzoo.utils.values import value_at
+from rlzoo.utils.plain_values import value_at
 
 PARTS = "rlzoo.rewards.parts"
 CONFIG = {
