@@ -57,7 +57,7 @@ from rlzoo.memory.forecast import (
 from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import GenerationWork, responses_at_once
 from rlzoo.memory.workload import on_gpu
-from rlzoo.models import flops
+from rlzoo.models import gpu_specs
 from rlzoo.models.loading import longest_sequence, model_directory
 from rlzoo.samplers.base import Sampler
 
@@ -72,7 +72,7 @@ HOST_BYTES = 2e12
 
 class Plan(NamedTuple):
     memory: Forecast
-    gpu: flops.Gpu | None
+    gpu: gpu_specs.Gpu | None
     # The run's counts of steps and responses, one entry for each assumed mean response length.
     # Empty if the run generates no responses.
     work: list[Work]
@@ -239,7 +239,7 @@ def local_data(cfg: DictConfig) -> DataSize | None:
     return size
 
 
-def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
+def planned_gpu(cfg: DictConfig) -> gpu_specs.Gpu | None:
     """Returns the GPU that `plan=` names, or this machine's GPU; None for a run on a CPU.
 
     For a GPU run on a machine without a GPU, `plan=true` uses DEFAULT_GPU.
@@ -253,8 +253,8 @@ def planned_gpu(cfg: DictConfig) -> flops.Gpu | None:
         )
     if cfg.plan is True and torch.cuda.is_available():
         device = torch.cuda.get_device_properties(0)
-        return flops.installed_gpu(float(device.total_memory), cfg.trainer.devices)
-    return flops.GPUS[DEFAULT_GPU if cfg.plan is True else cfg.plan]
+        return gpu_specs.installed_gpu(float(device.total_memory), cfg.trainer.devices)
+    return gpu_specs.GPUS[DEFAULT_GPU if cfg.plan is True else cfg.plan]
 
 
 def plan_lines(cfg: DictConfig) -> Iterator[str]:

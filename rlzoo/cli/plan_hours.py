@@ -20,7 +20,7 @@ from rlzoo.memory.speed import (
 )
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.workload import Trainable
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 
 BETWEEN_STEPS = ("pilots", "validation", "planning")
 # A plan multiplies the time by data sheets with these lower and upper factors. They are fitted to

@@ -8,7 +8,7 @@ from rlzoo.cli.plan_work import Work
 from rlzoo.memory.communication import NETWORK_BANDWIDTH, link_bandwidth
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.layouts import Layout, layout_of
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 
 NUM_SHOWN = 3
 # `plan=` points out the fastest GPU layout if the run's own layout is slower by more than this

@@ -9,7 +9,7 @@ from rlzoo.memory.forecast import gb
 from rlzoo.memory.formulas import Shape, paged_response
 from rlzoo.memory.inputs import ENGINE_WORK, MemoryInputs
 from rlzoo.memory.speed import GenerationWork, decoding_seconds
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 from rlzoo.utils.server_split import (
     SERVER_SHARE,
     ServerSplit,

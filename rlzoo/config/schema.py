@@ -46,7 +46,7 @@ from rlzoo.utils.values import (
     without_null,
 )
 
-# The names of the GPUs in `GPUS` of rlzoo/models/flops.py.
+# The names of the GPUs in `GPUS` of rlzoo/models/gpu_specs.py.
 GPU_NAMES = (
     "gb200",
     "gh200",

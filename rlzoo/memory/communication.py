@@ -6,7 +6,7 @@ None of these figures was measured.
 from typing import NamedTuple
 
 from rlzoo.memory.formulas import Setting, Shape
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 
 # NCCL reaches this share of NVLink's line rate (github.com/NVIDIA/nccl-tests/issues/212).
 NVLINK_EFFICIENCY = 0.8

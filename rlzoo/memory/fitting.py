@@ -35,7 +35,7 @@ from rlzoo.memory.inputs import (
 )
 from rlzoo.memory.layouts import parallel_sizes
 from rlzoo.memory.workload import configured_hardware
-from rlzoo.models.flops import installed_gpu
+from rlzoo.models.gpu_specs import installed_gpu
 from rlzoo.models.loading import load_config
 from rlzoo.utils.targets import Node
 

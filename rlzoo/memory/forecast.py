@@ -25,7 +25,7 @@ from rlzoo.memory.speed import (
 )
 from rlzoo.memory.workload import Hardware
 from rlzoo.models.cpu import MIN_WIDTH
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import value_at

@@ -27,7 +27,7 @@ from rlzoo.memory.offload import (
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
 from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 from rlzoo.models.images import takes_images, tower_names
 from rlzoo.models.loading import load_config, longest_sequence
 from rlzoo.models.lora.adapters import lora_settings, target_names

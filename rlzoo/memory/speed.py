@@ -18,7 +18,7 @@ from rlzoo.memory.communication import (
 )
 from rlzoo.memory.formulas import Setting, Shape, paged_token, state_bytes
 from rlzoo.memory.scheduler import Request, Schedule, response_lengths, schedule
-from rlzoo.models.flops import GPUS, Gpu
+from rlzoo.models.gpu_specs import GPUS, Gpu
 
 # `MEMORY_EFFICIENCY` and `LAYER_SECONDS` reproduce a measurement in vLLM's blog of 2026-04-22.
 # There, a decoding step of Llama-3.1-8B on an H100 takes 6.44 ms, and 43.7 ns for each token in the

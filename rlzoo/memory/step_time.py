@@ -12,7 +12,8 @@ from rlzoo.memory.forecast import Forecast, offloading_seconds
 from rlzoo.memory.inputs import MemoryInputs
 from rlzoo.memory.speed import passing_seconds, update_passes
 from rlzoo.memory.workload import Trainable
-from rlzoo.models.flops import Gpu, policy_flops
+from rlzoo.models.flops import policy_flops
+from rlzoo.models.gpu_specs import Gpu
 
 
 class StepSize(NamedTuple):

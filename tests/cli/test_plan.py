@@ -21,7 +21,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.loop.launch.inputs import check_start
 from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.speed import GenerationWork, decoding_seconds, passing_seconds
-from rlzoo.models.flops import GPUS, Gpu
+from rlzoo.models.gpu_specs import GPUS, Gpu
 from rlzoo.utils.targets import target_of
 from tests.config.composed import compose
 from tests.helpers import warm

@@ -30,7 +30,7 @@ from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.reductions import leeway_of
 from rlzoo.memory.speed import GenerationWork, responses_at_once
 from rlzoo.models import logprobs
-from rlzoo.models.flops import GPUS
+from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.policy import load_policy
 from rlzoo.run import message_of
 from rlzoo.types import BatchRow, collate

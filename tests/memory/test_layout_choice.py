@@ -25,7 +25,7 @@ from rlzoo.memory.forecast import exceeding_phase, forecast_memory, step_generat
 from rlzoo.memory.layouts import Candidate, Layout, choose, layout_of
 from rlzoo.memory.reductions import Reductions
 from rlzoo.memory.workload import configured_hardware
-from rlzoo.models.flops import GPUS
+from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.loading import load_config
 from tests.config.composed import compose
 from tests.memory.forecasts import LARGE

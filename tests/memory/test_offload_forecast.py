@@ -16,7 +16,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import forecast as forecasts
 from rlzoo.memory.workload import configured_hardware
-from rlzoo.models.flops import GPUS, Gpu
+from rlzoo.models.gpu_specs import GPUS, Gpu
 from tests.config.composed import compose
 from tests.memory.forecasts import LARGE, foreseen
 

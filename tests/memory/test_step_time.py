@@ -8,7 +8,7 @@ import pytest
 from rlzoo.memory import communication, formulas, speed
 from rlzoo.memory.formulas import Setting, Shape
 from rlzoo.memory.scheduler import Request, response_lengths, schedule
-from rlzoo.models.flops import GPUS, find_gpu
+from rlzoo.models.gpu_specs import GPUS, find_gpu
 
 H100 = GPUS["h100"]
 LLAMA_8B = Shape(

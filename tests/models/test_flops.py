@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from rlzoo.models.flops import peak_of, policy_flops
+from rlzoo.models.flops import policy_flops
+from rlzoo.models.gpu_specs import peak_of
 from tests.conftest import VOCABULARY, make_tiny_model
 
 LENGTH = 12

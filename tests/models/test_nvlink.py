@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from rlzoo.memory.speed import with_known_speed
-from rlzoo.models.flops import BRIDGE_BANDWIDTH, installed_gpu
+from rlzoo.models.gpu_specs import BRIDGE_BANDWIDTH, installed_gpu
 
 # The physical GPUs that the process sees, in its order.
 VISIBLE = (2, 3, 0, 1)

@@ -24,7 +24,7 @@ from rlzoo.errors import UserError
 from rlzoo.memory import formulas, inputs, offload
 from rlzoo.memory.host_state import HostState
 from rlzoo.models import logprobs, probe, vocabulary
-from rlzoo.models.flops import GPUS
+from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer

@@ -12,7 +12,7 @@ from rlzoo.data.sizes import DataSize
 from rlzoo.data.templates import PromptSource
 from rlzoo.engines.base import Engine
 from rlzoo.memory.workload import Hardware
-from rlzoo.models.flops import Gpu
+from rlzoo.models.gpu_specs import Gpu
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
 

@@ -48,7 +48,7 @@ from rlzoo.memory.forecast import (
 from rlzoo.memory.inputs import SLACK, MemoryInputs, memory_inputs
 from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
-from rlzoo.models.flops import Gpu, installed_gpu
+from rlzoo.models.gpu_specs import Gpu, installed_gpu
 from rlzoo.models.loading import load_config
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cluster import is_first
