@@ -9,7 +9,7 @@ import torch
 from transformers import GenerationConfig, PreTrainedTokenizerBase, StoppingCriteria
 
 from rlzoo.config.stored import StoredRun
-from rlzoo.data.answers import has_image_parts, is_answer, read_question
+from rlzoo.data.chats import has_image_parts, is_answer, read_question
 from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.templates import ANY_LENGTH, PromptTemplate

@@ -8,7 +8,8 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rlzoo.data.answers import ANY_OF, cell_format, is_filled
+from rlzoo.data.answers import ANY_OF, cell_format
+from rlzoo.data.cell_text import is_filled
 from rlzoo.data.formats import CHOICE_ANSWERS, PARSER_VERSION
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import InvalidRow, Row, column_names

@@ -17,21 +17,15 @@ import pyarrow.compute
 from rlzoo.data.answers import (
     ANY,
     ANY_OF,
-    CHATS,
     SOLUTION_FORMATS,
     bare_answer,
     cell_format,
-    detect_chat,
     detect_format,
-    filled_columns,
     format_evidence,
     has_work,
-    is_chat,
-    is_copied,
-    is_filled,
-    read_objects,
-    read_question,
 )
+from rlzoo.data.cell_text import filled_columns, is_copied, is_filled
+from rlzoo.data.chats import CHATS, detect_chat, is_chat, read_objects, read_question
 from rlzoo.data.columns import (
     AUTO,
     OPTIONAL,

@@ -11,7 +11,8 @@ import numpy as np
 import pyarrow
 import pyarrow.compute
 
-from rlzoo.data.answers import filled_columns, is_answer, is_filled, parse_text, texts
+from rlzoo.data.cell_text import filled_columns, is_filled, parse_text, texts
+from rlzoo.data.chats import is_answer
 from rlzoo.data.columns import Columns, Layout, missing_column, quoted, unused_columns
 from rlzoo.data.files import IMAGE_ENDINGS, cached_arrays
 from rlzoo.data.tables import InvalidRow, Row, Table, column_names, dict_rows, has_column, parse

@@ -6,15 +6,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-from rlzoo.data.answers import (
-    IMAGE_PARTS,
-    filled_columns,
-    is_chat,
-    is_copied,
-    is_filled,
-    parse_text,
-    texts,
-)
+from rlzoo.data.cell_text import filled_columns, is_copied, is_filled, parse_text, texts
+from rlzoo.data.chats import IMAGE_PARTS, is_chat
 from rlzoo.data.columns import AUTO, PARTS, TEMPLATE_ARGUMENTS, TOOLS, Columns, quoted
 from rlzoo.data.image_columns import CELL_KEYS, image_cells
 from rlzoo.data.lazy import SYSTEMS

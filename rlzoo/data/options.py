@@ -8,13 +8,8 @@ from typing import Any, NamedTuple
 import xxhash
 
 from rlzoo.compatibility.defaults import PARSER_VERSION
-from rlzoo.data.answers import (
-    filled_columns,
-    final_answer,
-    is_filled,
-    parse_text,
-    to_text,
-)
+from rlzoo.data.answers import final_answer
+from rlzoo.data.cell_text import filled_columns, is_filled, parse_text, to_text
 from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError

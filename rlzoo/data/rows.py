@@ -19,25 +19,17 @@ import pyarrow.json
 import xxhash
 from tqdm import tqdm
 
-from rlzoo.data.answers import (
-    ANY,
-    ANY_OF,
+from rlzoo.data.answers import ANY, ANY_OF, accepted_answers, answer_parser, hashes
+from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_number, to_text
+from rlzoo.data.chats import (
     Turns,
-    accepted_answers,
-    answer_parser,
     has_image_parts,
-    hashes,
     is_answer,
     is_chat,
-    is_filled,
-    join_lines,
-    parse_text,
     read_arguments,
     read_message,
     read_objects,
     read_question,
-    to_number,
-    to_text,
 )
 from rlzoo.data.columns import RECORDED, Columns, Layout, quoted, unused_columns
 from rlzoo.data.files import LARGE, cached_arrays

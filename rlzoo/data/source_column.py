@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow
 import pyarrow.json
 
-from rlzoo.data.answers import is_filled
+from rlzoo.data.cell_text import is_filled
 from rlzoo.data.columns import AUTO, missing_column
 from rlzoo.data.files import cached_arrays
 from rlzoo.data.formats import JSON, json_buffer

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from rlzoo.data.answers import normalize_number
+from rlzoo.data.cell_text import normalize_number
 from rlzoo.errors import UserError
 from rlzoo.evaluation.tables import markdown_table
 from rlzoo.rewards.base import Verdict

@@ -15,7 +15,9 @@ import pyarrow.parquet
 from datasets import Dataset
 
 from rlzoo.cli.curate.stage import BATCH, SOURCE_ROW, STAGE_ONLY, cells
-from rlzoo.data.answers import ANY, MAX_DIGITS, decimal_text, is_chat, json_value
+from rlzoo.data.answers import ANY
+from rlzoo.data.cell_text import MAX_DIGITS, decimal_text, json_value
+from rlzoo.data.chats import is_chat
 from rlzoo.data.columns import RECORDED, TEMPLATE_ARGUMENTS, Columns, Layout
 from rlzoo.data.formats import JSON
 from rlzoo.data.prompts import FilePrompts, PromptSource

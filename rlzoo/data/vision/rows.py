@@ -12,14 +12,8 @@ from typing import Any, NamedTuple
 import xxhash
 from PIL import Image
 
-from rlzoo.data.answers import (
-    IMAGE_PARTS,
-    Turns,
-    has_image_parts,
-    is_answer,
-    is_chat,
-    parse_text,
-)
+from rlzoo.data.cell_text import parse_text
+from rlzoo.data.chats import IMAGE_PARTS, Turns, has_image_parts, is_answer, is_chat
 from rlzoo.data.columns import Columns
 from rlzoo.data.image_columns import (
     CELL_KEYS,

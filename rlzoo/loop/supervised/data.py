@@ -14,7 +14,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.compatibility.checkpoints import upgrade_data_state
-from rlzoo.data.answers import read_message
+from rlzoo.data.chats import read_message
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
