@@ -14,8 +14,9 @@ from rlzoo.data.detection import detect_layout
 from rlzoo.data.files import has_splits, path_text
 from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.lazy import Array, LazyPrompts, SourceIndex, uniform
-from rlzoo.data.rows import RowReader, TableScan, scan
+from rlzoo.data.rows import RowReader
 from rlzoo.data.source_column import column_weights, read_sources
+from rlzoo.data.table_scan import TableScan, scan
 from rlzoo.data.tables import Table, open_table
 from rlzoo.data.templates import PromptSource as PromptSource
 from rlzoo.data.templates import PromptTemplate

@@ -9,7 +9,7 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-from rlzoo.data import files, prompts, rows
+from rlzoo.data import files, prompts, rows, table_scan
 from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, uniform
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import open_table
@@ -117,14 +117,14 @@ def test_too_long_prompt_is_skipped_when_it_is_read(
 
 def test_only_what_is_drawn_is_made(path: str, lazily: pytest.MonkeyPatch) -> None:
     made: list[int] = []
-    create_prompt, scan_table = rows.RowReader.prompt, rows.scan_table
+    create_prompt, scan_table = rows.RowReader.prompt, table_scan.scan_table
 
-    def scan(*args: Any) -> rows.TableScan:
+    def scan(*args: Any) -> table_scan.TableScan:
         result = scan_table(*args)
         made.clear()  # the scan keeps no prompt
         return result
 
-    lazily.setattr(rows, "scan_table", scan)
+    lazily.setattr(table_scan, "scan_table", scan)
     lazily.setattr(
         rows.RowReader, "prompt", lambda self, row: made.append(1) or create_prompt(self, row)
     )
@@ -153,8 +153,8 @@ def test_scan_of_a_large_file_is_cached_until_it_changes(
     lazily.setattr(files, "LARGE", 5)
     lazily.setenv("HF_DATASETS_CACHE", str(tmp_path / "cache"))
     scans: list[int] = []
-    scan_table = rows.scan_table
-    lazily.setattr(rows, "scan_table", lambda *args: scans.append(1) or scan_table(*args))
+    scan_table = table_scan.scan_table
+    lazily.setattr(table_scan, "scan_table", lambda *args: scans.append(1) or scan_table(*args))
     first = list(source(path).load("train"))
     assert list(source(path).load("train")) == first and len(scans) == 1
     source(path, answer_column="level", on_bad_row="skip").load("train")
@@ -175,7 +175,7 @@ def test_scan_of_columns_has_the_hashes_of_the_prompts(
     for name in ("a.parquet", "a.jsonl"):
         table = open_table(str(tmp_path / name))
         reader = source(str(tmp_path / name), val_fraction=0).open_split("train")[1]
-        index = rows.index_columns(reader, rows.AnswerKinds(), table.batches[0])
+        index = table_scan.index_columns(reader, table_scan.AnswerKinds(), table.batches[0])
         assert index is not None
         expected = index_prompts([reader.prompt(row) for row in table.rows(slice(None))])
         assert all((a == b).all() for a, b in zip(index, expected, strict=True))
