@@ -7,5 +7,5 @@ defaults:
   - /data@suites.aime24: aime24
   - /data@suites.amc23: amc23
   - _self_
-_target_: rlzoo.cli.curate.duplicates.Overlap
+_target_: rlzoo.cli.curate.overlap.Overlap
 reworded: true           # false: removes only copies

@@ -264,6 +264,7 @@ NAMES: dict[str, str] = {
     "rlzoo.utils.cluster.driver_version": "rlzoo.utils.cuda_driver.driver_version",
     "rlzoo.utils.cluster.why_no_cuda": "rlzoo.utils.cuda_driver.why_no_cuda",
     "rlzoo.models.flops.peak_of": "rlzoo.models.gpu_specs.peak_of",
+    "rlzoo.cli.curate.duplicates.Overlap": "rlzoo.cli.curate.overlap.Overlap",
     "rlzoo.types.rollouts.collect_per_token": "rlzoo.types.rollout_fields.collect_per_token",
     "rlzoo.types.rollouts.join_rollouts": "rlzoo.types.join_rollouts",
     **{

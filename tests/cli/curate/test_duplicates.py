@@ -7,13 +7,8 @@ import numpy as np
 import pytest
 from datasets import Dataset
 
-from rlzoo.cli.curate.duplicates import (
-    Overlap,
-    exact_duplicates,
-    first_of_group,
-    near_duplicates,
-    words,
-)
+from rlzoo.cli.curate.duplicates import exact_duplicates, first_of_group, near_duplicates, words
+from rlzoo.cli.curate.overlap import Overlap
 from rlzoo.cli.curate.stage import to_row
 from rlzoo.types import Prompt
 

@@ -15,7 +15,7 @@ from datasets import Dataset
 from hydra import compose, initialize_config_dir
 from hydra.utils import instantiate
 
-from rlzoo.cli.curate.duplicates import Overlap
+from rlzoo.cli.curate.overlap import Overlap
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
