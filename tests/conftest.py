@@ -254,7 +254,7 @@ def make_tiny_model(
     import torch
     from transformers import Qwen2Config, Qwen2ForCausalLM
 
-    import rlzoo.models.logprobs  # noqa: F401  # which registers the attention
+    import rlzoo.models.attention  # noqa: F401  # which registers the attention
 
     torch.manual_seed(seed)
     config = Qwen2Config(

@@ -16,9 +16,10 @@ from rlzoo.learning.microbatching import microbatches
 from rlzoo.learning.pieces import Entry, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.scoring import scoring_batches
 from rlzoo.loop.out_of_memory import Repeat, run_once
+from rlzoo.models.attention import is_packed
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.gradnorms import backward_norms, head_gradient_norms
-from rlzoo.models.logprobs import is_packed, response_hidden
+from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.vocabulary import has_float32_output, transform_of
 from rlzoo.samplers.base import Observation, Sampler, successes
 from rlzoo.types import NormOf, Rollouts, collate

@@ -25,8 +25,9 @@ from rlzoo.learning.pieces import Entry, entry_rows
 from rlzoo.learning.scoring import count_tokens, scoring_batches
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.loop.out_of_memory import Repeat, run_once
+from rlzoo.models.attention import shares_prompts
 from rlzoo.models.gather import gathered_in_place, run_as_forward
-from rlzoo.models.logprobs import response_hidden, shares_prompts
+from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.rounding import number_format, rounding_errors
 from rlzoo.models.vocabulary import full_precision, transform_of
 from rlzoo.types import RolloutBatch, Rollouts, collate

@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 
 from rlzoo.learning.microbatching import token_weights
-from rlzoo.models.logprobs import shared_lengths, shares_prompts
+from rlzoo.models.attention import shares_prompts
+from rlzoo.models.logprobs import shared_lengths
 from rlzoo.utils.ranks import all_gather
 
 if TYPE_CHECKING:

@@ -26,6 +26,7 @@ from rlzoo.memory.distinct_layers import DistinctLayers
 from rlzoo.memory.empty_tensors import ByteCounter, EmptyTensor, TooManyOperations
 from rlzoo.memory.formulas import Activations, Setting, Shape
 from rlzoo.memory.gpu_kernels import as_on_gpu
+from rlzoo.models.attention import PACKED, use_block_attention
 from rlzoo.models.checks import AUTO, replaced_attribute, without_kernel_packages
 from rlzoo.models.cpu import is_wide
 from rlzoo.models.fused import ROTARY, families_of, fuse_layers, use_bfloat16_norms
@@ -36,7 +37,7 @@ from rlzoo.models.loading import (
     has_remote_code,
     longest_sequence,
 )
-from rlzoo.models.logprobs import PACKED, response_hidden, use_block_attention
+from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.lora.adapters import add_lora, lora_layers, lora_settings, target_names
 from rlzoo.types import BatchRow, collate
 

@@ -20,10 +20,11 @@ from transformers import PreTrainedModel
 from transformers.integrations import hub_kernels
 
 from rlzoo.errors import UserError, one_line
+from rlzoo.models.attention import PACKED, SHARED_PROMPTS, use_flash_attention
 from rlzoo.models.gather import as_forward
 from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.loading import explain_errors, longest_sequence
-from rlzoo.models.logprobs import PACKED, SHARED_PROMPTS, packed_hidden, use_flash_attention
+from rlzoo.models.logprobs import packed_hidden
 from rlzoo.models.rounding import (
     Tolerance,
     changed_output,

@@ -18,17 +18,17 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from rlzoo.errors import one_line
-from rlzoo.models.checks import check_after_placement
-from rlzoo.models.cpu import has_slow_mkl, is_wide, use_onednn
-from rlzoo.models.fused import fuse_layers, unfuse_layers
-from rlzoo.models.logprobs import (
+from rlzoo.models.attention import (
     PACKED,
     SHARED_PROMPTS,
     attention_of,
     use_block_attention,
     use_flash_attention,
-    use_tiles,
 )
+from rlzoo.models.checks import check_after_placement
+from rlzoo.models.cpu import has_slow_mkl, is_wide, use_onednn
+from rlzoo.models.fused import fuse_layers, unfuse_layers
+from rlzoo.models.logprobs import use_tiles
 from rlzoo.models.probe import Probe, Results
 from rlzoo.models.rounding import OTHER_KERNELS, Tolerance
 from rlzoo.models.vocabulary import product_dtype

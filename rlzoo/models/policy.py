@@ -11,6 +11,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
+from rlzoo.models.attention import PACKED
 from rlzoo.models.checkpoints import QUANTIZATION, is_checkpoint, policy_weights, read_state
 from rlzoo.models.checks import AUTO, check_after_placement
 from rlzoo.models.gather import (
@@ -22,7 +23,6 @@ from rlzoo.models.loading import (
     freeze_listed,
     load_model,
 )
-from rlzoo.models.logprobs import PACKED
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.paths import SETTINGS, training_settings
 from rlzoo.models.quantization import Quantization, check_quantization, quantize_like

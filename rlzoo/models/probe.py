@@ -19,17 +19,11 @@ from torch.distributed.fsdp import FSDPModule
 from torch.utils.checkpoint import checkpoint
 from transformers import GradientCheckpointingLayer, PreTrainedModel
 
+from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.checks import random_tokens, replaced_attribute, short_window
 from rlzoo.models.gather import gather_parameters, is_partitioned
 from rlzoo.models.loading import longest_sequence
-from rlzoo.models.logprobs import (
-    TokenScores,
-    is_packed,
-    response_hidden,
-    shares_prompts,
-    token_scores,
-    use_tiles,
-)
+from rlzoo.models.logprobs import TokenScores, response_hidden, token_scores, use_tiles
 from rlzoo.models.rounding import changed_output, same_random_state, typical_error, uniform
 from rlzoo.models.vocabulary import has_float32_output, transform_of, use_float32_output
 from rlzoo.types import BatchRow, RolloutBatch, collate

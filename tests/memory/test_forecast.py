@@ -30,6 +30,7 @@ from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.reductions import leeway_of
 from rlzoo.memory.speed import GenerationWork, responses_at_once
 from rlzoo.models import logprobs
+from rlzoo.models.attention import PACKED, SHARED_PROMPTS
 from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.policy import load_policy
 from rlzoo.run import message_of
@@ -442,8 +443,8 @@ def test_update_on_an_h100_has_a_quarter_fewer_products(large, monkeypatch):
     """Than with gradient checkpointing, and with the prompt computed for each response."""
     monkeypatch.setattr(logprobs, "MAX_STORED_LOGITS", 0)  # as in a microbatch of real size
     recompute = foreseen(large["1.5B"], "trainer=gpu").inputs.setting.recompute
-    baseline = matrix_products(logprobs.PACKED, recompute=True)
-    for attention, share in ((logprobs.SHARED_PROMPTS, 0.734), (logprobs.PACKED, 0.836)):
+    baseline = matrix_products(PACKED, recompute=True)
+    for attention, share in ((SHARED_PROMPTS, 0.734), (PACKED, 0.836)):
         assert matrix_products(attention, recompute) / baseline == pytest.approx(share, abs=0.005)
 
 

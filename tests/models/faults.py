@@ -6,7 +6,7 @@ from unittest import mock
 
 import torch
 
-from rlzoo.models import fused, logprobs
+from rlzoo.models import attention, fused, logprobs
 
 KINDS = ("forward", "backward", "error in forward", "error in backward")
 
@@ -54,10 +54,10 @@ PLACES = {  # the path that must be switched off; the faulty function; the calls
     "rotation": ("fused layers", fused.Rotation, "apply", always),
     "packing": ("packing", logprobs, "packed_hidden", always),
     "sharing": ("shared prompts", logprobs, "packed_hidden", has_shared_prompts),
-    "kernel": ("flash attention", logprobs, "flash_attention", always),
-    "kernel with shared prompts": ("shared prompts", logprobs, "flash_attention", has_more_keys),
-    "kernel with a window": ("flash attention", logprobs, "flash_attention", has_window),
-    "kernel with long rows": ("flash attention", logprobs, "flash_attention", has_late_positions),
+    "kernel": ("flash attention", attention, "flash_attention", always),
+    "kernel with shared prompts": ("shared prompts", attention, "flash_attention", has_more_keys),
+    "kernel with a window": ("flash attention", attention, "flash_attention", has_window),
+    "kernel with long rows": ("flash attention", attention, "flash_attention", has_late_positions),
 }
 
 

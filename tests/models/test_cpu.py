@@ -8,10 +8,10 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from rlzoo.models import cpu, cpu_attention, logprobs, vocabulary
+from rlzoo.models import attention, cpu, cpu_attention, vocabulary
+from rlzoo.models.attention import packed_attention
 from rlzoo.models.cpu_attention import block_attention
 from rlzoo.models.fast_paths import FastPath
-from rlzoo.models.logprobs import packed_attention
 from rlzoo.models.policy import load_policy
 from tests.conftest import make_tiny_model
 from tests.models.call_counts import count_calls
@@ -65,7 +65,7 @@ def test_wide_model_takes_block_attention_in_bfloat16(all_are_wide, monkeypatch)
     paths, switched_off = choose(policy, precision=AUTOCAST)
     assert {*paths} == {*ON_A_CPU, FastPath.FUSED_LAYERS, FastPath.BLOCK_ATTENTION}
     assert not switched_off
-    calls = count_calls(monkeypatch, logprobs, "block_attention")
+    calls = count_calls(monkeypatch, attention, "block_attention")
     with AUTOCAST():
         scores_and_gradient(policy)
     assert len(calls) == policy.config.num_hidden_layers
@@ -98,7 +98,7 @@ def test_tiny_policy_takes_no_kernel_for_cpus(precision, monkeypatch):
 
 PRODUCTS_OF_MANY_SHAPES = """
 import psutil, torch
-from rlzoo.models import cpu
+from rlzoo.models import attention, cpu
 
 cpu.limit_kernel_caches()
 cpu.keep_freed_memory()

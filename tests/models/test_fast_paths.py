@@ -6,8 +6,9 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from rlzoo.models import logprobs
-from rlzoo.models.logprobs import is_packed, shares_prompts, token_scores, use_tiles
+from rlzoo.models import attention, logprobs
+from rlzoo.models.attention import is_packed, shares_prompts
+from rlzoo.models.logprobs import token_scores, use_tiles
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import TILE_ELEMENTS, LogitTransform
 from tests.conftest import make_tiny_model
@@ -64,8 +65,8 @@ def test_window_longer_than_the_rows_is_checked(tmp_path, monkeypatch):
     folder = saved(tmp_path, "mistral", sliding_window=4096, max_position_embeddings=8192)
     policy = load_policy(str(folder))
     assert choose(policy) == (ON_A_CPU, [])
-    mask = logprobs.causal_mask
-    monkeypatch.setattr(logprobs, "causal_mask", lambda query, key, window: mask(query, key, 0))
+    mask = attention.causal_mask
+    monkeypatch.setattr(attention, "causal_mask", lambda query, key, window: mask(query, key, 0))
     assert choose(policy)[1] == ["packing"]
     assert policy.config.sliding_window == 4096
 

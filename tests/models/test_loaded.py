@@ -10,8 +10,8 @@ from peft import IA3Config, LoraConfig, PeftModel, PromptTuningConfig, get_peft_
 from transformers import AutoModel, AutoModelForCausalLM
 
 from rlzoo.errors import UserError
+from rlzoo.models.attention import is_packed
 from rlzoo.models.loading import TINY, load_config
-from rlzoo.models.logprobs import is_packed
 from rlzoo.models.lora import from_peft
 from rlzoo.models.lora.adapters import initial_policy, is_adapter, lora_of, merged_weights
 from rlzoo.models.source import PolicySource

@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from rlzoo.errors import UserError
-from rlzoo.models.logprobs import is_packed, packed_attention, response_scores
+from rlzoo.models.attention import is_packed, packed_attention
+from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
 from tests.conftest import make_tiny_model
@@ -31,7 +32,7 @@ def test_packed_rows_equal_padded_rows(checkpointing):
 
 
 def test_long_responses_to_a_shared_prompt_need_no_mask(monkeypatch):
-    monkeypatch.setattr("rlzoo.models.logprobs.LONG_ROW", 8)
+    monkeypatch.setattr("rlzoo.models.attention.LONG_ROW", 8)
     sdpa, masked = torch.nn.functional.scaled_dot_product_attention, []
 
     def record(query, key, value, attn_mask, **options):

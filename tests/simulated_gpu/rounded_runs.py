@@ -21,7 +21,7 @@ from lightning import Callback, Trainer, seed_everything
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.engines.transformers.decoding import RecomputingDecoder
 from rlzoo.errors import one_line
-from rlzoo.models.logprobs import attention_of
+from rlzoo.models.attention import attention_of
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import SIZES

@@ -13,7 +13,8 @@ import torch
 from transformers import PreTrainedModel
 
 from rlzoo.engines.transformers.decoding import ATTENTION, CachedDecoder
-from rlzoo.models.logprobs import is_packed, response_scores
+from rlzoo.models.attention import is_packed
+from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.conftest import make_tiny_model

@@ -22,8 +22,8 @@ from rlzoo.learning.scoring import (
     select_scores,
 )
 from rlzoo.learning.traits import kl_in_reward, updates_per_step
+from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.gather import run_as_forward
-from rlzoo.models.logprobs import is_packed, shares_prompts
 from rlzoo.types import Credit, RolloutBatch, Rollouts
 from rlzoo.types.conversion import as_named
 from rlzoo.utils.warn_once import WarnOnce

@@ -14,9 +14,10 @@ from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.algos.distillation.divergence import TeacherStates, frozen_head
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import group_size, pack
+from rlzoo.models.attention import is_packed
 from rlzoo.models.frozen import within_vocabulary
 from rlzoo.models.gather import has_shards
-from rlzoo.models.logprobs import is_packed, response_hidden, sequence_inputs
+from rlzoo.models.logprobs import response_hidden, sequence_inputs
 from rlzoo.models.lora.adapters import initial_policy, lora_of
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.ranks import all_gather

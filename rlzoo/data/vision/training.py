@@ -13,11 +13,12 @@ from rlzoo.data.vision.files import find_image
 from rlzoo.data.vision.processor import processor_of
 from rlzoo.data.vision.tower import Tower
 from rlzoo.errors import UserError, one_line
+from rlzoo.models.attention import PACKED, is_packed, shares_prompts
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, random_tokens, replaced_attention
 from rlzoo.models.cpu import has_slow_mkl, is_wide, use_onednn
 from rlzoo.models.gather import run_as_forward
 from rlzoo.models.images import TOWER, expect_images, has_image_blocks
-from rlzoo.models.logprobs import PACKED, is_packed, response_hidden, shares_prompts
+from rlzoo.models.logprobs import response_hidden
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.types.images import Images
 from rlzoo.utils.ranks import all_gather, world

@@ -28,8 +28,9 @@ from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.causes import TrainedModule
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import microbatches
+from rlzoo.models.attention import is_packed
 from rlzoo.models.gather import as_forward, run_as_forward
-from rlzoo.models.logprobs import is_packed, response_hidden
+from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.rounding import SAME_KERNELS, same_random_state
 from rlzoo.models.vocabulary import (
     Head,

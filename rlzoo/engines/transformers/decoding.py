@@ -32,10 +32,10 @@ from rlzoo.engines.transformers.kv_cache import (
 )
 from rlzoo.engines.transformers.states import StateCache, has_states
 from rlzoo.errors import UserError, is_out_of_memory
+from rlzoo.models.attention import PACKED, SHARED_PROMPTS, sdpa
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, probe_ids, rlzoo_logprobs
 from rlzoo.models.cpu import LARGE_LAYER, has_avx2, is_wide, onednn_product, onednn_supports
 from rlzoo.models.images import ImageBackbone, image_pass
-from rlzoo.models.logprobs import PACKED, SHARED_PROMPTS, sdpa
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import Images
 

@@ -19,7 +19,8 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models import images as core
-from rlzoo.models.logprobs import attention_of, response_scores
+from rlzoo.models.attention import attention_of
+from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import adapted_names, merged_weights
 from rlzoo.models.policy import load_policy
 from rlzoo.models.quantization import quantized_layers

@@ -20,7 +20,8 @@ from rlzoo.engines.transformers import states
 from rlzoo.engines.transformers.decoding import RecomputingDecoder, StateDecoder
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
-from rlzoo.models.logprobs import is_packed, sequence_logprobs
+from rlzoo.models.attention import is_packed
+from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.policy import load_policy
 from rlzoo.models.source import PolicySource
