@@ -37,7 +37,7 @@ from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError, refuse_remote_run_dir
 from rlzoo.logs.run_folder import INPUTS, Content, folder_content
-from rlzoo.loop.launch.inputs import check_folder, check_start, resumed_data_limits
+from rlzoo.loop.launch.inputs import check_folder, check_start, resumed_release
 from rlzoo.loop.launch.run_dir import unchanged_if_refused
 from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, under_torchrun
@@ -146,7 +146,7 @@ def train(
                 check_checkpoint_callback(cfg, callbacks)
                 check_folder(cfg)
                 with unchanged_if_refused(Path(cfg.run_dir)):
-                    with resumed_data_limits(cfg):
+                    with resumed_release(cfg):
                         add_inputs(cfg, model, tokenizer, data)
                     check_start(cfg)
                     choose_gpu(cfg, overrides, chosen, settings)

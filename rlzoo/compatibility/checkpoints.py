@@ -126,11 +126,9 @@ def run_state_of_format_1(data: dict[str, Any]) -> dict[str, Any]:
     return {"ledger": data["ledger"], "record": data.get("record"), "drawn_by": engine}
 
 
-def has_data_limits(run: dict[str, Any]) -> bool:
-    """Returns whether a run began with limits on the size of its rows, which came with 0.8.0."""
-    version = (run["record"] or {}).get("version") or "0.0"
-    release = tuple(int(number) for number in version.split(".")[:2])
-    return bool(run.get("has_data_limits", release >= (0, 8)))
+def recorded_first_release(run: dict[str, Any]) -> str:
+    """Returns the version in which a run began, or "0.0" if that version recorded none."""
+    return str(run.get("first_release") or (run["record"] or {}).get("version") or "0.0")
 
 
 def upgrade_run_state(run: dict[str, Any]) -> None:

@@ -271,7 +271,7 @@ def cache_folder() -> Path:
 
 def full_key(key: object) -> str:
     """Completes a cache key with rlzoo's version, and with whether rows of any size are read."""
-    return repr((key, rlzoo.__version__, data_limits_lifted.is_set()))
+    return repr((key, rlzoo.__version__, data_limits_lifted()))
 
 
 def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:

@@ -47,7 +47,7 @@ def leading_tokens(
 
     If so, returns the tokens of that prefix. Returns None if the text may fit.
     """
-    if data_limits_lifted.is_set():
+    if data_limits_lifted():
         return None
     size = max(FIRST_PART, 8 * max_tokens)
     while len(text) > max(MAX_COUNTED, 2 * size):

@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from lightning import LightningModule, Trainer
 
+from rlzoo import __version__
 from rlzoo.callbacks.state import DataPosition, Run
 from rlzoo.logs.step_metrics import StepMetrics
 from rlzoo.loop import hook_checks
@@ -16,7 +17,7 @@ from rlzoo.loop.out_of_memory import MemoryGuard
 from rlzoo.loop.recording import Recording
 from rlzoo.loop.stalls import StallGuard
 from rlzoo.models.checkpoints import run_state
-from rlzoo.utils.input_limits import data_limits_lifted
+from rlzoo.utils.first_release import first_release
 
 
 class Loop(Protocol):
@@ -53,8 +54,8 @@ class CheckpointState:
             state["epoch_values"] = epoch_values
         if loop.stall_guard.num_steps:
             state["stalled_steps"] = loop.stall_guard.num_steps
-        if data_limits_lifted.is_set():
-            state["has_data_limits"] = False
+        if first_release() not in (None, __version__):
+            state["first_release"] = first_release()
         return state
 
     def restore(self, trainer: Trainer, checkpoint: dict[str, Any]) -> None:

@@ -35,6 +35,7 @@ from rlzoo.models.lora.experts import WEIGHTS, expert_names
 from rlzoo.models.paths import is_address
 from rlzoo.models.quantization import check_not_sharded
 from rlzoo.types import NormOf
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, ancestors, target_of
 
@@ -279,7 +280,8 @@ def with_generation(
     if generation.partial_rollout_tokens:
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     generated = trained * generation.max_oversampling
-    added = workload.algo.estimate_added()
+    # A run keeps the estimate that chose its microbatches. Before 0.9, it had no added responses.
+    added = AddedResponses() if began_before(0, 9) else workload.algo.estimate_added()
     if added is not None and added.trains:
         trained += math.ceil(trained * added.number)
     responses = math.inf

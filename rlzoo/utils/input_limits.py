@@ -5,26 +5,17 @@ search its texts.
 """
 
 import json
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from threading import Event
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from rlzoo.utils.first_release import began_before
+
 MAX_DEPTH = 100
-# Set within `without_data_limits`. It holds for all threads, since several of them read rows.
-data_limits_lifted = Event()
 
 
-@contextmanager
-def without_data_limits() -> Iterator[None]:
-    """Reads and tokenizes rows of any size within the block, as rlzoo did before 0.8.0."""
-    were_lifted = data_limits_lifted.is_set()
-    data_limits_lifted.set()
-    try:
-        yield
-    finally:
-        if not were_lifted:
-            data_limits_lifted.clear()
+def data_limits_lifted() -> bool:
+    """Returns whether rows may have any size, since the run began before they were limited."""
+    return began_before(0, 8)
 
 
 class Excess(NamedTuple):
@@ -46,12 +37,12 @@ class InputLimits(NamedTuple):
     values: int  # total elements in all lists and objects
     size: int  # bytes in a file, or characters of a text
     unit: str = "bytes"
-    # Whether `without_data_limits` turns these limits off.
+    # Whether `data_limits_lifted` turns these limits off.
     can_be_lifted: bool = True
 
     def excess(self, depth: int = 0, values: int = 0, size: int = 0) -> Excess | None:
         """Checks a depth, a size and a value count; returns the first exceeded limit, or None."""
-        if self.can_be_lifted and data_limits_lifted.is_set():
+        if self.can_be_lifted and data_limits_lifted():
             return None
         if depth > self.depth:
             return self.too_deep()

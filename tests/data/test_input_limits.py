@@ -26,11 +26,12 @@ from rlzoo.data.templates import encode_split
 from rlzoo.errors import UserError
 from rlzoo.evaluation.suites import Suite
 from rlzoo.loop.supervised.data import SFTDataModule
-from rlzoo.models.resumed_limits import data_limits_of
+from rlzoo.models.resumed_release import release_of
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.judges.rubric_judge import read_rubric
 from rlzoo.types.sources import Source
 from rlzoo.utils import input_limits
+from rlzoo.utils.first_release import begun_in
 from rlzoo.utils.input_limits import MAX_DEPTH
 from tests.helpers import warm
 from tests.helpers.released import FIXTURES
@@ -310,7 +311,7 @@ def test_yaml_over_the_limits_is_refused(tmp_path, text, cause):
 def test_run_from_before_the_limits_keeps_its_large_rows(tmp_path, file_format, cells):
     path = write(tmp_path, file_format, make_rows(**cells))
     for run, expected in (("format_1", "123456"), ("format_11", "12456"), ("format_10", "123456")):
-        with data_limits_of(FIXTURES / run / "checkpoints" / "last.ckpt"):
+        with release_of(FIXTURES / run / "checkpoints" / "last.ckpt"):
             assert answers(source_of(path, on_bad_row="skip").load("train")) == expected
 
 
@@ -319,7 +320,7 @@ def test_run_without_limits_resumes_without_them(tmp_path):
     path = write(tmp_path, "jsonl", make_rows(extra=nested(MAX_DEPTH + 1)))
     settings = [x for x in warm.TOY if not x.startswith("data.")]
     settings += [f"data={path}", "datamodule.prompts_per_epoch=4"]
-    with input_limits.without_data_limits():
+    with begun_in("0.7.0"):
         warm.passed(tmp_path / "run", *settings, "limits.max_responses=16", small=False)
     warm.passed(tmp_path / "run", *settings, "ckpt_path=last", small=False)
     assert "levels of nesting" in warm.refused(tmp_path / "new", *settings, small=False)
@@ -329,5 +330,5 @@ def test_limits_are_chosen_for_any_ckpt_path(monkeypatch):
     monkeypatch.setenv("HOME", str(FIXTURES))
     released = "~/format_10/checkpoints/last.ckpt"
     for path in (released, FIXTURES, "memory://bucket/last.ckpt?" + "x" * 5000):
-        with data_limits_of(path):
-            assert input_limits.data_limits_lifted.is_set() == (path == released)
+        with release_of(path):
+            assert input_limits.data_limits_lifted() == (path == released)

@@ -27,6 +27,7 @@ from rlzoo.memory.reductions import Reductions
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.loading import load_config
+from rlzoo.utils.first_release import begun_in
 from tests.config.composed import compose
 from tests.memory.forecasts import LARGE
 
@@ -237,7 +238,8 @@ def test_resumed_run_keeps_microbatches_with_any_bucket(large):
     stored = {"algo": {"tokens_per_microbatch": released.tokens}}
     stored["model"] = {"gradient_checkpointing": False}
     assert start(large["1.5B"], zero, bucket)[0].tokens < released.tokens
-    assert start(large["1.5B"], zero, bucket, resumed=stored)[0].tokens == released.tokens
+    with begun_in("0.8.0"):
+        assert start(large["1.5B"], zero, bucket, resumed=stored)[0].tokens == released.tokens
 
 
 @pytest.mark.slow

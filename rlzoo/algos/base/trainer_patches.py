@@ -16,7 +16,7 @@ from rlzoo.algos.base.checkpointing import dump_checkpoint, read_checkpoint
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.malloc import restored_malloc
-from rlzoo.models.resumed_limits import data_limits_of
+from rlzoo.models.resumed_release import release_of
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.private_names import require_private
@@ -63,7 +63,7 @@ def run_wrapped(
     # checkpoint's path before the file is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     guard_loggers(trainer)
-    with output_may_close(), data_limits_of(kwargs.get("ckpt_path")):
+    with output_may_close(), release_of(kwargs.get("ckpt_path")):
         return run(*args, **kwargs)
 
 

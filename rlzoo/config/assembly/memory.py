@@ -52,6 +52,7 @@ from rlzoo.models.gpu_specs import Gpu, installed_gpu
 from rlzoo.models.loading import load_config
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
 
@@ -152,7 +153,21 @@ def read_inputs(workload: Workload, model: PreTrainedModel, machine: Assumptions
         machine.data_size,
         machine.read_config,
     )
+    if began_before(0, 9):
+        inputs = with_released_buffers(inputs)
     return with_speed(inputs, workload.hardware, machine.gpu, machine.host_bytes)
+
+
+def with_released_buffers(inputs: MemoryInputs) -> MemoryInputs:
+    """Counts buffers as releases before 0.9 did, so that their runs resume with the same sizes.
+
+    They cut DeepSpeed's bucket to the size of the model, and took all norms for those of the head.
+    """
+    bucket = min(formulas.BUCKET, inputs.shape.parameters)
+    return inputs._replace(
+        setting=inputs.setting._replace(bucket=bucket),
+        norm_of="head" if inputs.norm_of else None,
+    )
 
 
 def resolve_layout(
@@ -232,12 +247,6 @@ def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Foreca
             return released
     if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
         return forecast._replace(tokens=tokens)
-    # Earlier rlzoo versions assumed DeepSpeed's default bucket, cut to the size of the model.
-    setting = inputs.setting._replace(bucket=min(formulas.BUCKET, inputs.shape.parameters))
-    if "zero" in setting.sharding and setting != inputs.setting and tokens != forecast.tokens:
-        released = forecast_resumed(inputs._replace(setting=setting), resumed)
-        if released.tokens == tokens:
-            return released
     # Earlier rlzoo versions did not count the memory of a loss that uses the whole vocabulary
     # distribution. If the saved microbatch size differs from the new estimate, estimate again
     # without that memory.

@@ -1,7 +1,7 @@
 """Keeps vLLM from choosing kernels that need the CUDA toolkit. A user's own choice stays.
 
 FlashInfer, which vLLM installs, compiles a kernel with nvcc and ninja when it is first called. That
-takes minutes, and fails without a recent toolkit.
+takes minutes, and fails without a recent toolkit. A run that began before 0.9 keeps vLLM's choice.
 """
 
 import functools
@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.private_names import set_private
 
 DEFAULT_VARIABLES = {
@@ -22,12 +23,17 @@ DEFAULT_VARIABLES = {
 
 def kernel_variables() -> dict[str, str]:
     """Returns the environment variables that choose vLLM's kernels."""
-    return {name: os.environ.get(name) or value for name, value in DEFAULT_VARIABLES.items()}
+    defaults = dict(DEFAULT_VARIABLES)
+    if began_before(0, 9):
+        del defaults["VLLM_ALLREDUCE_USE_FLASHINFER"]
+    return {name: os.environ.get(name) or value for name, value in defaults.items()}
 
 
 def with_kernel_defaults(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Adds the choice of kernels to the arguments of a vLLM engine on a GPU."""
     result = dict(arguments)
+    if began_before(0, 9):
+        return result
     # This kernel reads the prompts in gated delta networks, such as Qwen3.5.
     if "gdn_prefill_backend" not in (result.get("additional_config") or {}):
         result.setdefault("gdn_prefill_backend", "triton")
@@ -74,7 +80,10 @@ def prefer_precompiled_attention() -> None:
     priorities = cuda._get_backend_priorities
 
     def flashinfer_last(*args: Any, **kwargs: Any) -> list[Any]:
-        return sorted(priorities(*args, **kwargs), key=lambda backend: "FLASHINFER" in backend.name)
+        backends = list(priorities(*args, **kwargs))
+        if not began_before(0, 9):
+            backends.sort(key=lambda backend: "FLASHINFER" in backend.name)
+        return backends
 
     set_private(cuda, "_get_backend_priorities", flashinfer_last, "vLLM")
     # Latent attention reads prompts with a kernel from another list. vLLM would take this one for

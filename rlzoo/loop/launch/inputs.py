@@ -58,18 +58,18 @@ def check_start(cfg: DictConfig) -> None:
     if cfg.plan:
         return
     check_folder(cfg)
-    with resumed_data_limits(cfg):
+    with resumed_release(cfg):
         check_inputs(cfg)
 
 
-def resumed_data_limits(cfg: DictConfig) -> AbstractContextManager[None]:
-    """Returns a context in which data is read with the size limits that the run began with."""
+def resumed_release(cfg: DictConfig) -> AbstractContextManager[None]:
+    """Returns a context in which a resumed run behaves as in the release that began it."""
     if cfg.ckpt_path is None:
         return nullcontext()
     # Imported lazily, since it loads PyTorch.
-    from rlzoo.models.resumed_limits import data_limits_of
+    from rlzoo.models.resumed_release import release_of
 
-    return data_limits_of(locate_checkpoint(cfg.ckpt_path, Path(cfg.run_dir)))
+    return release_of(locate_checkpoint(cfg.ckpt_path, Path(cfg.run_dir)))
 
 
 def warn_of_learning_rates(cfg: DictConfig) -> None:

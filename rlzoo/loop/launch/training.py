@@ -61,7 +61,7 @@ from rlzoo.logs.run_folder import TRACKER_FILES, set_run_aside
 from rlzoo.logs.status import RunStatus, write_status
 from rlzoo.logs.warning_files import read_warnings, recording_warnings, save_warnings
 from rlzoo.loop.engine_checks import NoLogprobCheck
-from rlzoo.loop.launch.inputs import resumed_data_limits
+from rlzoo.loop.launch.inputs import resumed_release
 from rlzoo.loop.launch.nodes import same_checkpoint_on_all_nodes
 from rlzoo.loop.launch.overview import describe_run, log_memory
 from rlzoo.loop.launch.preflight import (
@@ -154,7 +154,7 @@ def train_checked(
         with same_checkpoint_on_all_nodes(cfg), claim(run_dir, cfg.ckpt_path, run_inputs(cfg)):
             redirect_library_logs(run_dir)
             check_optimizer(cfg)
-            with reported(run_dir, cfg), recording_warnings(), resumed_data_limits(cfg):
+            with reported(run_dir, cfg), recording_warnings(), resumed_release(cfg):
                 train_in(run_dir, cfg, callbacks, prepare)
 
 

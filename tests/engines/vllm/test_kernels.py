@@ -7,8 +7,13 @@ import pytest
 
 from rlzoo.engines.servers import command
 from rlzoo.engines.vllm.engine import VLLMEngine
-from rlzoo.engines.vllm.kernels import with_kernel_defaults, without_fused_all_reduce
+from rlzoo.engines.vllm.kernels import (
+    kernel_variables,
+    with_kernel_defaults,
+    without_fused_all_reduce,
+)
 from rlzoo.errors import UserError
+from rlzoo.utils.first_release import begun_in
 
 UNFUSED = {"pass_config": {"fuse_allreduce_rms": False}}
 
@@ -25,6 +30,15 @@ def test_users_kernels_stay(is_nested):
     arguments["tensor_parallel_size"] = 2
     arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": True}}
     assert with_kernel_defaults(arguments) == arguments
+
+
+@pytest.mark.parametrize(("version", "is_kept"), [("0.8.0", True), ("0.10.0.dev0", False)])
+def test_run_of_an_earlier_release_keeps_its_kernels(version, is_kept):
+    arguments = {"tensor_parallel_size": 2}
+    with begun_in(version):
+        assert (with_kernel_defaults(arguments) == arguments) == is_kept
+        assert ("VLLM_ALLREDUCE_USE_FLASHINFER" not in kernel_variables()) == is_kept
+    assert with_kernel_defaults(arguments) != arguments
 
 
 def test_server_on_gpus_gets_the_defaults_and_the_check(monkeypatch):

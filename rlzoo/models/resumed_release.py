@@ -1,16 +1,16 @@
-"""Lets a run that began before rlzoo limited the size of rows resume with the same prompts."""
+"""Reads from a checkpoint in which release its run began."""
 
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from rlzoo.compatibility.checkpoints import has_data_limits
+from rlzoo.compatibility.checkpoints import recorded_first_release
 from rlzoo.models.checkpoints import read_state
-from rlzoo.utils.input_limits import without_data_limits
+from rlzoo.utils.first_release import begun_in
 from rlzoo.utils.paths import user_path
 
 
-def data_limits_of(checkpoint: str | Path | None) -> AbstractContextManager[None]:
-    """Returns a context in which data is read with the limits of the checkpoint's run."""
+def release_of(checkpoint: str | Path | None) -> AbstractContextManager[None]:
+    """Returns a context in which `first_release` is that of the checkpoint's run."""
     if checkpoint is None:
         return nullcontext()
     try:
@@ -20,4 +20,4 @@ def data_limits_of(checkpoint: str | Path | None) -> AbstractContextManager[None
         return nullcontext()
     # A file of `save_weights_only` has no state of callbacks.
     run = state.get("callbacks", {}).get("Loop")
-    return nullcontext() if run is None or has_data_limits(run) else without_data_limits()
+    return nullcontext() if run is None else begun_in(recorded_first_release(run))
