@@ -5,7 +5,6 @@ import json
 import logging
 import os
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -18,6 +17,7 @@ import pyarrow.parquet
 from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.types.images import vision
+from rlzoo.utils.atomic_files import write_shared_file
 from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
@@ -62,12 +62,7 @@ def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
     content = buffer.getvalue()
     path = folder / f"data-{hashlib.sha256(content).hexdigest()[:12]}.parquet"
     warn_of_other_rows(path)
-    folder.mkdir(parents=True, exist_ok=True)
-    # Each rank writes its own temporary file, and then renames it atomically.
-    with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
-        file.write(content)
-    os.chmod(file.name, 0o644)
-    os.replace(file.name, path)
+    write_shared_file(path, content)
     return path
 
 

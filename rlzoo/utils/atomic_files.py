@@ -2,6 +2,7 @@
 
 import json
 import os
+import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,17 +10,18 @@ from typing import Any
 
 
 @contextmanager
-def atomic_write(path: Path, rank: int = 0) -> Iterator[Path]:
+def atomic_write(path: Path, writer: int | str = 0) -> Iterator[Path]:
     """Yields a temporary path next to `path`, to be renamed to `path` when the block ends.
 
     So `path` is never half written. After an error the temporary file is removed, since on a full
     disk it would use up the remaining space.
 
     Args:
-        rank: this process's rank, if several processes may write the file at once.
+        writer: a rank or another unique name, if several processes may write the file at once.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.{rank}.partial" if rank else f"{path.name}.partial")
+    suffix = f".{writer}.partial" if writer else ".partial"
+    temporary = path.with_name(path.name + suffix)
     try:
         yield temporary
         os.replace(temporary, path)
@@ -33,3 +35,10 @@ def write_json(path: Path, content: Any, rank: int = 0) -> None:
     text = json.dumps(content, indent=2) + "\n"
     with atomic_write(path, rank) as temporary:
         temporary.write_text(text, encoding="utf-8")
+
+
+def write_shared_file(path: Path, content: bytes) -> None:
+    """Writes a file that all users can read, and that other threads or runs may be writing too."""
+    with atomic_write(path, uuid.uuid4().hex) as temporary:
+        temporary.write_bytes(content)
+        temporary.chmod(0o644)

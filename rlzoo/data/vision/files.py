@@ -9,7 +9,6 @@ import io
 import logging
 import math
 import os
-import tempfile
 import warnings
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,6 +27,7 @@ from rlzoo.data.image_columns import BASE64_IMAGE, CELL_KEYS
 from rlzoo.data.tables import InvalidRow
 from rlzoo.errors import UserError, first_line
 from rlzoo.types.images import ImageFile
+from rlzoo.utils.atomic_files import write_shared_file
 from rlzoo.utils.warn_once import WarnOnce
 
 warn_once = WarnOnce(logging.getLogger(__name__))
@@ -178,12 +178,7 @@ def store(content: bytes) -> ImageFile:
     file = describe(content, None)
     path = cache_folder() / "images" / file.digest[:2] / file.digest
     if not path.exists():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        # Each rank writes its own temporary file, and then renames it atomically.
-        with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as new:
-            new.write(content)
-        os.chmod(new.name, 0o644)
-        os.replace(new.name, path)
+        write_shared_file(path, content)
     return file._replace(path=str(path))
 
 
