@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from rlzoo.cli.plan_hours import hours_range
 from rlzoo.cli.plan_work import Work
+from rlzoo.evaluation.tables import align_columns
 from rlzoo.memory.forecast import MIN_PART, NAMES, Forecast, gb
 
 ROWS = {
@@ -66,7 +67,5 @@ def memory_rows(forecast: Forecast) -> Iterator[list[str]]:
 def table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     """Formats rows as lines with aligned columns, showing each zero as a dot."""
     cells = [["." if cell in ("0", "0.0") else cell for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    for first, *rest in cells:
-        columns = [cell.rjust(width) for cell, width in zip(rest, widths[1:], strict=True)]
-        yield "  ".join([first.ljust(widths[0]), *columns])
+    for row in align_columns(cells):
+        yield "  ".join(row)

@@ -73,18 +73,26 @@ def latex_document(body: str) -> str:
     return "\n".join(lines) + "\n"
 
 
+def align_columns(rows: Sequence[Sequence[str]], num_labels: int = 1) -> list[list[str]]:
+    """Pads cells to their column's width. Only the first `num_labels` columns are left-aligned."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    aligned = []
+    for row in rows:
+        labels = map(str.ljust, row[:num_labels], widths)
+        numbers = map(str.rjust, row[num_labels:], widths[num_labels:])
+        aligned.append([*labels, *numbers])
+    return aligned
+
+
 def markdown_table(rows: Sequence[Sequence[str]], num_labels: int = 1) -> str:
     """Formats a Markdown table whose columns also line up in plain text.
 
     The arguments are those of `latex_table`.
     """
     rows = [[cell.replace("\n", " ").replace("|", r"\|") for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for row in rows:
-        labels = map(str.ljust, row[:num_labels], widths)
-        numbers = map(str.rjust, row[num_labels:], widths[num_labels:])
-        lines.append(f"| {' | '.join([*labels, *numbers])} |")
+    rows = align_columns(rows, num_labels)
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    widths = map(len, rows[0])
     rules = ("-" * (width + 1) + ("-" if i < num_labels else ":") for i, width in enumerate(widths))
     return "\n".join([lines[0], f"|{'|'.join(rules)}|", *lines[1:]])
 
