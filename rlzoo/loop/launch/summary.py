@@ -1,6 +1,5 @@
 """Writes `summary.json` and the plots when a run ends, and summarizes the run for the terminal."""
 
-import json
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,6 +22,7 @@ from rlzoo.logs.progress import format_count
 from rlzoo.logs.prompt_counts import describe_prompts
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
+from rlzoo.logs.status import read_summary
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.targets import effective_name
@@ -172,15 +172,12 @@ def why_no_update(token_shares: dict[str, float]) -> str:
     return NO_GROUP_ENDED if token_shares.get("unfinished") and not has_groups else NOTHING_LEARNT
 
 
-def has_ended(run_dir: Path, rollout_steps: int) -> bool:
+def has_final_files(run_dir: Path, rollout_steps: int) -> bool:
     """Returns whether the summary and policy export for this rollout step are already written."""
-    try:
-        figures = json.loads((run_dir / "summary.json").read_text(encoding="utf-8"))
-        # Summaries of older versions have no `rollout_steps`, and are assumed to match.
-        steps = figures.get("rollout_steps", rollout_steps)
-        return bool(steps == rollout_steps and figures.get("exported", True))
-    except (OSError, ValueError, AttributeError):
-        return False
+    figures = read_summary(run_dir)
+    # Summaries of older versions have no `rollout_steps`, and are assumed to match.
+    steps = figures.get("rollout_steps", rollout_steps)
+    return bool(figures and steps == rollout_steps and figures.get("exported", True))
 
 
 def sampler_time(figures: dict[str, Any]) -> str:

@@ -86,7 +86,7 @@ from rlzoo.loop.launch.run_dir import (
     modification_times,
     run_inputs,
 )
-from rlzoo.loop.launch.summary import has_ended, summarize, write_report_page
+from rlzoo.loop.launch.summary import has_final_files, summarize, write_report_page
 from rlzoo.loop.run_folders import saved_step
 from rlzoo.memory import reductions
 from rlzoo.memory.forecast import forecast_line, measured_line, write_forecast
@@ -492,7 +492,7 @@ def report_ended_run(
     run_dir = Path(cfg.run_dir)
     steps = data_state(state)["rollout_step"]
     is_latest = is_within(run_dir, checkpoint) and steps >= saved_step(run_dir)
-    if is_latest and not has_ended(run_dir, steps):
+    if is_latest and not has_final_files(run_dir, steps):
         run = Run(Limits(), Ledger(), bars, exact=False)
         export_error = None
         run.load_state_dict(run_state(state))
