@@ -12,6 +12,7 @@ import torch
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.failures import failure_column
 from rlzoo.types.score_records import ScoreRecord
+from rlzoo.utils.plain_values import plain_value
 
 
 def to_records(table: ScoreTable) -> list[ScoreRecord]:
@@ -67,4 +68,7 @@ def plain_data(value: Any) -> Any:
         return {plain_data(key): plain_data(item) for key, item in value.items()}
     if type(value) in (list, tuple):
         return type(value)(map(plain_data, value))
-    return value if type(value) in (type(None), bool, int, float, str) else str(value)
+    try:
+        return plain_value(value, lossless=True)
+    except TypeError:
+        return str(value)
