@@ -167,6 +167,50 @@ def stamp_of_files(paths: bytes) -> str:
     return stamp.hexdigest()
 
 
+class ScanFindings:
+    """Collects the valid rows of a table and the problems of the others, batch by batch."""
+
+    def __init__(self) -> None:
+        self.valid = [np.zeros(0, int)]
+        self.parts = [index_prompts([])]
+        # In supervised training, hashes of the solutions distinguish rows with the same question.
+        self.solutions: list[int] = []
+        self.errors: list[tuple[int, str]] = []  # (row, message)
+        self.long_rows: list[str] = []
+        self.image_paths: list[str] = []
+        self.has_images = False
+        self.keys = set[tuple[str, str]]()
+        self.kinds = AnswerKinds()
+
+    def add_valid(self, rows: Array, index: PromptIndex) -> None:
+        self.valid.append(rows)
+        self.parts.append(index)
+
+    def read_batch(
+        self, table: Table, reader: RowReader, batch: pyarrow.RecordBatch, start: int
+    ) -> None:
+        """Validates and hashes a batch row by row. `start` is its first row in the table."""
+        prompts: dict[int, Prompt] = {}
+        for i, row in enumerate(parse(batch), start):
+            try:
+                if row is not None:  # None is an empty line.
+                    prompts[i] = checked_prompt(reader, row, self.image_paths)
+                if isinstance(row, dict):
+                    self.keys.update(unused_keys(row, reader.layout.columns_of(row)))
+            except LongRow as problem:
+                self.long_rows.append(f"{table.location(i)}: {problem}")
+            except InvalidRow as problem:
+                self.errors.append((i, str(problem)))
+                # Record the paths of invalid images, so that fixing one of these files invalidates
+                # the cached validation result.
+                self.image_paths += getattr(problem, "paths", ())
+        self.kinds.add(prompt.answer for prompt in prompts.values())
+        self.has_images |= any(prompt.images for prompt in prompts.values())
+        self.add_valid(np.array([*prompts], int), index_prompts([*prompts.values()]))
+        if reader.is_supervised:
+            self.solutions += map(solution_hash, prompts.values())
+
+
 def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     """Validates and hashes all rows of a table, and returns arrays that can be cached.
 
@@ -180,78 +224,51 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     - `long_rows`: a message for each row over a size limit.
     - `odd_answers`: the rows whose reference answers are probably accidents.
     """
-    valid = [np.zeros(0, int)]
-    parts = [index_prompts([])]
-    # In supervised training, hashes of the solutions distinguish rows with the same question.
-    solutions: list[int] = []
-    errors: list[tuple[int, str]] = []  # (row, message)
-    long_rows: list[str] = []
-    image_paths: list[str] = []
-    has_images = False
-    keys = set[tuple[str, str]]()
-    kinds = AnswerKinds()
+    found = ScanFindings()
     # Show a progress bar only for large tables. With `disable=None`, tqdm also requires a terminal.
     hide = None if len(table) >= LARGE else True
     batches = zip(table.starts.tolist(), table.batches, strict=False)
     # With two threads, one can parse JSON in Arrow while the other holds the GIL.
     pool = ThreadPoolExecutor(2)
-    indexed = pool.map(partial(index_columns, reader, kinds), table.batches)
+    indexed = pool.map(partial(index_columns, reader, found.kinds), table.batches)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
         # Release the memory-mapped pages of the row batches that were already read.
         table.free_memory()
         if index := next(indexed):
-            valid.append(np.arange(start, start + len(batch)))
-            parts.append(index)
-            continue
-        prompts: dict[int, Prompt] = {}
-        for i, row in enumerate(parse(batch), start):
-            try:
-                if row is not None:  # None is an empty line.
-                    prompts[i] = checked_prompt(reader, row, image_paths)
-                if isinstance(row, dict):
-                    keys.update(unused_keys(row, reader.layout.columns_of(row)))
-            except LongRow as problem:
-                long_rows.append(f"{table.location(i)}: {problem}")
-            except InvalidRow as problem:
-                errors.append((i, str(problem)))
-                # Record the paths of invalid images, so that fixing one of these files invalidates
-                # the cached validation result.
-                image_paths += getattr(problem, "paths", ())
-        kinds.add(prompt.answer for prompt in prompts.values())
-        has_images |= any(prompt.images for prompt in prompts.values())
-        valid.append(np.array([*prompts], int))
-        parts.append(index_prompts([*prompts.values()]))
-        if reader.is_supervised:
-            solutions += map(solution_hash, prompts.values())
-    rows = np.concatenate(valid)
-    index = PromptIndex(*map(np.concatenate, zip(*parts, strict=True)))
-    added = np.array(solutions or 0, np.uint64)
+            found.add_valid(np.arange(start, start + len(batch)), index)
+        else:
+            found.read_batch(table, reader, batch, start)
+    rows = np.concatenate(found.valid)
+    index = PromptIndex(*map(np.concatenate, zip(*found.parts, strict=True)))
+    added = np.array(found.solutions or 0, np.uint64)
     first, is_equal = find_repeats(table, reader, rows, index, added)
     is_new = first == np.arange(len(rows))
     # These rows are invalid: they repeat an id, or repeat a question with a different answer.
     repeats = np.flatnonzero(~is_new & ~is_equal)
     conflicts = (index.questions[repeats] == index.questions[first[repeats]]).sum()
-    skipped = describe_skipped(len(errors) + len(repeats), conflicts)
+    skipped = describe_skipped(len(found.errors) + len(repeats), conflicts)
     if len(repeats):
         repeat = int(rows[repeats[0]])
         original = int(rows[first[repeats[0]]])
-        errors.append((repeat, describe_repeat(table, reader, repeat, original)))
-    error = f"{table.location(min(errors)[0])}: {min(errors)[1]}" if errors else ""
+        found.errors.append((repeat, describe_repeat(table, reader, repeat, original)))
+    error = (
+        f"{table.location(min(found.errors)[0])}: {min(found.errors)[1]}" if found.errors else ""
+    )
     equal = f"{is_equal.sum():,} rows left out, which repeat the question and answer of another"
     problems = [
-        f"{skipped}. First: {error}" if errors else "",
+        f"{skipped}. First: {error}" if found.errors else "",
         error,
         equal if is_equal.any() else "",
     ]
-    paths = b"".join(os.fsencode(path) + b"\0" for path in image_paths)
-    is_odd = kinds.odd_mask(index.answers, may_be_labels=not reader.searches_answers)
+    paths = b"".join(os.fsencode(path) + b"\0" for path in found.image_paths)
+    is_odd = found.kinds.odd_mask(index.answers, may_be_labels=not reader.searches_answers)
     return index.at(is_new)._asdict() | {
         "rows": rows[is_new],
         "odd_answers": rows[is_new & is_odd],
         "problems": np.array(problems),
-        "long_rows": np.array(long_rows, str),
-        "has_images": np.array(has_images),
-        "unused_keys": np.array(sorted(keys), str),
+        "long_rows": np.array(found.long_rows, str),
+        "has_images": np.array(found.has_images),
+        "unused_keys": np.array(sorted(found.keys), str),
         "image_paths": np.frombuffer(paths, np.uint8),
         "image_stamp": np.array(stamp_of_files(paths)),
     }
