@@ -2,7 +2,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base import PolicyAlgorithm
-from rlzoo.learning.advantages import group_stats
+from rlzoo.learning.advantages import DEGENERATE, group_stats
 from rlzoo.types import Overridable, Rollouts
 
 
@@ -29,7 +29,9 @@ class MaxRL(PolicyAlgorithm):
 
     def compute_advantages(self, rollouts: Rollouts) -> Overridable[Tensor]:
         """Returns [N] (reward - group mean) / group mean; 0 if the mean is not positive."""
-        mean = group_stats(rollouts.rewards, rollouts.group_ids).mean
+        stats = group_stats(rollouts.rewards, rollouts.group_ids)
+        # Rewards of both signs may cancel up to a rounding error, which must not become a divisor.
+        mean = stats.mean.where(stats.mean.abs() > DEGENERATE * stats.low.abs(), 0.0)
         is_unweighted = (mean <= 0).all() and (rollouts.rewards < 0).any()
         # Warn of negative rewards only if the reward function returns just a score. If it also
         # labels responses as correct or wrong, negative rewards may only mean that this step's

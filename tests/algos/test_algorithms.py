@@ -294,3 +294,8 @@ def test_the_entropy_bonus_has_the_gradient_of_the_mean_entropy():
     expected = torch.cat([parameter.grad.flatten() for parameter in algo.parameters()])
     assert expected.norm() > 1e-3
     assert (found - expected).norm() / expected.norm() < 1e-4
+
+
+def test_maxrl_has_no_advantage_where_rewards_cancel():
+    rollouts = step(*([1.0, -n / 100, n / 100 - 1] for n in range(100)))
+    assert not build("maxrl", configure=False).compute_advantages(rollouts).any()
