@@ -39,6 +39,9 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
         is_last = index == len(update.microbatches) - 1
         algo.mismatch.compare_batch(algo, on_policy, update, is_last)
         batch = on_policy if "old_logprobs" in algo.logprob_passes.read_scores else batch
+    # An override of `total_loss` may read the old log-probs without calling `corrected_batch`.
+    if algo.logprob_passes.uses_engine_logprobs and "old_logprobs" in algo.scores:
+        batch = batch.replaced(old_logprobs=batch.engine_logprobs)
     # The entropy check is slow, so it runs only on the first microbatch of each rollout step. It
     # warns if the loss uses an entropy that has no gradient.
     is_first = update.index == 0 and index == 0

@@ -13,7 +13,7 @@ from rlzoo.algos.base.microbatch import corrected_batch
 from rlzoo.algos.base.passes import LogprobPasses
 from rlzoo.learning.losses import clipped_surrogate_loss, engine_old_logprobs
 from rlzoo.loop.updates import compute_advantages
-from rlzoo.types import RolloutBatch
+from rlzoo.types import RolloutBatch, Update
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.zoo import build, prepared
@@ -72,6 +72,19 @@ def test_mask_removes_tokens_with_old_logprobs_of_the_engine():
     corrected = corrected_batch(algo, batch, logprobs)
     torch.testing.assert_close(corrected.advantages, batch.advantages * inside)
     torch.testing.assert_close(corrected.old_logprobs, batch.engine_logprobs)
+
+
+@pytest.mark.parametrize("source", ["auto", "engine"])
+def test_total_loss_gets_the_old_logprobs_of_the_engine(source):
+    algo, batch, _ = a_microbatch("grpo", updates=2)
+    algo.old_logprobs = source
+    algo.logprob_passes = LogprobPasses(algo)
+    algo.logprob_passes.is_first = False
+    algo.logprob_passes.engine_is_exact = True
+    seen = []
+    algo.total_loss = lambda scores, batch: seen.append(batch) or scores["logprobs"].sum()
+    algo.training_step(Update([batch], index=1), 1)
+    assert torch.equal(seen[0].old_logprobs, batch.engine_logprobs)
 
 
 def test_no_pass_is_made_for_old_log_probs_after_the_first_step(monkeypatch):
