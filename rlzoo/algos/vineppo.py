@@ -1,12 +1,13 @@
 import re
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partial
 from itertools import accumulate
 from typing import Any, Unpack
 
 import torch
 from torch import Tensor
+from transformers import PreTrainedTokenizerBase
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.errors import UserError
@@ -27,6 +28,8 @@ from rlzoo.utils.values import AtLeast1, LearningRate, Text
 HAS_VALUE = "has_mc_value"
 # The key in `rollouts.scores` of the per-token Monte Carlo value estimates.
 VALUES = "mc_values"
+# A character has up to 4 bytes, and each of them may be a token.
+MAX_CHARACTER_TOKENS = 4
 # A state is a pair: (group index, token prefix of one of the group's responses).
 State = tuple[int, tuple[int, ...]]
 
@@ -122,12 +125,12 @@ class VinePPO(PolicyAlgorithm):
 
         Each prefix is mapped to the indices of the responses that start with it.
         """
-        decode = cache(lambda token: generator.tokenizer.decode([token], skip_special_tokens=True))
+        decode = cache(partial(decode_verbatim, generator.tokenizer))
         states: dict[State, list[int]] = {}
         most_steps = 0
         for i in (~rollouts.excluded).nonzero()[:, 0].tolist():
             tokens = tuple(rollouts.responses[i].tolist())
-            starts = step_starts([str(decode(token)) for token in tokens], self.step_pattern)
+            starts = step_starts(texts_of_tokens(tokens, decode), self.step_pattern)
             most_steps = max(most_steps, len(starts))
             for start in starts[: self.max_reasoning_steps]:
                 states.setdefault((int(rollouts.group_ids[i]), tokens[:start]), []).append(i)
@@ -174,6 +177,32 @@ class VinePPO(PolicyAlgorithm):
             is_selected = rollouts.selected.repeat_interleave(torch.tensor(rollouts.sizes))
             advantages = whiten(advantages, torch.cat(rollouts.masks) & is_selected)
         return list(advantages.split_with_sizes(rollouts.sizes))
+
+
+def decode_verbatim(tokenizer: PreTrainedTokenizerBase, tokens: tuple[int, ...]) -> str:
+    text = tokenizer.decode([*tokens], skip_special_tokens=True, clean_up_tokenization_spaces=False)
+    return str(text)
+
+
+def texts_of_tokens(tokens: tuple[int, ...], decode: Callable[[tuple[int, ...]], str]) -> list[str]:
+    """Returns the text that each token adds to a response.
+
+    A token is decoded with the one before it, since SentencePiece drops a leading space. A
+    character that spans several tokens belongs to the last of them.
+    """
+    texts = []
+    previous: tuple[int, ...] = ()
+    pending: tuple[int, ...] = ()
+    for token in tokens:
+        pending += (token,)
+        text = decode(previous + pending)
+        if text.endswith("\N{REPLACEMENT CHARACTER}") and len(pending) < MAX_CHARACTER_TOKENS:
+            texts.append("")
+            continue
+        texts.append(text[len(decode(previous)) :])
+        previous = pending
+        pending = ()
+    return texts
 
 
 def step_starts(token_texts: Sequence[str], pattern: str) -> list[int]:

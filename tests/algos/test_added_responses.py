@@ -3,11 +3,14 @@
 import json
 from dataclasses import replace
 from math import log, sqrt
+from types import SimpleNamespace
 
 import pytest
 import torch
 from lightning import Trainer
+from tokenizers import ByteLevelBPETokenizer, SentencePieceBPETokenizer
 from torch.testing import assert_close
+from transformers import PreTrainedTokenizerFast
 
 from rlzoo import LUFFY, RolloutDataModule, TreeRL, VinePPO
 from rlzoo.algos.luffy import shaped_loss
@@ -44,6 +47,20 @@ def test_shaped_loss_and_gradient_of_two_tokens():
 )
 def test_steps_begin_after_the_pattern(texts, pattern, starts):
     assert step_starts(texts, pattern) == starts
+
+
+@pytest.mark.parametrize("kind", [ByteLevelBPETokenizer, SentencePieceBPETokenizer])
+def test_steps_do_not_depend_on_the_tokenizer(kind):
+    text = "Add 1.5. So 三。Done"
+    trained = kind()
+    trained.train_from_iterator([text], min_frequency=9, show_progress=False)
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=trained._tokenizer)
+    rollouts = recorded_rollouts((1,))
+    rollouts.responses = [torch.tensor(tokenizer.encode(text))]
+    algo = VinePPO("tiny", step_pattern=r"\. |。")
+    states = algo._find_states(rollouts, SimpleNamespace(tokenizer=tokenizer))
+    prefixes = [tokenizer.decode([*prefix]) for _, prefix in states]
+    assert prefixes == ["", "Add 1.5. ", "Add 1.5. So 三。"]
 
 
 def test_invalid_step_pattern_is_refused():
