@@ -56,6 +56,8 @@ class HDPO(OPSD):
     @learns_from("solutions", "verdicts", if_set="teacher_coef")
     def hints(self, rollouts: Rollouts) -> list[str | None]:
         """Returns each response's hint: the worked solution if its whole group failed, or None."""
+        if not self.teacher_coef:
+            return [None] * len(rollouts)
         solved = {*rollouts.group_ids[rollouts.correct].tolist()}
         groups = rollouts.group_ids.tolist()
         return [None if g in solved else rollouts.prompts[g].solution for g in groups]

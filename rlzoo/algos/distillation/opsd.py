@@ -1,9 +1,9 @@
 import dataclasses
-import logging
 from collections.abc import Mapping, Sequence
 from os.path import commonprefix
 from typing import Annotated, Any, Literal, NamedTuple, Unpack
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -36,8 +36,6 @@ from rlzoo.types.kwargs import OPSDKwargs
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import LearningRate, Share
-
-log = logging.getLogger(__name__)
 
 HINT = "\n\nThis is a correct solution:\n\n{}\n\nAnswer the question in your own words."
 MAX_PROMPT_TOKENS = 2**20
@@ -131,8 +129,8 @@ class OPSD(Distillation):
     def hinted_ids(self, prompt: Prompt, hint: str | Tensor) -> tuple[int, ...]:
         """Appends a hint to a prompt, and returns the token ids of the result."""
         data = self.trainer.datamodule
-        if isinstance(hint, Tensor):
-            solution = without_thoughts(response_text(data.tokenizer, hint))
+        if isinstance(hint, Tensor | np.ndarray | list | tuple):
+            solution = without_thoughts(response_text(data.tokenizer, torch.as_tensor(hint)))
             hint = without_special_tokens(data.tokenizer, solution).strip()
         text = HINT.format(hint)
         # Replace image placeholders in the hint, which would be mistaken for the prompt's images.
@@ -155,8 +153,10 @@ class OPSD(Distillation):
         encoded: dict[tuple[str, int], tuple[int, ...]] = {}
         prompts = {}
         num_too_long = 0
-        for i, (hint, row) in enumerate(zip(self.hints(rollouts), rollouts.rows(), strict=True)):
-            if hint is None:
+        # The list keeps all hints alive, so that no two of them have the same `id`.
+        hints = [*self.hints(rollouts)]
+        for i, (hint, row) in enumerate(zip(hints, rollouts.rows(), strict=True)):
+            if hint is None or (isinstance(hint, str) and not hint.strip()):
                 continue
             prompt = rollouts.prompts[int(rollouts.group_ids[i])]
             key = prompt.id, id(hint)
@@ -169,7 +169,7 @@ class OPSD(Distillation):
                 continue
             prompts[i] = hinted
         if num_too_long and not self.ledger.counts["hints/too_long"]:
-            log.warning(
+            self.warn_once(
                 f"{num_too_long} of {num_too_long + len(prompts)} responses have no teacher: with"
                 f" the hint in their prompt they exceed the model's {longest} positions."
                 " `hints/too_long` in ledger.csv counts them. Lower datamodule.max_response_tokens."

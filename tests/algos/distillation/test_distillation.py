@@ -5,6 +5,7 @@ import shutil
 from functools import partial
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from transformers import AutoModelForCausalLM
@@ -188,6 +189,24 @@ def test_a_prompt_with_its_solution_is_encoded_once():
     assert calls == ["p0", "p1"]
 
 
+@pytest.mark.parametrize("container", [list, np.array])
+def test_each_response_gets_its_own_hint_unless_it_is_blank(container):
+    algo = build("opsd")
+    algo.hints = lambda rollouts: container([*"01234567", "", " \n"])
+    algo.hinted_ids = lambda prompt, hint: (*map(ord, hint),)
+    prompts = algo._encode_hints(recorded_rollouts((10,)))
+    assert [x.hinted for x in prompts.values()] == [(ord(x),) for x in "01234567"]
+
+
+@pytest.mark.parametrize("divergence", ["sampled", "reverse"])
+def test_teacher_without_weight_costs_nothing(divergence):
+    algo = build("hdpo", divergence=divergence, teacher_coef=0.0)
+    rollouts = judged(recorded_rollouts((2, 2)), [1.0, 0.0, 0.0, 0.0])
+    assert gradient(algo, rollouts).any()
+    assert rollouts.needs_forward.tolist() == [True, True, False, False]
+    assert not algo.ledger.counts["forward/teacher"]
+
+
 def test_hints_beyond_the_positions_of_the_model(caplog):
     algo, rollouts = build("opsd"), recorded_rollouts((3, 2))
     room = 256 - int(rollouts.lengths[:3].min())
@@ -218,7 +237,8 @@ def test_a_hint_is_part_of_the_users_message(special):
     data = SimpleNamespace(tokenizer=tokenizer, source=SimpleNamespace(template=PromptTemplate()))
     algo = SimpleNamespace(trainer=SimpleNamespace(datamodule=data))
     response = torch.tensor(tokenizer("5 + 5? No.</think>2 + 3 = 5").input_ids)
-    for hint in ("2 + 3 = 5", response):  # without the thoughts, as SDPO's code
+    # Token ids lose their thoughts, as in SDPO's code.
+    for hint in ("2 + 3 = 5", response, response.tolist(), response.numpy()):
         ids = OPSD.hinted_ids(algo, Prompt("p", "What is 2 + 3?", "5"), hint)
         text = tokenizer.decode(ids)
         assert text.index("What is 2 + 3?") < text.index("2 + 3 = 5") < text.index("<|assistant|>")
