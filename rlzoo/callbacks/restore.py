@@ -17,7 +17,7 @@ class Restore(Callback):
 
     The strategy and the number of ranks may differ from those of the checkpoint. The trained
     weights are loaded when the models are built. The optimizer starts anew, but its schedule
-    continues.
+    continues, unless it follows a metric.
 
     Args:
         state: the content of the checkpoint; see `rlzoo.models.checkpoints.read_state`.
@@ -37,11 +37,14 @@ class Restore(Callback):
                 callback.load_state_dict(self.state["callbacks"][callback.state_key])
         assert isinstance(pl_module, PolicyModule)
         pl_module.frozen.load_moved_models(self.state)
+        loop: Any = pl_module.loop
+        epochs = data.rollout_step * loop.updates_per_step // len(loop.loader)
         for config in trainer.lr_scheduler_configs:
             if isinstance(config.scheduler, GroupSchedules):
                 config.scheduler.advance(pl_module.ledger.updates, self.state.get(FROZEN_UPDATES))
-            else:
-                advance_schedule(config.scheduler, pl_module.ledger.updates)
+            elif not config.reduce_on_plateau:
+                count = epochs if config.interval == "epoch" else pl_module.ledger.updates
+                advance_schedule(config.scheduler, count // config.frequency)
         # Release the state, since it is memory-mapped from a checkpoint that a later save will
         # remove.
         self.state = {}

@@ -4,10 +4,11 @@ import pytest
 import torch
 
 import rlzoo
+from rlzoo.logs.loggers import read_rows
 from rlzoo.models.checkpoints import full_weights, read_state
 from rlzoo.models.frozen import checkpoint_key
 from rlzoo.models.gather import full_state
-from tests.helpers import warm
+from tests.helpers import toy_runs, warm
 from tests.loop.whole_runs import ONLY_TRAINING, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.deepspeed]
@@ -68,3 +69,19 @@ def test_resume_weights_keeps_frozen_models_and_critic(first, second, kind, tmp_
         assert any(not torch.equal(x, initial[name][key]) for key, x in weights.items()), name
         assert all(torch.equal(x, resumed[name][key]) for key, x in weights.items()), name
         assert name == "trained" or checkpoint_key(name) in after
+
+
+class ByEpoch(rlzoo.GRPO):
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.policy.parameters(), 1e-4)
+        halving = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+        return [optimizer], [halving, {"scheduler": plateau, "monitor": "reward"}]
+
+
+def test_resume_weights_continues_a_schedule_by_epochs(tmp_path):
+    """An epoch has two steps, so the run resumes at the end of one and within one."""
+    for steps in (2, 3, 5):
+        toy_runs.train(tmp_path, steps, algo=ByEpoch, ckpt_path="auto", resume="weights")
+    rates = [float(row["lr"]) for row in read_rows(tmp_path / "metrics.csv")[1:]]
+    assert rates == pytest.approx([1e-4, 1e-4, 5e-5, 5e-5, 2.5e-5])
