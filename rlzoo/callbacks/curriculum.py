@@ -60,6 +60,14 @@ class Curriculum(Callback):
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         data: Any = vars(trainer)["datamodule"]
+        if not hasattr(data, "restrict"):
+            raise UserError(
+                "The callback Curriculum follows the accuracy of responses, and supervised training"
+                " generates none. Remove it."
+            )
+        if self.levels and stage == "fit" and data.rollout_step == 0:
+            # Another run has used this callback. A resume restores its own level after `setup`.
+            self.highest = 0
         values = [prompt.row.get(self.column) for prompt in data.train_prompts]
         if None in values:
             raise UserError(

@@ -1,6 +1,8 @@
 """Export of the final policy."""
 
+import logging
 from pathlib import Path
+from typing import Any
 
 from lightning import Callback, LightningModule, Trainer
 from transformers import PreTrainedTokenizerBase
@@ -14,6 +16,8 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.own_files import record, require_own
 from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import PathText
+
+log = logging.getLogger(__name__)
 
 FOLDERS = ("policy", "adapter")
 
@@ -64,6 +68,12 @@ class Export(Callback):
             return
         adapter_folder = self.folder.with_name("adapter")
         self.fault = write_policy(pl_module, self.folder, self.tokenizer, adapter_folder)
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        loop: Any = pl_module.loop
+        # `rlzoo run` and `rlzoo.train` raise the error themselves, after the summary.
+        if self.fault is not None and trainer.is_global_zero and not loop.recording.is_given:
+            log.error(f"{self.folder} was not written: {self.fault}")
 
     def reserve_folders(self, algo: PolicyAlgorithm) -> Exception | None:
         """Marks the export folders as written by rlzoo, and returns the error if that fails.

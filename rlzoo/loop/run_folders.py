@@ -1,6 +1,5 @@
 """Keeps a fit from replacing weights and results that it does not continue."""
 
-import fcntl
 import json
 import logging
 import shutil
@@ -31,7 +30,7 @@ from rlzoo.logs.run_folder import (
     step_of,
 )
 from rlzoo.logs.status import STATUS_FILE, read_status
-from rlzoo.loop.launch.run_dir import lock_folder
+from rlzoo.loop.launch.run_dir import lock_folder, unlock
 from rlzoo.memory import reductions
 from rlzoo.models.checkpoints import data_state, last_checkpoint, read_state, run_state
 from rlzoo.utils.own_files import move_into, move_own, next_earlier_name
@@ -104,9 +103,7 @@ class RunFolders:
     def release(self) -> None:
         self.is_prepared = False
         while self.locks:
-            # Closing alone would leave the lock to the processes that the fit has forked.
-            with self.locks.pop() as lock, suppress(OSError):
-                fcntl.flock(lock, fcntl.LOCK_UN)
+            unlock(self.locks.pop())
 
 
 def callbacks_of(trainer: Trainer) -> list[Any]:

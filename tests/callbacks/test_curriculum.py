@@ -17,6 +17,7 @@ from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt, Rollouts
 from tests.helpers import warm
+from tests.loop.supervised.sft_runs import PAIRS, data_of
 from tests.loop.whole_runs import ONLY_TRAINING
 
 SETTINGS = (
@@ -66,6 +67,12 @@ def test_the_next_level_is_added_once_the_highest_is_solved():
         levels, highest = step(callback, data, 2)
         assert max(levels) <= highest
     assert highest == 5
+    assert step(callback, make(callback), 1) == ({1}, 1), "another run begins anew"
+
+
+def test_supervised_training_is_refused():
+    with pytest.raises(UserError, match="supervised training"):
+        Curriculum().setup(SimpleNamespace(datamodule=data_of(PAIRS)), None, "fit")
 
 
 def test_a_restored_callback_continues_at_its_level():

@@ -1,6 +1,7 @@
 """Weights and results are replaced only by their own continuation, for every way to start."""
 
 import itertools
+import multiprocessing
 import random
 import shutil
 from pathlib import Path
@@ -256,3 +257,21 @@ def test_supervised_run_restarts_and_keeps_its_smallest_loss(tmp_path):
     assert_kept(before, tmp_path)
     losses = run.metrics.set_index("rollout_step")["val/loss"]
     assert step_of((tmp_path / "checkpoints" / "best.ckpt").resolve()) == losses.idxmin()
+
+
+def test_pool_that_a_run_has_forked_does_not_keep_its_lock(tmp_path):
+    with claim(tmp_path, None):
+        pool = multiprocessing.get_context("fork").Pool(1)
+    with pool:
+        lock_folder(tmp_path).close()
+
+
+@pytest.mark.slow
+def test_reused_log_begins_anew_and_failed_export_is_reported(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("rlzoo.callbacks.export.write_policy", lambda *_: OSError("Disk full"))
+    callbacks = RolloutLog(tmp_path), Export(tmp_path, load_tokenizer("tiny"))
+    fit_in(tmp_path, 1, *callbacks)
+    first = read_rows(tmp_path / "ledger.csv")
+    fit_in(tmp_path, 1, *callbacks)
+    assert len(read_rows(tmp_path / "ledger.csv")) == len(first)
+    assert "policy was not written: Disk full" in caplog.text

@@ -101,6 +101,8 @@ def stalled(rank: int) -> tuple[list[str], list[str]]:
     watch = RankWatch(stall=0.5)
     watch.stop = ended.append
     watch.on_train_start(None, None)
+    watch.on_train_end(None, None)
+    watch.on_train_start(None, None)  # a second fit is watched too
     assert 50 < watch.limit < 60  # of the group's time-out
     watch.limit = 1.5
     if rank == 1:

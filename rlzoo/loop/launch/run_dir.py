@@ -8,7 +8,7 @@ import platform
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
 from typing import IO, Any
@@ -82,8 +82,14 @@ def lock_folder(run_dir: Path) -> IO[str]:
             " run_dir."
         ) from error
     except OSError as error:
-        log.warning("run_dir=%s is on a file system without locks (%s).", run_dir, reason(error))
+        log.warning("run_dir=%s is on a file system without locks %s.", run_dir, reason(error))
     return lock
+
+
+def unlock(lock: IO[str]) -> None:
+    # Closing alone would leave the lock to the processes that the run has forked.
+    with lock, suppress(OSError):
+        fcntl.flock(lock, fcntl.LOCK_UN)
 
 
 def make(run_dir: Path) -> None:
@@ -122,8 +128,11 @@ def claim(
         if checkpoint is None or not is_within(run_dir, checkpoint):
             refuse_saved_run(run_dir, ckpt_path if checkpoint else None)
     make(run_dir)
-    with lock_folder(run_dir) if is_first() else nullcontext(), unchanged_if_refused(run_dir):
-        yield
+    with ExitStack() as stack:
+        if is_first():
+            stack.callback(unlock, lock_folder(run_dir))
+        with unchanged_if_refused(run_dir):
+            yield
 
 
 def check_run_dir(run_dir: Path, ckpt_path: str | None, inputs: Sequence[str | None] = ()) -> None:
