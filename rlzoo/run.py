@@ -20,7 +20,7 @@ from hydra.core.utils import run_job
 from hydra.errors import InstantiationException
 from hydra.types import HydraContext, RunMode
 from hydra.utils import get_class, get_method
-from omegaconf import DictConfig
+from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.compatibility import show_warnings
@@ -303,6 +303,8 @@ def saved_state(cfg: DictConfig) -> str:
 
 
 def go_on(cfg: DictConfig) -> str:
+    if OmegaConf.select(cfg, "callbacks.checkpoint", default=True) is None:
+        return "With callbacks.checkpoint=null, a run saves nothing to resume from."
     return f"Go on with run_dir={cfg.run_dir} ckpt_path=last added to the same command."
 
 

@@ -108,6 +108,8 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
         key = f"algo.{name}"
         if node is None:
             return None, {}
+        if isinstance(node, str):
+            return None, {key: f"cannot be {node} here. Leave it out to get the default."}
         try:
             with warnings.catch_warnings(action="ignore"):
                 factory = at_start_lr(instantiate(node))
@@ -166,7 +168,7 @@ def check_schedule(
     """
     schedule = check_optimizer(cfg)
     updates = max_updates(cfg, updates_per_step, sampler)
-    if updates is None or schedule is None:
+    if schedule is None:
         return
     settings = describe_settings(cfg.algo.scheduler)
     if "metrics" in inspect.signature(schedule.step).parameters:
@@ -174,6 +176,8 @@ def check_schedule(
             f"algo.scheduler ({settings}) follows a metric, but a run advances its schedule by"
             " updates. Choose another one, or return it with a monitor from configure_optimizers."
         )
+    if updates is None:
+        return
     try:
         rates = learning_rates(schedule, min(updates, MAX_UPDATES))
     except ValueError as error:

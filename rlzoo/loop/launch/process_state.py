@@ -127,7 +127,7 @@ def redirect_library_logs(run_dir: Path) -> None:
     root.addHandler(handler)
     logging.captureWarnings(True)
     warnings.showwarning = log_warning
-    warnings.filterwarnings("ignore", module="lightning")
+    warnings.filterwarnings("ignore", module=r"lightning(_utilities)?\b")
     warnings.filterwarnings("ignore", category=FutureWarning, module="torch.distributed")
     transformers.utils.logging.disable_progress_bar()
     for name in FILE_ONLY:
