@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from functools import partialmethod
 from typing import Any, TypeVar
 
 from rlzoo.rewards.concurrency import as_same_work
@@ -39,7 +38,7 @@ class Alarm:
 
 class State(threading.local):
     in_background = False
-    handler: Any = None  # this thread's handler for SIGALRM
+    handler: Any = None  # this thread's handler for SIGALRM; None uses that of the process
     timer: threading.Timer | None = None
 
 
@@ -109,7 +108,7 @@ def in_background(
         # InvalidStateError means that the future was cancelled.
         with suppress(InvalidStateError):
             try:
-                with replaced_functions(generator):
+                with replaced_functions(generator), own_alarm():
                     result = call()
                 future.set_result(result)
             except BaseException as error:
@@ -150,6 +149,15 @@ def replaced_functions(generator: random.Random | None) -> Iterator[None]:
         replacements.end(call)
 
 
+@contextmanager
+def own_alarm() -> Iterator[None]:
+    """Cancels this thread's alarm at the end, because a later thread may get the same id."""
+    try:
+        yield
+    finally:
+        ring_in(0)
+
+
 def by_thread(
     owner: Any, name: str, function: Callable[..., Any] | None = None
 ) -> Callable[..., Any]:
@@ -183,22 +191,26 @@ def ring_in(*arguments: float) -> int:
     if _state.timer is not None:
         _state.timer.cancel()
     seconds = arguments[:2][-1]
-    _state.timer = threading.Timer(seconds, ring, (threading.get_ident(), _state.handler))
+    _state.timer = threading.Timer(seconds, ring, (threading.get_ident(), vars(_state)))
     _state.timer.daemon = True
     if seconds:
         _state.timer.start()
     return 0
 
 
-def ring(thread: int, handler: Any) -> None:
-    """Calls a SIGALRM handler, and raises the handler's exception in `thread`."""
+def ring(thread: int, state: dict[str, Any]) -> None:
+    """Calls the SIGALRM handler in a thread's `State`, and raises its exception in that thread."""
+    handler: Any = state.get("handler") or signal.getsignal(signal.SIGALRM)
     try:
         handler(signal.SIGALRM, None)
     except BaseException as error:
         # To raise an exception in another thread, Python accepts only a class, without arguments.
         # So create a subclass that has the error's arguments built in.
+        def create(copy: BaseException, original: BaseException = error) -> None:
+            copy.args = original.args
+            vars(copy).update(vars(original))
+
         base = type(error)
-        create = partialmethod(type(error).__init__, *error.args)
         raise_in_thread(thread, type(base.__name__, (base, Alarm), {"__init__": create}))
 
 

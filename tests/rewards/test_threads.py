@@ -3,6 +3,7 @@
 import random
 import signal
 import threading
+import time
 
 import pytest
 
@@ -47,3 +48,38 @@ def test_end_of_a_run_restores_them_beside_an_abandoned_call(originals):
     release.set()
     hanging.result()
     assert functions() == originals
+
+
+class Late(Exception):
+    def __init__(self) -> None:
+        super().__init__("too late")
+
+
+def raise_late(*_):
+    raise Late
+
+
+@pytest.mark.parametrize("place", ["at import", "before the alarm", "after the alarm"])
+def test_alarm_calls_the_handler_wherever_it_was_installed(place):
+    def call() -> None:
+        if place == "before the alarm":
+            signal.signal(signal.SIGALRM, raise_late)
+        signal.setitimer(signal.ITIMER_REAL, 0.2 if place == "after the alarm" else 0.01)
+        if place == "after the alarm":
+            signal.signal(signal.SIGALRM, raise_late)
+        for _ in range(500):
+            time.sleep(0.01)
+
+    previous = signal.signal(signal.SIGALRM, raise_late if place == "at import" else signal.SIG_DFL)
+    try:
+        with pytest.raises(Late, match="too late"):
+            in_background(call, "alarm").result()
+    finally:
+        signal.signal(signal.SIGALRM, previous)
+
+
+def test_alarm_ends_with_its_call():
+    before = {*threading.enumerate()}
+    in_background(lambda: signal.alarm(600), "alarm").result()
+    timers = [x for x in {*threading.enumerate()} - before if isinstance(x, threading.Timer)]
+    assert all(timer.finished.is_set() for timer in timers)
