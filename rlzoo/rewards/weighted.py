@@ -360,8 +360,9 @@ class WeightedReward:
             self.compared.add(name)
         table.verdicts[rows[decides]] = verdicts[decides]
         table.deciders[rows[decides]] = rank
-        for i, answer in zip(indices, scores.answers, strict=False):
-            table.answers[i] = answer or table.answers[i]
+        for i, answer, is_decided in zip(indices, scores.answers, decides.tolist(), strict=False):
+            if answer and (is_decided or not table.answers[i]):
+                table.answers[i] = answer
 
     def is_verdict(self, name: str, prompts: Sequence[Prompt], scores: Scores) -> Tensor:
         """Returns an [N] mask of the scores that can be read as "correct" or "wrong"."""
@@ -397,15 +398,13 @@ class WeightedReward:
         self.log_failures(table)
         self.warn_of_unused_parts(table)
         undecided = table.deciders.isinf()
-        if all(
-            self.parts[n].declaration.none_is_wrong and not table.failed[n] for n in self.deciding
-        ):
+        for name in table.values.keys() & map(failure_column, self.deciding):
+            undecided &= table.values[name] != 1
+        if all(self.parts[name].declaration.none_is_wrong for name in self.deciding):
             scored = undecided & torch.stack([*map(table.column, self.parts)]).isfinite().any(0)
             table.verdicts[scored] = int(Verdict.WRONG)
             undecided &= ~scored
         unexplained = undecided & ~table.excluded
-        for name in table.values.keys() & map(failure_column, self.deciding):
-            unexplained &= table.values[name] != 1
         if unexplained.any():
             i = int(unexplained.nonzero()[0])
             self.warn_once(
@@ -603,7 +602,10 @@ def to_weighted(reward: Any) -> WeightedReward:
 
 
 def add_rewards(rewards: Sequence[WeightedReward]) -> WeightedReward:
-    """Combines several rewards into one that sums all of their reward functions."""
+    """Combines several rewards into one that sums all of their reward functions.
+
+    Each setting, such as `truncated`, comes from the first reward that changes its default.
+    """
     parts: dict[str, Part] = {}
     # The functions that decide correctness in each of the rewards being combined.
     candidates: dict[str, Any] = {}
@@ -618,4 +620,10 @@ def add_rewards(rewards: Sequence[WeightedReward]) -> WeightedReward:
                 candidates[name] = part.reward
                 if key != UNNAMED:
                     named.append(name)
-    return WeightedReward(parts, verdict=deciding_parts(candidates, named))
+    settings = {
+        name: getattr(reward, name)
+        for reward in reversed(rewards)
+        for name, parameter in inspect.signature(WeightedReward).parameters.items()
+        if name not in ("parts", "verdict") and getattr(reward, name) != parameter.default
+    }
+    return WeightedReward(parts, verdict=deciding_parts(candidates, named), **settings)

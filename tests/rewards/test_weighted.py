@@ -228,3 +228,29 @@ def test_unusable_reference_answers_are_an_error_at_start(tmp_path):
     message = warm.refused(tmp_path / "run", *small, *data, small=False)
     assert "24 of 24 reference answers checked cannot be parsed" in message
     assert "reward.on_verifier_trouble=ignore" in message
+
+
+@pytest.mark.parametrize("setting", [{"truncated": "wrong"}, {"correct_above": 0.2}])
+def test_reward_in_a_list_keeps_its_settings(setting):
+    reward = WeightedReward({"exact": Part(exact)}, verdict="exact", **setting)
+    alone, listed = (x(PROMPTS, TEXTS, [True] * 4) for x in (reward, as_reward([reward])))
+    assert listed.verdicts.tolist() == alone.verdicts.tolist()
+
+
+def test_answer_comes_from_the_part_that_decides():
+    def reading(answer):
+        return Part(lambda prompts, texts, truncated: Scores(torch.ones(4), None, [answer] * 4))
+
+    reward = WeightedReward({"a": reading("a"), "b": reading("b")}, verdict=["a", "b"])
+    assert reward(PROMPTS, TEXTS, [False] * 4).answers == ["a"] * 4
+
+
+def test_failure_on_one_response_changes_no_other_verdict():
+    def fragile(completions):
+        return [1 / int(text) if text else None for text in completions]
+
+    fragile.by_response = True
+    parts = {"fragile": Part(fragile), "exact": Part(exact)}
+    reward = WeightedReward(parts, verdict="fragile")
+    sound, failing = (reward(PROMPTS[:2], ["", text], [False] * 2) for text in "10")
+    assert failing.verdicts.tolist() == [sound.verdicts[0], 2]
