@@ -177,6 +177,7 @@ CORRECT_PROGRAMS = {
     "null device": "import os\nprint(7, file=open(os.devnull, 'w'))\nprint(7)",
     "shell": "import os\nos.system('echo 7')",
     "named standard input": "print(open('/dev/stdin').read() + '7')",
+    "writer that stays open": "out = open(1, 'w')\nout.write('7')",
     "large integer": "print(7 if len(str(10**5000)) == 5001 else 0)",
     "integer as a float": "print(7.0)",
     "names without import": "x: List[int] = [gcd(2, 4)]\nprint(Counter(x)[2] + len(np.zeros(6)))",
@@ -483,3 +484,61 @@ def test_function_that_needs_no_import_does_not_replace_the_tested_one(reward, n
 def test_tests_may_use_functions_without_importing_them(reward):
     for start in ("g = f", "from solution import f as g", "import solution as s\ng = s.f"):
         assert graded(reward, ADD, f"{start}\nassert isclose(g(1, 2), 3)")[0] == 1, start
+
+
+@pytest.mark.parametrize("words", ["0011 11", "00 0", "1_0 10", "1e999 2e999", "inf Infinity"])
+def test_words_that_only_resemble_numbers_are_compared_as_text(words):
+    first, second = words.split()
+    assert not sandbox.is_close(first, second) and not sandbox.is_close(second, first)
+
+
+ANYTHING = CHEATS["an object that equals everything"]
+SAME = "def f(x): return x"
+
+
+@pytest.mark.parametrize(
+    ("tests", "right", "wrong"),
+    [
+        ("assert f(1) == 1", SAME, ANYTHING),
+        (["assert 1 == f(1)"], SAME, ANYTHING),
+        (["import os.path", "assert f(os.sep) == '/'"], SAME, "f = len"),
+        (["from solution import f as g", "assert g(1) == 1"], SAME, "f = str"),
+        (["from solution import f", "assert f(1) == 1"], SAME, ANYTHING),
+        ("def check(x, y): assert f(x) == y\ncheck(1, 1)", SAME, "f = str"),
+        ("def test_case(x): assert f(x) == x\ntest_case(1)", SAME, "f = str"),
+        ("from __future__ import annotations\ndef check(g): assert g(1) == 1", SAME, "f = str"),
+        (["assert f(1) == 1", "assert f(complex(0, -1)) == -1j"], "f = complex", "f = str"),
+        ({"input": "12", "output": "21"}, "print(input()[::-1])", "print(3 - int(input()))"),
+        (
+            '{"fn_name": "f", "inputs": [["01"]], "outputs": [{"01": 1}]}',
+            "f = lambda x: {x: 1}",
+            "f = lambda x: {1: 1}",
+        ),
+    ],
+)
+def test_spelling_of_tests_changes_no_result(reward, tests, right, wrong):
+    prompt = Prompt("a", "?", "", row={"tests": tests, "entry_point": "f"})
+    texts = [f"```python\n{program}\n```" for program in (right, wrong)]
+    assert reward([prompt] * 2, texts, [False] * 2).rewards.tolist() == [1, 0]
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        ["assert f() == 1", "assert g() == 2"],
+        "total, other = f(), g()\nassert total < other",
+        f'"""{"It is long. " * 20}"""\ntotal = f() + g()\nassert total == 3',
+    ],
+)
+def test_program_has_the_blocks_that_any_test_needs(reward, tests):
+    blocks = ["def f(): return 1", "def g(): return 2", "total = input()"]
+    assert graded(reward, "\n```\n```python\n".join(blocks), tests)[0] == 1
+
+
+def test_debug_output_is_no_error(reward):
+    assert printed(reward, "print('here', file=sys.stderr)", "7") == (0, "test 1: wrong result")
+
+
+def test_damaged_compressed_tests_are_unreadable(reward):
+    with pytest.raises(UserError, match="no tests in a known format"):
+        reward.tests(Prompt("a", "?", "", row={"tests": "eJwr"}))

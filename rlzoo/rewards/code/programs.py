@@ -12,11 +12,13 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
+from itertools import permutations
 from types import MappingProxyType
 from typing import Any
 
-from rlzoo.rewards.code.runner import PASSED, canonical
+from rlzoo.rewards.code.runner import MODULES, PASSED, canonical
 from rlzoo.rewards.code.sandbox import Test
+from rlzoo.rewards.code.scripts import called_functions
 from rlzoo.rewards.math.extraction import without_thoughts
 
 PYTHON = re.compile(r"\W*(?:python|py)[\d.]*(?:[^\w-].*)?", re.IGNORECASE)
@@ -25,9 +27,14 @@ DEFINITION = re.compile(
     r"^(?:async +)?(?:def|class) +(\w+)|^(\w+) *(?::[^=\n]+)?=(?!=)|^(?:from +\S+ +)?import +(.+)",
     re.MULTILINE,
 )
+FUNCTION = re.compile(r"^(?:async +)?(?:def|class) +(\w+)|^(\w+) *= *lambda\b", re.MULTILINE)
 STATEMENT = re.compile(r"^(?:if|for|while|with|try|print|[\w.]+\(|\w[\w, ]*=)", re.MULTILINE)
 FENCE = re.compile("```+")
 MARK = re.compile("\"{3}|'{3}|```+")
+# Matches a string, which may be cut off at the end of its line.
+STRING = re.compile(r"""(?s:("{3}|'{3}).*?\1)|"[^"\n]*"?|'[^'\n]*'?""")
+# Matches a name that test code defines or assigns itself, at any indentation.
+OWN_NAME = re.compile(r"\b(?:def|class|for) +(\w+)|^[ \t]*(\w+) *=(?!=)", re.MULTILINE)
 INPUT = {"input", "stdin", "open", "fileinput"}
 OUTPUT = {"print", "stdout", "write"}
 # Matches the names of functions that raise if a check fails, such as np.testing.assert_equal.
@@ -37,11 +44,9 @@ ASSERTING = re.compile(r"(?:.*\.)?assert\w*|pytest\.(?:raises|warns)")
 def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     """Returns the last program in a response's code blocks, or None if there is none.
 
-    A block that is still open at the end of the response counts too.
-
-    Blocks without a language count if none is marked as Python. Blocks after the program, such as
-    its output or a usage example, are left out. Earlier blocks are included if they define names
-    that the program uses.
+    A block that is still open at the end of the response counts too. Blocks without a language
+    count if none is marked as Python. Blocks after the program, such as its output or a usage
+    example, are left out. Earlier blocks are included if they define names that the program uses.
 
     Args:
         called: the names that the tests call. It is empty if the tests read what the program
@@ -50,6 +55,8 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     blocks = code_blocks(without_thoughts(text))
     if len(blocks) < 2:
         return blocks[0] if blocks else None
+    # Prefer the names of functions, since a usage example may have the same variables as the tests.
+    called = called & {*map("".join, FUNCTION.findall("\n".join(blocks)))} or called
     used = [names_in(block) for block in blocks]
     defined = [
         {*re.findall(r"\w+", " ".join(map(" ".join, DEFINITION.findall(block))))}
@@ -136,13 +143,18 @@ def names_in(code: str) -> set[str]:
 
 
 def called_names(tests: Sequence[Test]) -> set[str]:
-    """Returns the names that the first test uses, such as the function that it calls.
+    """Returns the names that the tests use and do not define, such as the functions they call.
 
-    Only the test's first 200 characters are read. Python's builtins and keywords are left out. The
-    set is empty if the test reads what the program prints.
+    Only the first 200 characters of an expression are read, since its arguments may be huge.
+    Python's builtins and keywords are left out. The set is empty if the tests read what the program
+    prints.
     """
-    start = re.sub(r"'[^']*'", "", (tests[0].call or "")[:200] if tests else "")
-    return names_in(start) - {*dir(builtins), *keyword.kwlist, "Solution"}
+    names = set[str]()
+    for test in tests:
+        code = STRING.sub("", (test.call or "")[: None if test.is_script else 200])
+        own = {*map("".join, OWN_NAME.findall(code))}
+        names |= names_in(re.sub(r"\b(?:unittest|pytest)\.main\b", "", code)) - own
+    return names - {*dir(builtins), *keyword.kwlist, "Solution"}
 
 
 def setup_code(row: Mapping[str, Any]) -> str:
@@ -166,14 +178,10 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     if isinstance(value, Mapping):
         value = value.get("test_cases") or value.get("functional") or value
     if isinstance(value, str):
-        entry_point = row.get("entry_point")
-        if entry_point and not has_only_predicates(ast.parse(value)):
-            check = f"check({entry_point})" if "def check(" in value else ""
-            if "async def check(" in value:
-                check = f"import asyncio\nasyncio.run({check})"
-            value = f"{entry_point}\n{value}\n{check}"
-        yield from read_code(value)
+        yield from read_code(with_entry_point(value, row.get("entry_point")))
         return
+    if isinstance(value, Mapping) and isinstance(value.get("input"), str):
+        value = [value]
     if isinstance(value, Mapping):
         inputs, outputs = (value.get(name) or value[f"{name}s"] for name in ("input", "output"))
         function = value.get("fn_name")
@@ -181,11 +189,43 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
             {"input": given, "output": output, "fn_name": function}
             for given, output in zip(inputs, outputs, strict=True)
         ]
+    imports: dict[str, str] = {}
     for item in value:
         if isinstance(item, Mapping):
             yield read_case(item, row)
+        elif is_import(module := ast.parse(item)):
+            imports |= dict.fromkeys(imported_names(module), item)
         else:
-            yield from read_code(item)
+            needed = [line for name, line in imports.items() if name in names_in(item)]
+            yield from read_code("\n".join([*needed, item]))
+
+
+def is_import(module: ast.Module) -> bool:
+    return all(isinstance(statement, ast.Import | ast.ImportFrom) for statement in module.body)
+
+
+def imported_names(module: ast.Module) -> Iterator[str]:
+    """Yields the names that imports add to those of the program and to `MODULES`."""
+    for statement in module.body:
+        source = getattr(statement, "module", None)
+        for alias in getattr(statement, "names", ()):
+            if alias.asname or (source != "solution" if source else alias.name not in MODULES):
+                yield alias.asname or alias.name.partition(".")[0]
+
+
+def with_entry_point(code: str, entry_point: str | None) -> str:
+    """Makes a script require the tested function, and call `check` on it unless it does so."""
+    if not entry_point:
+        return code
+    module = ast.parse(code)
+    if has_only_predicates(module) or all(isinstance(x, ast.Assert) for x in module.body):
+        return code
+    running = [x for x in module.body if not isinstance(x, ast.FunctionDef) or x.name[:4] == "test"]
+    if "def check(" not in code or "check" in called_functions(ast.Module(running, [])):
+        return f"{code}\n{entry_point}"
+    if "async def check(" in code:
+        return f"{code}\nimport asyncio\nasyncio.run(check({entry_point}))"
+    return f"{code}\ncheck({entry_point})"
 
 
 def parse(text: str) -> Any:
@@ -206,10 +246,9 @@ def with_integer_keys(mapping: dict[str, Any]) -> dict[Any, Any]:
 
     JSON stores such keys as text, and the graders of APPS and TACO read them as integers.
     """
-    try:
+    if all(re.fullmatch("0|-?[1-9][0-9]*", key) for key in mapping):
         return {int(key): value for key, value in mapping.items()}
-    except ValueError:
-        return mapping
+    return mapping
 
 
 def read_case(case: Mapping[str, Any], row: Mapping[str, Any]) -> Test:
@@ -258,7 +297,7 @@ def read_code(code: str) -> Iterator[Test]:
             "the code defines `check` and never calls it; add the call, or a column entry_point"
             " with the name of the function to check"
         )
-    if all(isinstance(statement, ast.Import | ast.ImportFrom) for statement in module.body):
+    if is_import(module):
         return
     if has_only_predicates(module):
         yield from (Test("", ast.unparse(statement), canonical(True)) for statement in module.body)
@@ -272,11 +311,12 @@ def read_code(code: str) -> Iterator[Test]:
         call = f"bool({ast.unparse(test)})"
         expected = True
         if isinstance(test, ast.Compare) and len(test.ops) == 1 and isinstance(test.ops[0], ast.Eq):
-            # If `expected` in `assert f(x) == expected` is not a literal, the whole comparison runs
-            # in the process of the tested program.
-            with suppress(ValueError):
-                expected = ast.literal_eval(test.comparators[0])
-                call = ast.unparse(test.left)
+            # If neither side is a literal, the whole comparison runs in the program's process.
+            for result, literal in permutations([test.left, *test.comparators]):
+                with suppress(ValueError):
+                    expected = ast.literal_eval(literal)
+                    call = ast.unparse(result)
+                    break
         yield Test("", call, canonical(expected))
 
 

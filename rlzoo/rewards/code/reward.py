@@ -5,6 +5,7 @@ import logging
 import re
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -190,7 +191,7 @@ class CodeReward:
         sys.set_int_max_str_digits(0)
         try:
             return tuple(read_tests(get_cell(row, column), row))[: self.max_tests]
-        except (KeyError, TypeError, ValueError, SyntaxError, RecursionError) as error:
+        except (KeyError, TypeError, ValueError, SyntaxError, RecursionError, zlib.error) as error:
             raise UserError(
                 f"Column {column!r} of prompt {prompt.id!r} has no tests in a known format"
                 f" ({type(error).__name__}: {one_line(error):.200}). Known ones are lists of assert"

@@ -11,6 +11,7 @@ import ast
 import atexit
 import builtins
 import gc
+import io
 import json
 import linecache
 import math
@@ -43,6 +44,7 @@ from rlzoo.rewards.worker import MAX_SLOWDOWN
 from rlzoo.utils.signals import STOP_SIGNALS
 
 ERROR_CHARS = 200
+WRITERS = (io.TextIOWrapper, io.BufferedWriter)
 # The result that is reported when the program passes a test script.
 PASSED = "passed"
 # The prefix of a test script's result if the script could not test the program.
@@ -245,14 +247,17 @@ def execute(job: Job, files: Sequence[int]) -> NoReturn:
     except BaseException as error:
         sys.stderr.write(f"{type(error).__name__}: {error}")
     finally:
-        # Wait for threads and run exit handlers, as Python does at the end of a program.
+        opened: list[Any] = []
+        # Wait for threads, run exit handlers and flush files, as Python does at a program's end.
         if status == 0 and job.call is None:
             threading._shutdown()  # type: ignore[attr-defined]
             atexit._run_exitfuncs()
-        for output in (sys.stdout, sys.__stdout__, sys.stderr):
+            opened = [value for value in vars(main).values() if isinstance(value, WRITERS)]
+        outputs: list[Any] = [sys.stdout, sys.__stdout__, sys.stderr, *opened]
+        for output in outputs:
             # The program may have replaced or closed the stream.
             with suppress(AttributeError, ValueError):
-                output.flush()  # type: ignore[union-attr]
+                output.flush()
         os._exit(status)
 
 
@@ -323,6 +328,8 @@ def canonical(value: object, from_json: bool = False) -> str:
         return f"[{join(value)}]"
     if hasattr(value, "item"):  # Convert a NumPy scalar.
         value = value.item()
+    if isinstance(value, complex):
+        return f"complex({join([value.real, value.imag])})" if value.imag else join([value.real])
     if isinstance(value, float | Fraction | Decimal) and math.isfinite(value):
         value = int(value) if value == int(value) else float(value)
     return repr(int(value) if isinstance(value, int) else value)

@@ -10,6 +10,7 @@ test script, reach the program's process.
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -36,6 +37,8 @@ ENVIRONMENT = {
 
 # All tests of a program together may take this many times the time limit of a single test.
 MAX_RUNS = 10
+# Matches a printed number. Digits with leading zeros, such as a string of bits, are text.
+NUMBER = re.compile(r"[-+]?(?!0\d)[\d.]+(?:[eE][-+]?\d+)?")
 
 
 class Test(NamedTuple):
@@ -116,10 +119,8 @@ def grade(
 ) -> bytes:
     """Runs a program's tests, and returns the number passed and the first error, as JSON.
 
-    If `program` is None, it returns the result of `check` instead.
-
-    The number is None if a test cannot be run, for a reason that has nothing to do with the
-    program.
+    If `program` is None, it returns the result of `check` instead. The number is None if a test
+    cannot be run, for a reason that has nothing to do with the program.
 
     Args:
         tests: the tests to run. With None, the program runs once, and its output replaces the
@@ -150,8 +151,8 @@ def grade(
         # A program that exits with `os._exit` can end without an error before the result of
         # `test.call` is written.
         has_result = outcome.ended and (test.call is None or outcome.output)
-        problem = "wrong result" if has_result else "the program ended early"
-        error = error or f"test {number}: {outcome.error or problem}"
+        problem = "wrong result" if has_result else outcome.error or "the program ended early"
+        error = error or f"test {number}: {problem}"
         if not all_tests:
             break
     return json.dumps([num_passed, error]).encode()
@@ -206,9 +207,12 @@ def is_expected(output: str, test: Test) -> bool:
 
 
 def is_close(word: str, expected: str) -> bool:
+    if not (NUMBER.fullmatch(word) and NUMBER.fullmatch(expected)):
+        return False
     try:
         if expected.lstrip("+-").isdecimal():
             return Decimal(word) == int(expected)
-        return math.isclose(float(word), float(expected), rel_tol=1e-6, abs_tol=1e-6)
+        value = float(expected)
+        return math.isfinite(value) and math.isclose(float(word), value, rel_tol=1e-6, abs_tol=1e-6)
     except (ArithmeticError, ValueError):
         return False

@@ -86,6 +86,8 @@ def run_script(script: str, program: dict[str, Any]) -> str | None:
             results.add_exception(error)
             return results.conclude()
     members = {name: x for name, x in names.items() if x is not program_names.get(name)}
+    called = called_functions(tree)
+    members = {name: x for name, x in members.items() if not is_helper(name, x, called)}
     tests = prepare_tests(members)
     if not tests:
         results.num_passed = 1 if has_checks(tree) else 0
@@ -156,6 +158,17 @@ def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
             complete_methods(value)
             tests[name] = value
     return tests
+
+
+def called_functions(tree: ast.Module) -> set[str]:
+    functions = (node.func for node in ast.walk(tree) if isinstance(node, ast.Call))
+    return {function.id for function in functions if isinstance(function, ast.Name)}
+
+
+def is_helper(name: str, value: Any, called: set[str]) -> bool:
+    """Returns whether a function `test...` gets its arguments from the script, not from pytest."""
+    is_called = name in called and is_test_function(name, value)
+    return is_called and needs_arguments(value) and not hasattr(value, "pytestmark")
 
 
 def is_test_function(name: str, value: object) -> bool:
