@@ -74,13 +74,15 @@ SCALE = (
 SCORE = re.compile(
     # Skips a quoted line of a rubric, such as "Score 1: The response is wrong".
     r"(?!\w{1,9} [\d.]+ ?:)"
-    r"(?:(?<!max.)(?<!maximum.)(?<!possible.)(?:score|rating)\s?(?:\((?P<range>[^()]{0,40})\))?"
-    r"\W{1,9}(?:boxed\W)?|\[\[\s?)"
-    r"(?:(?P<none>none|null|n/a)|(?<!-)(?P<number>\d+(?:\.\d+)?))"
+    r"(?:(?<!max.)(?<!maximum.)(?<!possible.)(?:score|(?-i:(?<![a-z])r|R)ating)"
+    r"\s?(?:\((?P<range>[^()]{0,40})\))?"
+    r"\W{1,9}?(?:boxed\W)?|\[\[(?=[^][,]{1,40}\]\])\s?)"
+    r"(?:(?P<none>none|null|n/a)|(?<![-−])(?P<number>\d+(?:\.\d+)?|(?<![.\w])\.\d+))"
     rf"(?:(?P<percent> ?(?:\\?%|percent))|{SCALE}"
     r"|(?P<unclear>,\d| ?(?:[–-]|to) ?\d|[ *_)]{0,3}(?:[/⁄]|out of)))?",
     re.IGNORECASE,
 )
+TOP_OF_RANGE = re.compile(r"(?:to|or|of|[/–-]) ?([1-9]\d*)(?:\.0)?(?: scale| points)?$")
 # These characters show that the judge assigns a score, as in "Score: 1". They are absent if it only
 # mentions a score, as in "a correct response would score 1".
 LABELLED = re.compile(r"[:=：\[]")
@@ -143,7 +145,7 @@ class Judge:
         self.template = self.instructions or self.default_instructions
         check_template(self.template, self.required_fields, "instructions")
         self.limits = {"max_requests": self.max_requests, "max_tokens": self.max_tokens}
-        self.folder = None if self.cache is None else Path(self.cache)
+        self.folder = None if self.cache is None else Path(self.cache).expanduser()
         # The cost of the replies that were already in the disk cache when it was first read. The
         # key "max_requests" counts their requests, and "max_tokens" their tokens.
         self.stored: Counter[str] = Counter()
@@ -326,7 +328,7 @@ class Judge:
 
     def post(self, body: Mapping[str, Any]) -> Reply | None:
         """Posts a request and returns the reply. Warns and returns None if it gets no reply."""
-        key = os.environ.get(self.api_key_variable)
+        key = os.environ.get(self.api_key_variable, "").strip()
         headers = {"Authorization": f"Bearer {key}"} if key else {}
         data = {name: value for name, value in body.items() if name not in self.unsupported}
         # An explicit None also disables the proxies that environment variables name.
@@ -404,8 +406,9 @@ class Judge:
 
 
 def check_template(template: str, fields: Sequence[str], setting: str) -> None:
+    names = {*map("".join, placeholders.BRACES.findall(template))}
     for field in fields:
-        if f"{{{field}}}" not in template:
+        if field not in names:
             raise UserError(f"reward.parts.judge.{setting} must contain {{{field}}}.")
 
 
@@ -452,7 +455,7 @@ def read_score(reply: str) -> float:
     if match is None or match["none"] or match["unclear"]:
         return math.nan
     best = "100" if match["percent"] else match["scale"]
-    if bounds := re.search(r"(?:to|or|of|[/–-]) ?([1-9]\d*)$", match["range"] or ""):
+    if bounds := TOP_OF_RANGE.search(match["range"] or ""):
         # Take the top of the scale from a range, as in "Score (0 to 10): 7".
         best = best or bounds[1]
     value = float(match["number"]) / float(best or 1)

@@ -44,6 +44,7 @@ LAST_LINE = """
 End with a line that has each number from 1 to {count} once, from the best response to the worst, \
 with `>` after a better one and `=` between equally good ones. For three responses it could be \
 `Ranking: 2 > 1 = 3`."""
+RESPONSES = re.compile(r"\{responses\}|\{\{ +responses +\}\}")
 ONE_RESPONSE = "<response>\n{response}\n</response>"
 ASK_SCORE = """
 
@@ -51,7 +52,7 @@ There is only one response here. Grade it by the same standard, and end with a l
 from 0 for the worst response that you can imagine to 1 for the best."""
 RANKING = re.compile(r"ranking\W{0,9}(\d+(?:[>=,]\d+)*)(?![\d<])", re.IGNORECASE)
 # Matches the markup and words to remove from a ranking such as "**Response 2** > [1]".
-DECORATION = re.compile(r"responses?|[*_`#$\[\]]", re.IGNORECASE)
+DECORATION = re.compile(r"responses?|\((?:from )?best to worst\)|[*_`#$\[\]]", re.IGNORECASE)
 # Matches a tie in brackets, such as "(1 = 3)".
 BRACKETED = re.compile(r"\(([\d\s>=,]+)\)")
 
@@ -61,9 +62,8 @@ BRACKETED = re.compile(r"\(([\d\s>=,]+)\)")
 class RankingJudge(Judge):
     """Has an LLM judge rank each group, and rewards each response by its win rate.
 
-    The win rate is the share of the other responses in the group that are ranked below it.
-
-    A tie counts half.
+    The win rate is the share of the other responses in the group that are ranked below it. A tie
+    counts half.
 
     One request holds the distinct responses of a group. They are in random order, since judges
     favour some positions. The mean reward of every group is 0.5, so a validation instead scores
@@ -84,7 +84,7 @@ class RankingJudge(Judge):
         super().__post_init__()
         default = INSTRUCTIONS
         if self.instructions:
-            default = self.instructions.replace("{responses}", ONE_RESPONSE) + ASK_SCORE
+            default = RESPONSES.sub(ONE_RESPONSE, self.instructions) + ASK_SCORE
         self.val_template = self.val_instructions or default
         check_template(self.val_template, Judge.required_fields, "val_instructions")
 
@@ -154,7 +154,11 @@ def read_ranking(reply: str, count: int) -> list[int] | None:
     text = BRACKETED.sub(r"\1", DECORATION.sub("", without_thoughts(reply)))
     text = "".join(part.strip(" \t") for part in re.split("([<>=,])", text))
     rankings = remarks_first(RANKING, text)
-    tiers = re.split("[>,]", rankings[-1][1]) if rankings else []
+    if not rankings:
+        return None
+    ranking = rankings[-1][1]
+    # Beside ">", a comma joins responses of the same rank.
+    tiers = ranking.replace(",", "=" if ">" in ranking else ">").split(">")
     places = sorted((int(x), place) for place, tier in enumerate(tiers) for x in tier.split("="))
     is_complete = [number for number, _ in places] == [*range(1, count + 1)]
     return [place for _, place in places] if is_complete else None

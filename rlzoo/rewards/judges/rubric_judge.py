@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -10,6 +11,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.judges.judge import Judge, remarks_first, visible_text
 from rlzoo.rewards.math.extraction import without_thoughts
 from rlzoo.types import Prompt
+from rlzoo.types.cells import parse_literal
 from rlzoo.types.prompts import get_cell
 from rlzoo.utils.input_limits import OverLimit, load_json
 from rlzoo.utils.introspection import checked
@@ -128,7 +130,7 @@ class RubricJudge(Judge):
 def read_rubric(cell: Any) -> str | list[Criterion] | None:
     """Parses a rubric from a dataset cell, or returns None if it is invalid.
 
-    A list of criteria may be given as JSON text.
+    A list of criteria may be given as JSON text, or as pandas writes it to a CSV file.
     """
     if isinstance(cell, str):
         try:
@@ -137,8 +139,11 @@ def read_rubric(cell: Any) -> str | list[Criterion] | None:
             return None
         except ValueError:
             parsed = None
+            if cell.startswith("["):
+                with suppress(ValueError):
+                    parsed = parse_literal(cell)
         return read_rubric(parsed) if isinstance(parsed, list) else cell.strip()
-    if not isinstance(cell, list):
+    if not isinstance(cell, list | tuple):
         return None
     criteria = [criterion for item in cell if (criterion := read_criterion(item))]
     is_valid = len(criteria) == len(cell) and any(x.points > 0 for x in criteria)

@@ -401,3 +401,37 @@ def test_judge_that_likes_a_refusal_is_shown(server, caplog):
     server.reply = lambda request: f"Score: {int('sorry' in request)}"
     try_reward(as_reward(judge(server)), [Prompt("a", "Name a river.", "Nile")])
     assert "a refusal" in caplog.text and "an empty response" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "reply",
+    ["Score: .1", "Score (0.0 to 10.0): 1", "Score (0-10 scale): 1"]
+    + ["Score: 0.1\nThe matrix is [[1, 0], [0, 1]].", "Score: 0.1\nIntegrating: 1"],
+)
+def test_low_score_is_never_read_as_full(reply):
+    assert read_score(reply) == 0.1
+
+
+@pytest.mark.parametrize("reply", ["Ranking: 2 > 1, 3", "Ranking (best to worst): 2 > 1 = 3"])
+def test_spellings_of_a_ranking(reply):
+    assert read_ranking(reply, 3) == [1, 0, 1]
+
+
+@pytest.mark.parametrize("store", [str, tuple])
+def test_rubric_means_the_same_however_it_is_stored(server, store):
+    rubric = judge(server, RubricJudge).rubric
+    assert rubric(with_row(rubric=store(CRITERIA))) == rubric(with_row(rubric=CRITERIA))
+
+
+@pytest.mark.parametrize("kind", [Judge, RankingJudge])
+def test_required_placeholders_may_have_either_style(server, kind):
+    styles = [" ".join(x % name for name in kind.required_fields) for x in ("{%s}", "{{ %s }}")]
+    python, jinja = (judge(server, kind, instructions=x).request(PROMPTS[0], "R") for x in styles)
+    assert jinja == python
+
+
+def test_key_with_a_line_break_and_cache_in_the_home_folder(server, monkeypatch, tmp_path):
+    monkeypatch.setenv("JUDGE_KEY", "key\r\n")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert judge(server, cache="~/cache")(PROMPTS[:1], ["good"], [False]).rewards.tolist() == [1]
+    assert (tmp_path / "cache").is_dir()
