@@ -89,7 +89,8 @@ class Incentive(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        name = "The reward" if self.part == WHOLE else f"`{self.part}`"
+        is_whole = self.part == WHOLE and WHOLE not in self.examples[0].parts
+        name = "The reward" if is_whole else f"`{self.part}`"
         sentences = [f"{name} favours responses that {self.behaviour}."]
         if self.accuracy and self.behaviour not in ("are correct", "are wrong"):
             sentences.append(
@@ -145,7 +146,8 @@ class Analysis:
 
     Args:
         groups: at least one group of responses, in the order of their rollout steps.
-        weights: the weight of each reward part. The name WHOLE stands for the total reward.
+        weights: the weight of each reward part. The name WHOLE stands for the total reward, unless
+            a part has that name.
         level: the probability of a finding by chance, over all parts and behaviours together.
 
     Attributes:
@@ -168,7 +170,7 @@ class Analysis:
 
         A missing score counts as 0.
         """
-        scores = [x.reward if name == WHOLE else x.parts.get(name, 0.0) for x in self.responses]
+        scores = [x.parts.get(name, x.reward if name == WHOLE else 0.0) for x in self.responses]
         return self.grouping.centred(np.nan_to_num(scores))
 
     def is_verdict(self, part: str) -> bool:
@@ -254,7 +256,8 @@ class Analysis:
         scores = self.scores[choice.part]
         advantages = np.nan_to_num([response.advantage for response in self.responses])
         is_advantaged = self.grouping.correlation(favoured, advantages) > 0
-        is_rewarded = self.grouping.correlation(favoured, self.part_scores(WHOLE)) > 0
+        rewards = np.nan_to_num([response.reward for response in self.responses])
+        is_rewarded = self.grouping.correlation(favoured, rewards) > 0
         spreads = is_advantaged and self.grouping.rise_p_value(favoured) < level
         is_complement = behaviour.unit is None and choice.sign < 0
         return Incentive(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -68,10 +69,9 @@ class IncentiveWatch:
     def add(self, rollouts: Rollouts) -> None:
         """Adds a sample of a rollout step's groups to the window of recent groups.
 
-        The step is used only if reward and correctness can disagree in its groups.
-
-        They cannot if no response is called correct or wrong, or if the reward has no separate
-        parts and at most two different values.
+        The step is used only if reward and correctness can disagree in its groups. They cannot if
+        no response is called correct or wrong, or if the reward has no separate parts and at most
+        two different values.
         """
         if rollouts.judged.any() and (rollouts.parts or len(rollouts.rewards.unique()) > 2):
             self.window.extend(sample_rollouts(rollouts, self.decode, self.step_share))
@@ -113,7 +113,7 @@ class IncentiveWatch:
 
 
 def describe_harm(incentive: Incentive, run_dir: Path | None) -> str:
-    examples = f"; `rlzoo why {run_dir}` shows examples" if run_dir else ""
+    examples = f"; `rlzoo why {shlex.quote(str(run_dir))}` shows examples" if run_dir else ""
     return (
         f"The reward works against correctness. {incentive.sentence} This is a correlation within"
         f" groups{examples}."

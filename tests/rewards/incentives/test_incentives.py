@@ -357,3 +357,10 @@ def test_falling_reward_is_left_to_the_learning_rate(tmp_path):
     findings = diagnose(falling_run(tmp_path, [0.8, 0.6]))
     assert "reward rose" not in str(findings)
     assert "Lower lr" in findings[0].fix
+
+
+def test_part_with_the_name_reward_is_not_the_total():
+    groups = make_groups(has_shortcut)
+    renamed = [[x._replace(parts={"reward": x.parts["bonus"]}) for x in group] for group in groups]
+    expected = [x.sentence.replace("`bonus`", "`reward`") for x in bonus_incentives(groups)]
+    assert [x.sentence for x in Analysis(renamed, {"reward": 1.0}).search()] == expected
