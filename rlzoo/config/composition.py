@@ -28,6 +28,7 @@ from omegaconf.errors import GrammarParseError
 from rlzoo.compatibility import OldNameWarning, accept_old_keys, is_old_key, update_settings
 from rlzoo.config import algorithm_nodes, placeholders, texts
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.group_choices import without_replaced_choices
 from rlzoo.config.names import (
     MAIN_KEYS,
     MISSPELT,
@@ -98,6 +99,7 @@ def quoted_homes(overrides: Sequence[str]) -> list[str]:
 
     `rlzoo.config.schema` expands the home folder in settings that are paths.
     """
+    overrides = [*without_replaced_choices(overrides)]
     quoted = [
         override
         if override.startswith(("~", "-")) or {"'", '"'} & set(override)

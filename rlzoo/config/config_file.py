@@ -4,8 +4,10 @@ import argparse
 import io
 import json
 import logging
+import os
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,10 +21,14 @@ from rlzoo.config.beside_file import locate_inputs, locate_modules
 from rlzoo.config.composition import (
     compose_in_program,
     compose_node,
+    expand_choices,
     search_path_of,
     setting_groups,
 )
+from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.group_choices import TEMPLATE, without_replaced_choices
+from rlzoo.config.group_choices import chosen_groups as chosen_groups
 from rlzoo.config.names import (
     ALGORITHM_KEYS,
     ENGINES,
@@ -33,6 +39,7 @@ from rlzoo.config.names import (
 )
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_names import reward_node
+from rlzoo.config.source_nodes import MIXTURE, REWARDS
 from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text as text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
@@ -40,7 +47,7 @@ from rlzoo.errors import UserError, convert_text, one_line
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.rewards.deciding import deciding_parts
 from rlzoo.utils.plain_values import leaves, value_at
-from rlzoo.utils.targets import target_of
+from rlzoo.utils.targets import is_node, target_of
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +65,8 @@ NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "doctor", "sizes", "alg
 FOLLOWING = {
     "lr": ("algo.optimizer.lr", "algo.lr"),
     "critic_lr": ("algo.critic_lr",),
-    "seed": ("algo.seed", "datamodule.seed", "sampler.seed", "reward.parts.judge.seed"),
+    "seed": ("algo.seed", "datamodule.seed", "sampler.seed"),
+    "num_threads": ("engine.num_threads",),
     "val_every": ("callbacks.validation.every",),
     "replay": ("datamodule.replay",),
     "model": ("algo.policy", *(f"{engine}.policy" for engine in ENGINES)),
@@ -77,24 +85,23 @@ FOLLOWING = {
     "trainer.devices": (
         "strategy.devices",
         "environment.processes",
-        "reward.parts.accuracy.processes",
-        "reward.parts.code.processes",
-        "reward.parts.vote.processes",
         *(f"{engine}.processes" for engine in ENGINES),
     ),
     "eval": ("callbacks.validation.suites",),
-    "environment.target": ("data.environment",),
 }
-# A configuration may lack these settings, which are keys of the `FOLLOWING` table.
+# These rewards copy the length limit by default.
+LENGTH_REWARDS = ("rlzoo.rewards.parts.soft_overlong", "rlzoo.rewards.parts.cosine")
+# A configuration may lack these settings, which others copy.
 MAY_BE_ABSENT = ("eval", "environment.target")
-# The only config group that is nested in another group.
-TEMPLATE = "data/template"
 
 
 def is_choice(key: str, value: Any) -> bool:
     """Returns whether a setting selects a file of a config group, as `engine="vllm"` does."""
     folder = conf_dir() / key.replace("@", "/").replace(".", "/")
-    is_name = isinstance(value, str) or (isinstance(value, list | tuple) and key == "eval")
+    is_list = isinstance(value, list | tuple) and all(
+        isinstance(x, str | os.PathLike) for x in value
+    )
+    is_name = isinstance(value, str | os.PathLike) or (is_list and key in ("eval", "logger"))
     return is_name and folder.is_dir()
 
 
@@ -113,21 +120,6 @@ def expand_config_file(arguments: Sequence[str]) -> list[str]:
     return expand_rewards(others)
 
 
-def chosen_groups(overrides: Iterable[str]) -> dict[str, str]:
-    """Maps each config group to the last override that selects or deletes it."""
-    chosen = {}
-    for override in overrides:
-        key, _, value = override.partition("=")
-        group = key.removeprefix("~").replace(".", "/")
-        group = TEMPLATE if group == "template" else group
-        is_group = re.fullmatch(r"\w[\w/]*", group) and (conf_dir() / group).is_dir()
-        # A value in braces, such as `{KEY: VALUE}`, sets individual keys and does not select a
-        # config file.
-        if is_group and not value.startswith("{"):
-            chosen[group] = override
-    return chosen
-
-
 def group_of(key: str) -> str:
     """Returns the config group that a key belongs to. A top-level key is its own group."""
     path = key.replace(".", "/")
@@ -139,21 +131,34 @@ def expand_rewards(overrides: Sequence[str]) -> list[str]:
     """Expands `reward=[NAME,NAME]` into one override for each setting of the summed reward.
 
     The new overrides come first. So the user's other reward settings take precedence wherever they
-    stand, as they do over a file of conf/reward.
+    stand, as they do over a file of conf/reward. Only the last choice of each group is kept.
     """
     defaults = []
     others = []
-    for override in overrides:
+    for override in without_replaced_choices(overrides):
         key, _, value = override.partition("=")
         names = value.strip("'\"")
-        if key.lstrip("+") != "reward" or not names.startswith("["):
+        # This does not match a sweep over several lists, whose jobs are expanded one by one.
+        if key.lstrip("+") != "reward" or not re.fullmatch(r"\[[^][]*\]", names):
             others.append(override)
             continue
         with search_path_of(overrides):
-            settings = sum_rewards(yaml.safe_load(names))
+            settings = sum_rewards(listed_rewards(names))
         others.append(f"reward={text(settings.pop('reward'))}")
+        if settings.get("reward.parts.accuracy"):
+            # Hydra would merge a user's function `accuracy` with the verifier's arguments.
+            defaults.append("++reward.parts.accuracy=null")
+            settings["reward.parts.accuracy"].setdefault("weight", 1.0)
         defaults += [f"++{setting}={text(x)}" for setting, x in settings.items()]
     return [*defaults, *others]
+
+
+def listed_rewards(value: str) -> list[str]:
+    with suppress(yaml.YAMLError):
+        names = yaml.safe_load(value)
+        if names and all(isinstance(name, str) for name in names):
+            return [*names]
+    raise UserError(f"reward={value} must list names, as in reward=[math,MODULE.FUNCTION].")
 
 
 def sum_rewards(rewards: Sequence[str | tuple[str, dict[str, Any]]]) -> dict[str, Any]:
@@ -267,11 +272,11 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
     config.yaml of a run has whole nodes, which replace those in conf/. Its `run_dir` is left out.
     """
     settings = read_settings(file)
-    if all("_target_" in (settings.get(x) or ()) for x in ("algo", "model", "trainer")):
+    if all(is_node(settings.get(x)) for x in ("algo", "model", "trainer")):
         return with_saved_settings(repeated_settings(settings, file.expanduser()), arguments)
     settings = locate_inputs(with_sources_listed(settings), file.expanduser().parent)
     locate_modules(settings, file.expanduser())
-    referenced = re.findall(r"\$\{(\w+)", f"{settings} {arguments}")
+    referenced = re.findall(r"\$\{(?:oc\.select:)?(\w+)", f"{settings} {arguments}")
     overrides = []
     for key, value in leaves(settings, whole="_target_"):
         if is_choice(key, value):
@@ -313,17 +318,21 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
         )
     replaced = {*chosen}
     warn_of_kept_groups(chosen)
-    was_supervised = "batch_size" in (settings.get("datamodule") or ())
-    if "algo" in chosen and was_supervised != (chosen["algo"].replace("'", "") == "algo=sft"):
+    if "data" in chosen:
+        replaced.add(REWARDS)
+    has_agent = any(line.startswith("agent=") for line in arguments)
+    if has_agent and not is_agent_node(settings.get("environment")):
+        replaced.add("environment")
+    if "algo" in chosen and was_supervised(settings) != chooses_sft(chosen["algo"]):
         # Switching to or from SFT also replaces the saved `datamodule` and `callbacks`, because
         # conf/algo/sft.yaml selects its own.
         replaced |= {"datamodule", "callbacks"}
     # Hydra cannot select a template file when `data` is passed as a whole node, so insert the
     # template here.
     if TEMPLATE in chosen and "data" not in chosen:
-        settings["data"]["template"] = to_container(
-            compose_node("data", "file", [chosen[TEMPLATE]]).template, resolve=False
-        )
+        template = compose_node("data", "file", [chosen[TEMPLATE]]).template
+        for key in data_keys(settings):
+            value_at(settings, key)["template"] = to_container(template, resolve=False)
         arguments = [x for x in arguments if TEMPLATE not in chosen_groups([x])]
     sizes = size_overrides(settings["model"].get("path"), replaced)
     settings = {name: value for name, value in settings.items() if name not in replaced}
@@ -333,6 +342,22 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
     overrides += [f"+{name}={text(settings.pop(name))}" for name in groups]
     overrides += [f"++{key}={text(value)}" for key, value in leaves(settings, whole="_target_")]
     return [*overrides, *sizes, *arguments]
+
+
+def was_supervised(settings: Mapping[str, Any]) -> bool:
+    return "batch_size" in (settings.get("datamodule") or ())
+
+
+def chooses_sft(choice: str) -> bool:
+    """Returns whether an `algo=` override names SFT or a subclass of it."""
+    return "algo=sft" in expand_choices([choice.replace("'", "")])
+
+
+def data_keys(settings: Mapping[str, Any]) -> list[str]:
+    """Returns the dotted key of each data set that a saved run trained on."""
+    sources = value_at(settings, "data.sources")
+    is_mixture = value_at(settings, "data._target_") == MIXTURE
+    return [f"data.sources.{name}.data" for name in sources] if is_mixture else ["data"]
 
 
 def warn_of_kept_groups(chosen: Mapping[str, str]) -> None:
@@ -390,10 +415,33 @@ def repeated_settings(saved: dict[str, Any], file: Path = Path("config.yaml")) -
     for key in passed_by_run(settings):
         parent, _, last = key.rpartition(".")
         del value_at(settings, parent)[last]
-    for name, keys in FOLLOWING.items():
-        for key in keys:
-            restore_reference(settings, key, name)
+    for key, source in [*default_references(settings)]:
+        restore_reference(settings, key, source)
+    score = f"val/avg_at_{value_at(settings, 'datamodule.val_responses')}"
+    if value_at(settings, "callbacks.checkpoint.monitor") == score:
+        settings["callbacks"]["checkpoint"]["monitor"] = "val/avg_at_${datamodule.val_responses}"
     return {name: value for name, value in settings.items() if name not in NOT_REPEATED}
+
+
+def default_references(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yields each key of a saved run that may copy another setting, and that setting's key."""
+    for source, keys in FOLLOWING.items():
+        yield from ((key, source) for key in keys)
+    if was_supervised(settings):
+        yield "algo.scheduler.num_training_steps", "limits.max_updates"
+    for key in data_keys(settings):
+        yield f"{key}.environment", "environment.target"
+    for name in settings.get("eval") or ():
+        yield f"eval.{name}.data.test_path", f"eval.{name}.path"
+        yield f"eval.{name}.data.environment", "environment.target"
+    for reward in ("reward", *(f"{REWARDS}.{name}" for name in settings.get(REWARDS) or ())):
+        parts = f"{reward}.parts"
+        yield f"{parts}.judge.seed", "seed"
+        for name in ("accuracy", "code", "vote"):
+            yield f"{parts}.{name}.processes", "trainer.devices"
+        for name in value_at(settings, parts) or ():
+            if value_at(settings, f"{parts}.{name}._target_") in LENGTH_REWARDS:
+                yield f"{parts}.{name}.max_length", "datamodule.max_response_tokens"
 
 
 def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
@@ -402,7 +450,10 @@ def restore_reference(settings: dict[str, Any], key: str, source: str) -> None:
     node = value_at(settings, parent)
     if not isinstance(node, dict) or last not in node or node[last] != value_at(settings, source):
         return
-    if source in MAY_BE_ABSENT:
+    if source.startswith("eval."):
+        # A suite's node is also used outside its configuration, so this reference is relative.
+        node[last] = "${..path}"
+    elif source in MAY_BE_ABSENT:
         node[last] = f"${{oc.select:{source},null}}"
     elif source.partition(".")[0] in settings:
         node[last] = f"${{{source}}}"

@@ -93,7 +93,7 @@ def expand_sources(
     rewards = to_container(cfg, resolve=False).get(REWARDS) or {}
     shared = {name: x for name, x in (data.get("shared") or {}).items() if x != UNSET}
     pending = [key for key, source in sources.items() if source.keys() != NODE_KEYS]
-    if not pending:
+    if not pending and "weights" not in data:
         return
     inherited = inherited_settings(cfg)
     for key in pending:
@@ -224,6 +224,9 @@ def compose_source(
         reward = saved_reward or inherited.reward
     changes = inherited.template_changes
     data["template"] |= only(changes, RUN_WIDE["template"]) if "template" in choices else changes
+    if "template" in choices and "data" in settings:
+        # The data node of a saved run replaces the composed one.
+        settings["data"]["template"] = data["template"]
     data |= only({"source_column": None} | dict(shared), data)
     cfg = OmegaConf.create({"data": data, "reward": reward})
     set_values(cfg, values)

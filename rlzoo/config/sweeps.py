@@ -19,7 +19,9 @@ from hydra.plugins.config_source import ConfigLoadError
 from omegaconf import DictConfig, read_write
 
 from rlzoo.config.composition import expand_choices
+from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.recipes import with_chosen_values
+from rlzoo.config.source_overrides import expand_source_overrides
 from rlzoo.errors import UserError
 from rlzoo.utils.own_files import move_aside
 
@@ -39,7 +41,7 @@ class JobLoader(ConfigLoaderImpl):
         self, master_config: DictConfig, sweep_overrides: list[str]
     ) -> DictConfig:
         try:
-            expanded = [*expand_choices(sweep_overrides)]
+            expanded = expand_source_overrides([*expand_choices(expand_rewards(sweep_overrides))])
         except UserError as error:
             raise JobFailed(str(error)) from error
         cfg = super().load_sweep_config(master_config, with_chosen_values(expanded, self))

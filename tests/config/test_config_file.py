@@ -4,9 +4,10 @@ import pytest
 import yaml
 from omegaconf import OmegaConf
 
-from rlzoo.config.composition import compose_config
+from rlzoo.config.composition import compose_config, quoted_homes
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.schema import check_settings
+from rlzoo.errors import UserError
 
 WRITTEN = {
     "algo": "examples.extremes.Extremes",
@@ -120,3 +121,57 @@ def test_a_saved_setting_that_its_run_ignored_is_not_repeated(files, tmp_path):
     saved["datamodule"]["prefetch"] = True
     (tmp_path / "saved").write_text(yaml.safe_dump(saved))
     assert "prefetch" not in composed(f"--config={tmp_path}/saved").datamodule
+
+
+def checked(arguments):
+    cfg = composed(*arguments.split())
+    check_settings(cfg)
+    return OmegaConf.to_container(cfg, resolve=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first", "change", "groups"),
+    [
+        (
+            "reward=dapo eval=a.jsonl engine=transformers_process environment=calculator",
+            "max_response_tokens=77 eval.file.path=b.jsonl val_responses=3 num_threads=2 agent=a.b",
+            "reward eval callbacks engine environment",
+        ),
+        ("algo=sft max_updates=10", "max_updates=99", "algo"),
+        (
+            "data=[a.jsonl,b.jsonl]",
+            "data.weights=[1,3] template=hashes data.sources.b.template=code",
+            "data",
+        ),
+    ],
+)
+def test_a_change_does_to_a_saved_run_what_it_does_to_its_command(tmp_path, first, change, groups):
+    (tmp_path / "saved").write_text(OmegaConf.to_yaml(checked(first)))
+    repeated = checked(f"--config={tmp_path}/saved {change}")
+    direct = checked(f"{first} {change}")
+    for group in groups.split():
+        assert repeated[group] == direct[group]
+
+
+@pytest.mark.parametrize("first", [*CHOICES, "data=[a.jsonl,b.jsonl]", "eval=a.jsonl"])
+def test_a_later_choice_leaves_nothing_of_an_earlier_one(first):
+    group = first.partition("=")[0]
+    later = [f"{group}=other", "--package", group]
+    assert expand_config_file([first, *later]) == quoted_homes([first, *later]) == later
+
+
+def accuracy(completions):
+    return [0.0 for _ in completions]
+
+
+@pytest.mark.slow
+def test_a_listed_reward_may_have_the_verifier_s_name():
+    cfg = composed(f"reward=[{__name__}.accuracy,boxed]", "reward.parts.accuracy.weight=2")
+    assert cfg.reward.parts.accuracy == {"_target_": f"{__name__}.accuracy", "weight": 2}
+
+
+@pytest.mark.parametrize("value", ["[]", "[math,0.5]", "[math,,boxed]"])
+def test_a_list_of_rewards_holds_names(value):
+    with pytest.raises(UserError, match="must list names"):
+        expand_config_file([f"reward={value}"])
