@@ -102,7 +102,8 @@ def add_entry(name: str, entry: Entry) -> str:
 
     Outside an `owned_by` block, the entry stays alive until another one takes its name.
     """
-    path = f"{__name__}.{name}"
+    # This module's own names, such as `inspect`, would hide the entry.
+    path = f"{__name__}.{name}_" if name in globals() else f"{__name__}.{name}"
     if owner := _owner.get():
         owner[0][path] = entry
         _latest[path] = entry.weak_reference()

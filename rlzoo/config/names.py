@@ -158,16 +158,22 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         groups = [group for group in ("algo", "sampler") if takes(cfg.get(group), last)]
         matches = [f"{group}.{name}" for group in groups]
     # The name may add a key to a config node that is still null. An example is `lora.r` while
-    # `model.lora` is null.
+    # `model.lora` is null. It may also add an argument, as `optimizer.eps` does.
     if not matches and parent:
         outer = parent if parent in keys else full_name(cfg, parent)
-        if outer in values and values[outer] is None and outer not in OPTIONAL_KEYS:
+        if outer is not None and outer not in OPTIONAL_KEYS and may_add(cfg, outer, last):
             return f"{outer}.{last}"
     if not matches and name in ("model.revision", "revision"):
         raise UserError(f"{name}= is no setting. Write the revision as model=NAME@REVISION.")
     if len(matches) > 1:
         raise UserError(f"{name}= may be {' or '.join(matches)}. Give the full name.")
     return matches[0] if matches else None
+
+
+def may_add(cfg: DictConfig, key: str, name: str) -> bool:
+    """Returns whether the node at `key` is still unset, or its class takes the argument `name`."""
+    node = value_at(to_container(cfg, resolve=False), key)
+    return node is None or (isinstance(node, dict) and takes(OmegaConf.select(cfg, key), name))
 
 
 def passed_by_run(settings: Mapping[str, Any]) -> dict[str, Any]:

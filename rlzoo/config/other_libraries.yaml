@@ -22,7 +22,7 @@ Steps:
     to: algo.tokens_per_microbatch
     note: "counts tokens, not responses. The default is what fits into memory, and without dropout, the value changes the gradient only by rounding"
   - {trl: num_train_epochs, verl: trainer.total_epochs, to: "'limits.max_responses=${passes:VALUE}'", note: "the value `${passes:5}` means five passes over the data. `trainer.max_epochs` counts epochs of `datamodule.prompts_per_epoch` prompts instead", python: 'Trainer(max_epochs=PASSES * PROMPTS // prompts_per_epoch): an epoch is no pass over the data'}
-  - {trl: max_steps, to: limits.max_updates=VALUE, note: "counts optimizer steps. `limits.max_seconds` also ends a run, and `limits.max_responses` and `limits.max_tokens` limit what it generates", python: 'Trainer(max_steps=...)'}
+  - {trl: max_steps, to: limits.max_updates=VALUE, values: {"-1": "null"}, note: "counts optimizer steps. `limits.max_seconds` also ends a run, and `limits.max_responses` and `limits.max_tokens` limit what it generates", python: 'Trainer(max_steps=...)'}
   - {verl: trainer.total_training_steps, to: limits.max_responses, note: "verl's steps × `datamodule.responses_per_step`"}
 Loss:
   - trl: loss_type
@@ -156,7 +156,7 @@ Data and rewards:
   - {verl: data.answer_key, to: data.answer_column=VALUE, note: "a setting of EasyR1; with `data=file`"}
   - {verl: data.image_key, to: data.image_column=VALUE, note: "with `data=file`"}
   - {verl: data.max_pixels, to: data.template.max_image_pixels=VALUE, note: "a setting of EasyR1"}
-  - {verl: data.train_max_samples, to: data.max_prompts=VALUE, note: "with `data=file`"}
+  - {verl: data.train_max_samples, to: data.max_prompts=VALUE, values: {"-1": "null"}, note: "with `data=file`"}
   - {trl: chat_template_kwargs, verl: data.apply_chat_template_kwargs, to: data.template.arguments=VALUE}
   - {trl: reward_funcs, verl: custom_reward_function.path custom_reward_function.name reward.custom_reward_function.path reward.custom_reward_function.name, to: reward, note: "`MODULE.FUNCTION`, or a name that `rlzoo run reward=?` lists", python: 'RolloutDataModule(reward=...)'}
   - {trl: reward_weights, to: reward.parts, note: "a `weight` for each function"}
@@ -191,12 +191,12 @@ Model and hardware:
   - {trl: disable_dropout, verl: model.override_config.attention_dropout model.override_config.embd_pdrop model.override_config.resid_pdrop, note: "not needed: rlzoo trains without dropout"}
 Run:
   - {trl: output_dir, verl: trainer.default_local_dir, to: run_dir=VALUE, python: 'Trainer(default_root_dir=...)'}
-  - {trl: eval_steps, verl: trainer.test_freq, to: val_every=VALUE, note: "rollout steps; TRL counts optimizer steps"}
+  - {trl: eval_steps, verl: trainer.test_freq, to: val_every=VALUE, values: {"-1": 0}, note: "rollout steps; TRL counts optimizer steps"}
   - {trl: eval_on_start, verl: trainer.val_before_train, note: "always on: a run validates before its first update. `callbacks.validation=null` turns all validations off"}
-  - {trl: save_steps, verl: trainer.save_freq, to: callbacks.checkpoint.every=VALUE, note: "rollout steps; TRL counts optimizer steps"}
+  - {trl: save_steps, verl: trainer.save_freq, to: callbacks.checkpoint.every=VALUE, values: {"-1": "null"}, note: "rollout steps; TRL counts optimizer steps"}
   - {trl: save_total_limit, verl: trainer.max_actor_ckpt_to_keep, to: callbacks.checkpoint.keep_best, note: "best checkpoints; the last one is always kept. `callbacks.checkpoint.keep_every_n_steps` keeps earlier ones"}
   - {trl: metric_for_best_model, to: callbacks.checkpoint.monitor, note: "a column of `metrics.csv`"}
-  - {trl: resume_from_checkpoint, verl: trainer.resume_mode, to: ckpt_path=last, values: {auto: auto, disable: "null"}, note: "set `run_dir` to the run's directory; `auto` also starts a new run there"}
+  - {trl: resume_from_checkpoint, verl: trainer.resume_mode, to: ckpt_path=last, values: {auto: auto, disable: "null", "false": "null"}, note: "set `run_dir` to the run's directory; `auto` also starts a new run there"}
   - {trl: report_to, verl: trainer.logger, to: logger, values: {wandb: wandb, mlflow: mlflow, tensorboard: tensorboard, none: csv}, note: "`wandb`, `mlflow`, `tensorboard` or `csv`"}
   - {trl: run_name, verl: trainer.experiment_name, to: logger.wandb.title=VALUE, note: "with `logger=wandb`"}
   - {verl: trainer.project_name, to: logger.wandb.project=VALUE, note: "with `logger=wandb`"}

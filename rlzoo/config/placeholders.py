@@ -183,10 +183,10 @@ def automatic_passes(cfg: DictConfig) -> int:
 
 
 def parse_passes(group: str, passes: str) -> int:
-    if not passes.isdecimal():
+    if not passes.strip().isdecimal() or int(passes) == 0:
         raise UserError(
-            f"{group}.max_responses=${{passes:{passes}}} needs a whole number of passes. For a part"
-            " of a pass, set max_responses=NUMBER."
+            f"{group}.max_responses=${{passes:{passes}}} needs a whole number of passes above 0."
+            " For a part of a pass, set max_responses=NUMBER."
         )
     return int(passes)
 

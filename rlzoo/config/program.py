@@ -197,6 +197,9 @@ def parent_node(name: str) -> str:
 
 
 def set_value(cfg: DictConfig, key: str, value: Any) -> None:
+    if value == {} and (key == "limits" or f"{key}._target_" in all_keys(cfg)):
+        # A mapping sets only the keys that it contains.
+        return
     escaped = escape(key, value, {*map(str, cfg), *setting_groups()})
     try:
         OmegaConf.update(cfg, key, escaped, merge=False, force_add=True)

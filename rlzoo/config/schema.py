@@ -284,7 +284,9 @@ def expected_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple[
 
 
 def top_level_types(cfg: DictConfig, problems: dict[str, str]) -> Iterator[tuple[str, Any]]:
-    referenced = set(re.findall(r"\$\{([\w]+)", str(to_container(cfg, resolve=False))))
+    referenced = set(
+        re.findall(r"\$\{(?:oc\.select:)?(\w+)", str(to_container(cfg, resolve=False)))
+    )
     groups = [*TOP, "limits", *ONE, *NAMED]
     builtin = {*groups, "eval", "sizes", REWARDS}
     for key in map(str, cfg):
@@ -397,8 +399,8 @@ def wrong_kind(key: str, path: str) -> str | None:
 
 
 def called_arguments(target: object) -> list[str]:
-    """Returns the argument names of a function, or of a class's `__call__` if it defines one."""
-    function = vars(effective_class(target)).get("__call__") if isinstance(target, type) else target
+    """Returns the argument names of a function, or of a class's `__call__` if it has one."""
+    function = effective_class(target).__call__ if isinstance(target, type) else target
     return [*inspect.signature(function).parameters] if inspect.isfunction(function) else []
 
 

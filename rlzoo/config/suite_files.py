@@ -5,10 +5,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.texts import text
 from rlzoo.errors import UserError
 
 # Matches each item in a value such as `[a,b]`. A value that is not a list matches as a whole.
-ITEM = re.compile(r"""'[^']*'|"[^"]*"|[^,\[\]\s][^,\[\]]*""")
+ITEM = re.compile(r"""'(?:\\'|[^'])*'|"[^"]*"|[^,\[\]\s][^,\[\]]*""")
 
 
 def expand_suite_files(overrides: Iterable[str]) -> Iterator[str]:
@@ -19,16 +20,20 @@ def expand_suite_files(overrides: Iterable[str]) -> Iterator[str]:
     for override in overrides:
         key, _, value = override.partition("=")
         is_choice = key == "eval" and not value.startswith("{")
-        items = [item.strip().strip("'\"") for item in ITEM.findall(value)] if is_choice else []
+        items = [unquoted(item) for item in ITEM.findall(value)] if is_choice else []
         files = [item for item in items if is_path(item)]
         is_sweep = len(items) > 1 and not value.startswith("[")
         if not files or is_sweep:
             yield override
         elif len(files) == 1:
             yield f"eval=[{','.join('file' if item in files else item for item in items)}]"
-            yield f"eval.file.path='{files[0]}'"
+            yield f"eval.file.path={text(files[0])}"
         else:
             yield from several_files(files, [item for item in items if item not in files])
+
+
+def unquoted(item: str) -> str:
+    return item.strip().strip("'\"").replace("\\'", "'")
 
 
 def is_path(item: str) -> bool:
@@ -45,9 +50,10 @@ def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
         if [*names, *suites].count(name) > 1:
             raise UserError(
                 f"eval={file}: another suite is also called {name}. Give the files different names."
+                " Only ASCII letters and digits count."
             )
         yield f"+eval@eval.{name}=file"
-        yield f"eval.{name}.path='{file}'"
+        yield f"eval.{name}.path={text(file)}"
 
 
 def suite_name(file: str) -> str:

@@ -1,5 +1,7 @@
 """A misspelt key is told from conf/ alone, which must never refuse an argument that exists."""
 
+from pathlib import Path
+
 import pytest
 import yaml
 from omegaconf import OmegaConf
@@ -7,6 +9,7 @@ from omegaconf import OmegaConf
 from rlzoo.config.algorithm_nodes import class_files, class_node
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import is_misspelt
+from rlzoo.config.program import configured_by
 from rlzoo.config.signatures import signature_of
 
 
@@ -32,3 +35,21 @@ def test_no_argument_of_a_target_counts_as_misspelt():
 @pytest.mark.parametrize("target", ["rlzoo.algos.GRPO", "lightning.Trainer"])
 def test_near_miss_of_a_key_is_misspelt(target):
     assert is_misspelt(OmegaConf.create({"_target_": target, "devices": 1}), "devics")
+
+
+@pytest.mark.slow
+def test_keywords_take_paths_lists_and_mappings_of_any_depth():
+    settings = {
+        "eval": Path("it's.jsonl"),
+        "logger": ["csv", "tensorboard"],
+        "optimizer.eps": 0.5,
+        "data.template.arguments": {"a": {"b": 1}},
+        "limits": {},
+        "datamodule": {},
+    }
+    with configured_by(["run_dir=unused"], settings) as cfg:
+        assert cfg.eval.file.path == "it's.jsonl"
+        assert {*cfg.logger} == {"csv", "tensorboard"}
+        assert cfg.algo.optimizer.eps == 0.5
+        assert cfg.data.template.arguments == {"a": {"b": 1}}
+        assert cfg.limits.max_responses and cfg.datamodule.responses_per_step
