@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import torch
 
 from rlzoo.config import local
 from rlzoo.config.digests import short_digest
@@ -242,6 +243,8 @@ def content_text(value: Any) -> str:
         return f"[{','.join(map(content_text, value))}]"
     if isinstance(value, re.Pattern):
         return ascii((value.pattern, value.flags))
+    if type(value) is torch.Tensor and value.ndim and not value.is_meta:
+        value = value.detach().cpu().double().numpy()
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         return f"{value.dtype}{value.shape}{short_digest(value.tobytes())}"
     if isinstance(value, str | bytes | range):

@@ -60,6 +60,7 @@ class ModuleCode:
 
     def __init__(self, source: bytes, is_script: bool) -> None:
         self.source = source
+        self.is_script = is_script
         self.statements = parse(source)
         self.used: set[int] = set()
         # Maps a name to the indices of the statements that define it. An entry is removed once its
@@ -77,12 +78,18 @@ class ModuleCode:
         while pending:
             needed = pending.pop()
             if needed in DYNAMIC:
-                pending += [other for other in self.unused if other not in DYNAMIC]
+                pending += [other for other in self.reachable_names() if other not in DYNAMIC]
             for index in self.unused.pop(needed, ()):
                 statement = (self.statements or [])[index]
                 self.used.add(index)
                 pending += [node.id for node in ast.walk(statement) if isinstance(node, ast.Name)]
                 yield statement
+
+    def reachable_names(self) -> list[str | None]:
+        """Returns the names that `eval` may use. In a script, only functions and classes count."""
+        if self.is_script:
+            return [getattr(statement, "name", None) for statement in self.statements or ()]
+        return [*self.unused]
 
     def text(self) -> str:
         if self.statements is None:

@@ -7,10 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from rlzoo.config.comparison import compare
 from rlzoo.config.effects import Caller
 from rlzoo.config.records import make_record
+from rlzoo.config.user_code import ModuleCode
 
 
 def reward(words, completions):
@@ -38,6 +40,7 @@ VALUES = {
     "pattern": re.compile,
     "bytes": str.encode,
     "array": lambda word: np.array([word]),
+    "tensor": lambda word: torch.tensor([len(word)], dtype=torch.bfloat16),
     "dataclass": Reward,
 }
 
@@ -57,3 +60,8 @@ def test_other_data_is_a_difference_and_other_objects_are_none(form):
 
 def test_positional_argument_is_the_same_setting_as_its_keyword():
     assert not compare(record("positional", "a"), record("keyword", "a"))
+
+
+def test_a_script_s_reward_that_calls_eval_does_not_depend_on_the_call_that_trains():
+    code = ModuleCode(b"def score(x): return eval(x)\nrun = train(score)", is_script=True)
+    assert len([*code.use("score")]) == 1
