@@ -92,6 +92,8 @@ def is_agent_node(environment: Mapping[str, Any] | None) -> bool:
 
 def has_reward(environment: Any) -> bool:
     """Returns whether an environment class provides its own reward."""
+    if isinstance(environment, partial):
+        return has_reward(environment.func)
     is_game = inspect.isclass(environment) and is_for_gymnasium(environment)
     return is_game or callable(getattr(environment, "get_reward", None))
 

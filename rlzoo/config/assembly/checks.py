@@ -116,7 +116,7 @@ def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
             " algo.reward_scale=plus_minus_one both penalize a wrong answer. Use one of them:"
             f" reward.parts.{reward.verdict}.wrong=0.0 or algo.reward_scale=zero_one."
         )
-    penalties = [n for n, part in reward.parts.items() if part.function is soft_overlong]
+    penalties = [n for n, x in reward.parts.items() if x.function is soft_overlong and x.weight]
     if algo.overlong_buffer and penalties:
         raise UserError(
             f"reward.parts.{penalties[0]} and algo.overlong_buffer={algo.overlong_buffer:g} are the"

@@ -18,7 +18,7 @@ def connect(algo: Algorithm, data: AssembledData) -> None:
     reward = data.reward
     sampling = data.params
     if reward is not None:
-        algo.overlong_filter |= reward.truncated == "drop"
+        follow_truncation(algo, reward.truncated == "drop")
         algo.right_reward = reward.parts[reward.verdict].weight
         algo.part_weights = {name: part.weight for name, part in reward.parts.items()}
     if "pad_token_id" in algo.from_data:
@@ -30,6 +30,14 @@ def connect(algo: Algorithm, data: AssembledData) -> None:
     if "max_response_tokens" in algo.from_data:
         algo.max_response_tokens = sampling.max_response_tokens
     check_sampling(algo, sampling.temperature, sampling.max_response_tokens)
+
+
+def follow_truncation(algo: Algorithm, drops: bool) -> None:
+    """Turns `overlong_filter` on for a reward that drops, and off again for a later `fit`."""
+    if drops and not algo.overlong_filter:
+        algo.from_data.add("overlong_filter")
+    if "overlong_filter" in algo.from_data:
+        algo.overlong_filter = drops
 
 
 def check_sampling(algo: Algorithm, temperature: float, max_response_tokens: int) -> None:
