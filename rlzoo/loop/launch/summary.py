@@ -151,9 +151,10 @@ def suggest_comparison(cfg: DictConfig, column: str) -> str:
         algo = "grpo" if algo_class == "RLOO" else "rloo"
     else:
         algo = "grpo" if algo_class == "RAFTPlusPlus" else "raft_pp"
+    change = f"algo={algo}" if cfg.get("replay") else f"sampler={sampler} or algo={algo}"
     return (
-        f"run it with sampler={sampler} or algo={algo} and compare them (rlzoo report RUN RUN), or"
-        " with seed=1 to see the noise between seeds."
+        f"run it with {change} and compare them (rlzoo report RUN RUN), or"
+        f" with seed={cfg.get('seed', 0) + 1} to see the noise between seeds."
     )
 
 
@@ -202,7 +203,6 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
         name = "mean reward"
         style = ".3g"
     updates = format_count(figures["updates"], "update")
-    page = "open report.html, " if has_report else ""
     return [
         "",
         f"Validation {name} went from {first:{style}} to {last:{style}} (best {best:{style}}) with"
@@ -213,9 +213,17 @@ def paragraph(figures: dict[str, Any], run_dir: Path, column: str, has_report: b
         *([] if figures["updates"] else [why_no_update(figures["token_fate"])]),
         token_usage(figures["token_fate"]),
         *describe_prompts(figures.get("prompts")),
-        f"Everything is in {run_dir}: {page}read the responses in rollouts/"
-        + (", and load the policy from policy/." if (run_dir / "policy").is_dir() else "."),
+        outputs_line(run_dir, has_report),
     ]
+
+
+def outputs_line(run_dir: Path, has_report: bool) -> str:
+    uses = ["open report.html"] if has_report else []
+    if (run_dir / "rollouts").is_dir():
+        uses.append("read the responses in rollouts/")
+    if (run_dir / "policy").is_dir():
+        uses.append(f"{'and ' if uses else ''}load the policy from policy/")
+    return f"Everything is in {run_dir}{': ' if uses else ''}{', '.join(uses)}."
 
 
 def restart_line(figures: dict[str, Any]) -> list[str]:

@@ -45,6 +45,9 @@ def test_suggested_comparison_differs_from_the_run(algo, sampler, column, expect
     targets = {"algo": f"rlzoo.algos.{algo}", "sampler": f"rlzoo.samplers.{sampler}"}
     cfg = OmegaConf.create({group: {"_target_": target} for group, target in targets.items()})
     assert expected in summary.suggest_comparison(cfg, column)
+    cfg.update(seed=1, replay="rollouts")
+    advice = summary.suggest_comparison(cfg, column)
+    assert "seed=2" in advice and "sampler" not in advice
 
 
 def test_model_card_names_each_data_file():
