@@ -135,16 +135,28 @@ def estimate(scores: ArrayLike, num_responses: int = 1) -> Estimate:
     most = count * (1 + (num_responses - 1) * uncertain)
     independent = min(most, mean * (1 - mean) / stderr**2) if stderr else most
     quantile = float(stdtrit(count - 1, QUANTILE))
-    share = quantile**2 / independent
+    return Estimate(mean, *wilson_interval(mean, independent, quantile), stderr)
+
+
+def wilson_interval(mean: float, count: float, quantile: float) -> tuple[float, float]:
+    """Returns Wilson's interval for the proportion `mean` of `count` independent trials."""
+    share = quantile**2 / count
     middle = (mean + share / 2) / (1 + share)
     half = math.sqrt(share * (mean * (1 - mean) + share / 4)) / (1 + share)
-    return Estimate(mean, max(0.0, middle - half), min(1.0, middle + half), stderr)
+    # Rounding must not move a bound past a mean of 0 or 1.
+    return max(0.0, min(mean, middle - half)), min(1.0, max(mean, middle + half))
+
+
+def undetected_share(count: int) -> float:
+    """Returns the upper bound for the share of exceptions, if `count` samples have none."""
+    return 1 - math.pow((1 - CONFIDENCE) / 2, 1 / count)
 
 
 def estimate_reward(rewards: ArrayLike) -> Estimate:
     """Estimates the mean reward over questions.
 
-    The confidence interval uses Student's t, since the range of the rewards is unknown.
+    The confidence interval uses Student's t, since the range of the rewards is unknown. If all are
+    equal, it allows for unseen questions whose reward differs by 1, or by its size if that is more.
 
     Args:
         rewards: [Q] float64, the mean reward of the responses to each question. A question without
@@ -154,6 +166,8 @@ def estimate_reward(rewards: ArrayLike) -> Estimate:
     if not len(scores):
         return Estimate(math.nan, math.nan, math.nan, math.nan)
     mean, margin = mean_and_margin(scores)
+    if margin < TOLERANCE:
+        margin = undetected_share(len(scores)) * max(1.0, abs(mean))
     return Estimate(mean, mean - margin, mean + margin, standard_error(scores))
 
 
@@ -188,7 +202,7 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
     stderr = standard_error(differences)
     # All differences are equal, so the t-test, which needs a variance, does not apply.
     if np.ptp(differences) < TOLERANCE:
-        undetected = 1 - ((1 - CONFIDENCE) / 2) ** (1 / count)
+        undetected = undetected_share(count)
         # This is a sign test: the probability that all differences have the same sign by chance.
         p_value = 1.0 if abs(value) < TOLERANCE else 2.0 ** (1 - count)
         values = without_nans(np.concatenate([np.asarray(first), np.asarray(second)]))
@@ -207,10 +221,8 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
 def mean_difference(differences: Sequence[Difference]) -> Difference:
     """Averages the score differences of several benchmarks with equal weights.
 
-    The benchmarks' errors are assumed to be independent.
-
-    The half-widths of the suites' intervals are combined like standard errors. The p-value uses the
-    normal distribution.
+    The benchmarks' errors are assumed to be independent. The half-widths of the suites' intervals
+    are combined like standard errors. The p-value uses the normal distribution.
     """
     count = len(differences)
     value = float(np.mean([each.value for each in differences]))
@@ -266,9 +278,7 @@ def seed_interval(values: ArrayLike) -> tuple[float, float]:
 def interval_name(seeds: Iterable[int]) -> str:
     """Returns the legend text for a plot's error bands, given each curve's number of seeds.
 
-    The bands are those of `seed_interval`.
-
-    The text is empty if every number is 1.
+    The bands are those of `seed_interval`. The text is empty if every number is 1.
     """
     counts = {*seeds}
     names = ["95% interval over seeds"] if max(counts, default=0) > 2 else []

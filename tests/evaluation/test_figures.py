@@ -16,6 +16,7 @@ from rlzoo.evaluation.statistics import (
     Estimate,
     difference,
     estimate,
+    estimate_reward,
     format_mean,
     format_ratio,
     holm,
@@ -230,3 +231,10 @@ def test_majority_needs_the_answers_of_all_rewards(answer):
         ["a", "b"], [{}, {}], ones, ones, 0 * ones, [["7"] * 2, [answer] * 2]
     )
     assert ("majority_at_2" in suite_metrics(responses, lambda *_: [])) == bool(answer)
+
+
+@pytest.mark.parametrize("function", [estimate, estimate_reward])
+def test_interval_of_equal_values_has_a_width_and_contains_them(function):
+    for value, count in itertools.product((0.0, 1.0), range(2, 100)):
+        found = function([value] * count)
+        assert found.low <= value <= found.high and found.low < found.high
