@@ -62,7 +62,13 @@ from rlzoo.evaluation.responses import (
     set_current_questions,
     store_conditions,
 )
-from rlzoo.evaluation.scores import FIGURES, evaluated_suites, is_finished, suite_folder
+from rlzoo.evaluation.scores import (
+    FIGURES,
+    evaluated_suites,
+    is_finished,
+    read_figures,
+    suite_folder,
+)
 from rlzoo.evaluation.statistics import estimate
 from rlzoo.evaluation.suites import (
     PreparedSuite,
@@ -78,6 +84,7 @@ from rlzoo.logs.warning_files import (
     read_warnings,
     recording_warnings,
     save_warnings,
+    write_warnings,
 )
 from rlzoo.loop.launch.process_state import redirect_library_logs, restored_process, set_up_process
 from rlzoo.loop.launch.run_dir import describe, installed, lock_folder, make
@@ -320,7 +327,8 @@ def choose_reward(
         for prompt in suite.prompts
     ):
         return
-    if trained is None or reads_answers(trained):
+    # An agent may return the reward itself.
+    if (trained is None or reads_answers(trained)) and not is_agent_node(cfg.environment):
         for name, suite in suites.items():
             check_answers(name, suite.prompts)
     if trained is not None:
@@ -418,10 +426,16 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
             f"rescore={source}: the evaluation of {', '.join(unfinished)} is unfinished. Repeat its"
             " command to finish it."
         )
+    if cfg.k is not None:
+        for name in names:
+            # Raises if `k` is too large, before anything is graded or moved.
+            read_responses(suite_folder(source, name), cfg.k)
+    cfg.run_dir = str(target)
     check_folder(target)
     tokenizer = read_tokenizer(str(source / TOKENIZER))
     settings = (source / "config.yaml").read_text("utf-8")
-    stored = StoredRun(read_settings(source / "config.yaml"), source)
+    reported = {name: reported_before(cfg, source, name) for name in names}
+    overlaps = [*filter(is_overlap_warning, read_warnings(source))]
     if has_default_reward:
         warn_of_default_reward(cfg)
     # The responses appear together, so an interruption cannot mix the scores of two rewards.
@@ -432,13 +446,21 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
         Path(staging, "responses").rename(reserve(target, "responses"))
     tokenizer.save_pretrained(reserve(target, TOKENIZER))
     write_text(target, "config.yaml", settings)
-    reported = {}
-    for name in names:
-        math_verify = cfg.math_verify
-        if math_verify is None:
-            math_verify = bool(stored.value(f"eval.{name}.math_verify"))
-        reported[name] = Reported(cfg.k, stored.value(f"eval.{name}.by") or (), math_verify)
+    write_warnings(target, overlaps)
     write_metrics(target, reported, tokenizer, ProgressBars())
+
+
+def reported_before(cfg: DictConfig, source: Path, name: str) -> Reported:
+    """Returns which scores the evaluation `source` has for a suite, with the user's changes."""
+    if metrics := read_figures(source).get(name):
+        by = [*metrics.get("by", ())]
+        math_verify = f"math_verify_avg_at_{metrics['k']}" in metrics
+    else:
+        # The figures have only the suites of the evaluation's last command.
+        stored = StoredRun(read_settings(source / "config.yaml"), source)
+        by = stored.value(f"eval.{name}.by") or []
+        math_verify = bool(stored.value(f"eval.{name}.math_verify"))
+    return Reported(cfg.k, by, math_verify if cfg.math_verify is None else cfg.math_verify)
 
 
 def rescore_suites(
