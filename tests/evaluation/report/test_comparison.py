@@ -19,7 +19,7 @@ from rlzoo.evaluation.report import __main__ as report
 from rlzoo.evaluation.report.command import parse_folder
 from rlzoo.evaluation.report.comparison.folders import path_names, read_result
 from rlzoo.evaluation.report.comparison.formats import data_frame, format_comparison
-from rlzoo.evaluation.report.comparison.results import Design
+from rlzoo.evaluation.report.comparison.results import Benchmark, Design
 from rlzoo.evaluation.report.comparison.study_files import read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
 from rlzoo.logs.warning_files import LoggedWarning, write_warnings
@@ -252,3 +252,11 @@ def test_all_commands_and_formats_have_the_same_table(tmp_path, monkeypatch):
         text = Path(f"out/comparison.{suffix}").read_text()
         assert numbers(text)[: len(numbers(cells))] == numbers(cells)
     assert f"{frame['gsm8k/avg_at_4_difference'][0]:+.1f} ±" in cells
+
+
+def test_stored_suite_without_any_score_leaves_the_others(tmp_path):
+    results = make_results("a", *GRPO)
+    for result, score in zip(results, (0.25, 0.5, math.nan), strict=True):
+        result.benchmarks["x"] = Benchmark(1, {"reward": score, "avg": score}, {})
+    write_results(tmp_path, results, Design(["algo"]))
+    assert compare(read_results(tmp_path, ["algo"]))[1] == compare(results)[1]

@@ -133,7 +133,7 @@ def format_comparison(comparison: Comparison, kind: str) -> str:
         paragraph = f"\\parbox{{\\linewidth}}{{\\footnotesize\\raggedright\n{text}}}\n"
         # Warnings become LaTeX comments, since they are meant for the paper's author and may
         # contain any character.
-        comments = "".join(f"% {warning}\n" for warning in comparison.warnings)
+        comments = "".join(f"% {line}\n" for x in comparison.warnings for line in x.splitlines())
         return "\\par\\medskip\\noindent\n".join([*tables, paragraph]) + comments
     tables = [markdown_table(part.rows, num_axes) for part in parts(comparison)]
     lines = [*notes(comparison), *comparison.warnings]
@@ -244,13 +244,14 @@ def score_text(score: Mean | None, metric: Metric) -> str:
         return MISSING
     digits = decimals(metric)
     text = number(score.value, digits)
-    # A finite standard error means that the score is averaged over questions, not over seeds. Its
-    # confidence interval need not be symmetric, so both bounds are shown.
-    if math.isfinite(score.stderr):
+    # A score without extreme seeds is averaged over questions. Its confidence interval need not be
+    # symmetric, so both bounds are shown.
+    if math.isnan(score.smallest) and math.isfinite(score.low):
         return f"{text}\n({number(score.low, digits)}–{number(score.high, digits)})"
-    if score.size == 2:
+    if score.size == 2 and math.isfinite(score.smallest):
         return f"{text}\n({number(score.smallest, digits)}–{number(score.largest, digits)})"
-    return f"{text} ± {number(score.high - score.value, digits)}" if score.size > 2 else text
+    margin = score.high - score.value
+    return f"{text} ± {number(margin, digits)}" if math.isfinite(margin) else text
 
 
 def difference_text(difference: Mean, metric: Metric) -> str:

@@ -53,7 +53,8 @@ class Metric(NamedTuple):
             return self.scale * result.history(self.kind).final(self.final_validations)
         if not result.benchmarks.keys() >= {*self.suites}:
             return math.nan
-        return self.scale * fmean(result.benchmarks[x].means[self.kind] for x in self.suites)
+        means = [result.benchmarks[x].means.get(self.kind, math.nan) for x in self.suites]
+        return self.scale * fmean(means)
 
     def curve(self, result: Result, cost: str) -> Curve | None:
         """Returns a run's validation curve, or None if its final score or cost is unknown."""
@@ -96,7 +97,9 @@ def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metri
     for suite in suite_names(results):
         benchmarks = [result.benchmarks[suite] for result in results if suite in result.benchmarks]
         k = common_k(benchmark.k for benchmark in benchmarks)
-        kind = "avg" if all("avg" in benchmark.means for benchmark in benchmarks) else "reward"
+        # A study stores no mean at all if no response had a score.
+        lacks_verdicts = any("reward" in x.means and "avg" not in x.means for x in benchmarks)
+        kind = "reward" if lacks_verdicts else "avg"
         by_kind[kind].append(Metric(kind, k, (suite,)))
         if kind == "avg" and k is None:
             notes.append(f"No pass@k of {suite}: the evaluations differ in k.")
