@@ -41,11 +41,8 @@ MIN_REGULAR = 0.95
 class PromptWeights(NamedTuple):
     """The weight that training gives a prompt, as a function of the prompt's accuracy.
 
-    The function is evaluated at K accuracies, `rates`.
-
-    Every tensor is [K].
-
-    Weights are relative: their mean over the prompts is 1.
+    The function is evaluated at K accuracies, `rates`. Every tensor is [K]. Weights are relative:
+    their mean over the prompts is 1.
     """
 
     rates: Tensor
@@ -140,7 +137,8 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     pilots: dict[str, tuple[int, int]] = {}
     counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
-    if steps and None in pq.read_table(steps[0][2], columns=["verdict"])["verdict"].to_pylist():
+    verdicts = (pq.read_table(path, columns=["verdict"])["verdict"] for *_, path in steps)
+    if steps and all({"right", "wrong"}.isdisjoint(column.to_pylist()) for column in verdicts):
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
     # Sorting puts a step's pilot responses before its training responses. The sampler generates
     # pilot responses to estimate a prompt's difficulty.
@@ -155,10 +153,11 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
                 key = (num_correct + pilot_correct, num_wrong, *advantages)
                 counts[tuple(round(float(value), 6) for value in key)] += 1
                 outcomes[Outcome(size, num_correct, *advantages)] += 1
-    if not counts or any(np.isnan(key).any() for key in counts):
+    has_advantages = any(x.correct_advantage or x.wrong_advantage for x in outcomes)
+    if not has_advantages or any(np.isnan(key).any() for key in counts):
         raise UserError(
             f"{folder} has no rollouts with advantages: callbacks.rollout_log.rollouts_every is 0,"
-            " or the algorithm has no advantages."
+            " all advantages are 0, or the algorithm has no advantages."
         )
     columns = torch.tensor([*counts], dtype=torch.float64).T
     num_groups = torch.tensor([*counts.values()], dtype=torch.float64)
@@ -218,7 +217,7 @@ def plot_objective(run_dir: Path, result: PromptWeights) -> None:
         axes.plot(rates, predicted, "--", color=ORANGE, label="predicted")
     axes.axhline(1, color=GREY, linewidth=0.8)
     axes.set(xlabel="accuracy of a prompt, p", ylabel="weight of a prompt, ω(p)")
-    axes.set_title(run_dir.resolve().name)
+    axes.set_title(run_dir.resolve().name, parse_math=False)
     axes.set_ylim(bottom=min(0.0, float(np.nanmin(weights))))
     axes.legend(frameon=False)
     with own_write(run_dir, "objective.png") as partial:

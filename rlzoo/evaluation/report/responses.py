@@ -27,6 +27,8 @@ MAX_RESPONSES = 5_000  # A report shows about this many responses at most.
 # The limit on the total tokens of all responses in a report. Tokens that the policy read but did
 # not generate, such as tool results, count too.
 MAX_TOKENS = 600_000
+# If fewer prompts than this fit with all their steps, each step gets its own sample of prompts.
+MIN_PROMPTS = 10
 COLUMNS = (
     *("prompt_id", "response", "reward", "verdict", "answer_read", "advantage", "length"),
     *("truncated", "environment_error", "aborted_by", "response_ids", "sampler_logprobs", GAP),
@@ -65,13 +67,17 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     total = sum(num_responses for num_responses, _ in sizes)
     num_tokens = sum(num_tokens for _, num_tokens in sizes)
     share = page_share * min(MAX_RESPONSES / max(1, total), MAX_TOKENS / max(1, num_tokens))
+    columns = (pq.read_table(path, columns=["prompt_id"])["prompt_id"] for _, path in steps)
+    num_prompts = len({id_ for column in columns for id_ in column.unique().to_pylist()})
+    follows_prompts = share * num_prompts >= MIN_PROMPTS
     reader = ResponseReader(run.part_weights, token_decoder(run) if total else None)
     rows = list[Row]()
     for step, path in steps:
         table = pq.read_table(path)
         table = table.append_column("lacks_answer", pyarrow.array(lacks_answer(table, run)))
         ids = table["prompt_id"].to_pylist()
-        is_shown = [crc32(id_.encode()) / 2**32 < share for id_ in ids]
+        keys = ids if follows_prompts else [f"{step}/{id_}" for id_ in ids]
+        is_shown = [crc32(key.encode()) / 2**32 < share for key in keys]
         # The type is explicit, since pyarrow cannot infer it if a step has no responses.
         table = table.filter(pyarrow.array(is_shown, pyarrow.bool_()))
         rows += reader.rows(table, step + 1)  # metrics.csv numbers the steps from 1.
@@ -82,6 +88,7 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     description = f"{len(rows):,} of {total:,} responses"
     if len(rows) < total:
         description += ": all responses to a random sample of prompts"
+        description += "" if follows_prompts else " in each step"
     token_ids = {id_ for row in rows for id_ in row["response_ids"]}
     decode = reader.decode
     return {

@@ -10,6 +10,7 @@ import torch
 import rlzoo
 from rlzoo.cli.study.drift import measure_drift
 from rlzoo.data.rollout_files import write_rollouts
+from rlzoo.errors import UserError
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.diagnosis import few_correct
 from rlzoo.evaluation.report.objective import load_groups
@@ -119,3 +120,18 @@ def test_luffy_that_solves_nothing_is_reported_so(tmp_path):
     assert [row["origin"] for row in page["rollouts"]["rows"]].count("given") == 4
     logprobs = run.rollouts.query("not added").sampler_logprobs.explode()
     assert measure_drift(run.path)["along"]["0"]["entropy"] == pytest.approx(-logprobs.mean(), 1e-4)
+
+
+def test_long_run_on_one_prompt_shows_some_of_its_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.evaluation.report.responses.MAX_RESPONSES", 16)
+    run = stored(make_step([(0, "own", True), (0, "own", False)]), tmp_path)
+    (first,) = tmp_path.glob("rollouts/*.parquet")
+    for step in range(1, 24):
+        first.with_name(f"step_{step}.parquet").write_bytes(first.read_bytes())
+    assert 4 <= len(rollout_data(run)["rows"]) <= 28
+
+
+def test_advantages_of_0_give_no_weights(tmp_path):
+    stored(replace(make_step([(0, "own", False)] * 2), advantages=torch.zeros(2)), tmp_path)
+    with pytest.raises(UserError, match="no rollouts with advantages"):
+        load_groups(tmp_path / "rollouts")
