@@ -43,6 +43,10 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         raise UserError(f"--format {args.format} is no figure. Choose png, svg or pdf.")
     if args.panels and any(args.figure):
         raise UserError("--panels has its own size and labels. Leave it or the other flags out.")
+    if args.watch and args.format != "html":
+        raise UserError(f"--watch serves only the page. Leave it or --format {args.format} out.")
+    if args.format in IMAGES and args.out and args.out.suffix[1:] in IMAGES:
+        args.format = args.out.suffix[1:]
     return args
 
 

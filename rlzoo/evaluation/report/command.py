@@ -11,6 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+from matplotlib.figure import Figure
+
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
@@ -20,10 +22,11 @@ from rlzoo.evaluation.report.comparison.folders import (
     compare_folders,
     expand_folders,
     is_evaluation,
+    path_names,
     results_in,
 )
 from rlzoo.evaluation.report.comparison.formats import format_comparison
-from rlzoo.evaluation.report.plots import plot_panels, save_figure
+from rlzoo.evaluation.report.plots import default_cost, plot_panels, save_figure
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.evaluation.tables import SUFFIXES
 from rlzoo.logs.panels import COST_COLUMNS
@@ -65,12 +68,27 @@ def write_report(args: argparse.Namespace) -> None:
         text = format_comparison(compare_folders(folders, **choices), args.format)
         write_text(out.parent, out.name, text)
     elif args.panels or (is_one_run and not any(args.figure)):
-        cost = COST_COLUMNS.get(args.against or "responses", args.against)
-        runs = [(run.name, run.metrics) for run in map(read_run, paths)]
-        save_figure(plot_panels(runs, cost), out, 150)
+        save_figure(plot_folders(folders, args.against), out, 150, args.format)
     else:
-        save_figure(plot_comparison(compare_folders(folders, **choices), args.figure), out, DPI)
+        figure = plot_comparison(compare_folders(folders, **choices), args.figure)
+        save_figure(figure, out, DPI, args.format)
     print(out)
+
+
+def plot_folders(folders: Sequence[Folder], against: str | None) -> Figure:
+    """Plots all metrics of the runs in `folders`, under their given names or their paths."""
+    folders = expand_folders(folders)
+    metrics = [read_run(folder.path).metrics for folder in folders]
+    cost = COST_COLUMNS.get(against, against) if against else default_cost(metrics)
+    for folder, columns in zip(folders, metrics, strict=True):
+        if cost not in columns:
+            raise UserError(
+                f"--against {against or cost}: {folder.path} has not counted them. Choose another"
+                " cost."
+            )
+    paths = path_names([folder.path for folder in folders])
+    names = [folder.name or path for folder, path in zip(folders, paths, strict=True)]
+    return plot_panels([*zip(names, metrics, strict=True)], cost)
 
 
 def write_page(
@@ -131,5 +149,5 @@ def page_server(
 
     try:
         return ThreadingHTTPServer(("127.0.0.1", port), Handler)
-    except OSError as error:
+    except (OSError, OverflowError) as error:
         raise UserError(f"--port={port} is not available ({error}). Choose another one.") from error

@@ -7,7 +7,7 @@ from statistics import fmean, median
 from typing import Literal, NamedTuple
 
 from rlzoo.evaluation.report.incentives import Z_95, explain, find_conflict
-from rlzoo.evaluation.report.runs import Run, damage, numbered_files
+from rlzoo.evaluation.report.runs import READ_BY, Run, damage, numbered_files
 from rlzoo.evaluation.report.staleness_gain import (
     advised_staleness,
     describe_idle_share,
@@ -16,6 +16,7 @@ from rlzoo.evaluation.report.staleness_gain import (
     run_has_server,
 )
 from rlzoo.evaluation.report.steps import ANSWER_COLUMNS, column_values, lacks_answer, read_own
+from rlzoo.evaluation.statistics import TOLERANCE, wilson_interval
 from rlzoo.learning.auto_lr import (
     PolicyChange,
     clamp,
@@ -251,7 +252,7 @@ def response_problems(run: Run) -> Iterator[Finding]:
             "Responses are truncated",
             f"{truncated:.0%} of the last responses reached the limit; the mean length went from"
             f" {lengths[0]:.0f} to {lengths[-1]:.0f} tokens.",
-            "Raise datamodule.max_response_tokens, or penalise length: algo.overlong_buffer=0.25.",
+            "Raise datamodule.max_response_tokens, or ask for shorter responses in the prompt.",
         )
     unverifiable = mean_of_last(shares_without(run, "unverifiable", "tools/failed"))
     by_reference = recent_mean(run, "unverifiable/gold")
@@ -300,10 +301,8 @@ def missing_signal(run: Run) -> Iterator[Finding]:
         fix = "Use a reward with finer steps, other prompts or more responses per prompt."
         if run.has_verdicts:
             evidence += f"; {accuracy:.0%} of all responses are correct"
-            fix = (
-                f"Use {'harder' if accuracy > 0.5 else 'easier'} questions, more responses per"
-                " prompt, or sampler=two_rounds, which generates more where rewards vary."
-            )
+            difficulty = "harder" if accuracy > 0.5 else "easier"
+            fix = f"Use {difficulty} questions, or more responses per prompt."
         yield Finding("watch", "Most groups have no training signal", f"{evidence}.", fix)
 
 
@@ -331,9 +330,25 @@ def has_fallen(run: Run) -> bool:
     history = run.history()
     if not history.trained:
         return False
-    loss = max(history.first, history.best) - history.final()
-    errors = run.comparable_values("val/stderr")
-    return bool(errors) and loss > Z_95 * math.hypot(errors[0], errors[-1])
+    peak = history.scores.index(max(history.first, history.best))
+    errors = standard_errors(run)
+    return history.scores[peak] - history.final() > Z_95 * math.hypot(errors[peak], errors[-1])
+
+
+def standard_errors(run: Run) -> list[float]:
+    """Returns the standard error of each score in `run.history()`, or NaN if it has none."""
+    cells = zip(run.metrics["rollout_step"], run.metrics.get("val/stderr", []), strict=False)
+    by_step = {step: error for step, error in cells if error is not None}
+    return [by_step.get(step, math.nan) for step in run.history().steps]
+
+
+def lr_key(run: Run) -> str:
+    """Returns the setting that decides the run's learning rate."""
+    key = "lr"
+    for reader, source in READ_BY.items():
+        if source == "lr" and run.config.get(reader) not in (None, run.config.get(key)):
+            key = reader
+    return key
 
 
 def learning_rate(run: Run) -> Iterator[Finding]:
@@ -351,7 +366,8 @@ def learning_rate(run: Run) -> Iterator[Finding]:
             targets.append(target_share(int(step), length))
             response_entropies.append(entropy * length)
     rates = run.values("lr")
-    if not shares or not rates or run.config.get("lr") == "auto":
+    key = lr_key(run)
+    if not shares or not rates or run.config.get(key) == "auto":
         return
     share = median(shares)
     target = median(targets)
@@ -360,7 +376,7 @@ def learning_rate(run: Run) -> Iterator[Finding]:
         f"The KL divergence of a rollout step is {share:.2%} of the entropy. In such a run, models"
         f" of up to 135M parameters learn well near {target:.0%}; larger ones may need less."
     )
-    fix = f"Try lr={median(rates) * clamp(correction, 0.1, 10):.1g}, or lr=auto."
+    fix = f"Try {key}={median(rates) * clamp(correction, 0.1, 10):.1g}, or {key}=auto."
     is_harmed = has_fallen(run) and not is_reward_at_fault(run)
     is_deterministic = is_nearly_deterministic(median(response_entropies))
     if correction < (SUSPECT_CORRECTION if is_harmed else SOUND_CORRECTIONS[0]):
@@ -372,16 +388,14 @@ def learning_rate(run: Run) -> Iterator[Finding]:
 
 def large_updates(run: Run) -> Iterator[Finding]:
     largest_kl = max(run.values("approx_kl"), default=0.0)
-    history = run.history()
-    is_harmed = has_fallen(run) or (bool(history.trained) and history.final() < history.first)
-    is_harmed = is_harmed and not is_reward_at_fault(run)
+    is_harmed = has_fallen(run) and not is_reward_at_fault(run)
     if largest_kl < (SUSPECT_KL if is_harmed else LARGE_KL):
         return
     evidence = f"The KL divergence within a rollout step reached {largest_kl:.2g} nats per token"
     if rates := run.values("lr"):
         evidence += f", at a learning rate of up to {max(rates):.2g}"
     evidence += ", and the validation score fell." if is_harmed else "."
-    fix = "Lower lr or algo.updates, or check that clipping is on."
+    fix = f"Lower {lr_key(run)}, or make fewer updates per rollout step."
     yield Finding("bad", "Updates are too large", evidence, fix)
 
 
@@ -389,12 +403,12 @@ def update_problems(run: Run) -> Iterator[Finding]:
     """Reports entropy collapse, and a growing log-prob mismatch between engine and trainer."""
     entropies = run.values("entropy")
     entropy = recent_mean(run, "entropy")
-    if entropies and entropy <= min(0.02, 0.2 * entropies[0]):
+    if entropies and entropy < min(0.02, 0.2 * entropies[0]):
         yield Finding(
             "watch",
             "The entropy has collapsed",
             f"It fell from {entropies[0]:.3f} to {entropy:.3f} nats per token.",
-            "Try algo.clip_high=0.28, algo.entropy_coef=0.001 or a lower lr.",
+            f"Lower {lr_key(run)}.",
         )
     mismatches = run.values("logprob_gap/mean")
     mismatch = recent_mean(run, "logprob_gap/mean")
@@ -403,8 +417,7 @@ def update_problems(run: Run) -> Iterator[Finding]:
             "bad",
             "The log-prob mismatch of engine and trainer grows",
             f"It is {mismatch:.3g} nats per token, and was {mismatches[0]:.3g} in the first step.",
-            "Find the cause: trial=true names it. If the run has no importance weights, set"
-            " algo.tis_cap=2.0.",
+            "Find the cause: trial=true names it.",
         )
 
 
@@ -424,7 +437,7 @@ def skipped_updates(run: Run) -> Iterator[Finding]:
             "Updates were skipped",
             f"Made: {num_updates:.0f}. Skipped: {skipped['non_finite']:.0f} with gradients that are"
             f" NaN or infinite, and {skipped['empty']:.0f} in which all advantages were 0.",
-            "Lower lr, or set trainer.precision=bf16-mixed or 32-true."
+            f"Lower {lr_key(run)}. In float16, set trainer.precision=bf16-mixed or 32-true."
             if skipped["non_finite"]
             else "Use prompts whose responses get different rewards.",
             is_cause=bool(skipped["non_finite"]) or skipped["empty"] >= num_updates,
@@ -440,7 +453,7 @@ def slow_phase(run: Run) -> Iterator[Finding]:
         seconds[title.replace("_", " ")] += int(1000 * sum(run.values(column)))
     total = max(1, seconds.total())
     fixes = {
-        "validation": "Raise val_every or lower datamodule.val_responses.",
+        "validation": "Validate less often, on fewer questions, or with fewer responses to each.",
         "generating pilots": "Lower sampler.pilots, unless they train (sampler.reuse).",
         "checkpointing": "Save less often, or set callbacks.checkpoint.asynchronous=true.",
         "teacher": "Set algo.teacher to the address of `vllm serve`, or replay its log-probs.",
@@ -485,7 +498,7 @@ def damaged_files(run: Run) -> Iterator[Finding]:
 
 def validation_trend(run: Run) -> Iterator[Finding]:
     history = run.history()
-    if len(history.scores) < 2:
+    if len(history.scores) < 2 or not history.trained:
         return
     first = history.first
     last = history.final()
@@ -512,17 +525,20 @@ def validation_trend(run: Run) -> Iterator[Finding]:
     evidence = f"{name} went from {first:{style}} to {last:{style}}, best {best:{style}}."
     reward_fix = "Change the reward; see the first finding." if is_reward_at_fault(run) else None
     if last < first and has_fallen(run):
-        fix = "Training harms the policy. Lower lr, and check the sign of advantages and rewards."
+        fix = (
+            f"Training harms the policy. Lower {lr_key(run)}, and check the sign of advantages and"
+            " rewards."
+        )
         yield Finding("bad", titles[4], evidence, reward_fix or fix)
     elif last <= first:
-        fix = "Unless another finding explains it, train longer or change lr."
+        fix = f"Unless another finding explains it, train longer or change {lr_key(run)}."
         if early_share(run) > MOST:
             fix = "The first finding explains it."
         yield Finding("bad", titles[0], evidence, fix, is_cause=False)
-    elif best - last > 0.2 * (best - first):
-        fix = "Lower lr, or use the best checkpoint: checkpoints/best.ckpt."
+    elif has_fallen(run):
+        fix = f"Lower {lr_key(run)}, or use the checkpoint of the best score."
         yield Finding("watch", titles[1], evidence, reward_fix or fix)
-    elif intervals_overlap(run, last - first):
+    elif intervals_overlap(run, first, last):
         evidence += " The 95% intervals of the first and the last score overlap."
         yield Finding(
             "watch",
@@ -537,10 +553,21 @@ def validation_trend(run: Run) -> Iterator[Finding]:
         )
 
 
-def intervals_overlap(run: Run, gain: float) -> bool:
+def intervals_overlap(run: Run, first: float, last: float) -> bool:
     """Returns whether the 95% intervals of the first and the last validation overlap."""
     if "val/stderr" not in run.metrics:
         return False
-    # The list is empty if validation has only one question, which gives no standard error.
-    errors = run.comparable_values("val/stderr")
-    return not errors or gain <= Z_95 * (errors[0] + errors[-1])
+    first_error, *_, last_error = standard_errors(run)
+    margin = Z_95 * (first_error + last_error)
+    # A validation with only one question has no standard error.
+    if math.isnan(margin) or last - first <= margin:
+        return True
+    # Near 0 and 100%, an accuracy needs Wilson's interval. A standard error of 0 does not tell the
+    # sample size, so that of the other validation is used.
+    pairs = (first, first_error), (last, last_error)
+    sizes = [x * (1 - x) / error**2 for x, error in pairs if error > TOLERANCE and 0 < x < 1]
+    if not run.has_verdicts or not sizes:
+        return False
+    _, high = wilson_interval(first, sizes[0], Z_95)
+    low, _ = wilson_interval(last, sizes[-1], Z_95)
+    return low <= high

@@ -70,7 +70,7 @@ def write(
         "style": page.joinpath("page.css").read_text("utf-8"),
         "script": "".join(page.joinpath(name).read_text("utf-8") for name in SCRIPTS),
         "plotly": plotly(),
-        "data": compress(json.dumps(data, separators=(",", ":"), default=str).encode()),
+        "data": compress(strict_json(data).encode()),
         "title": escape(page_title(runs)),
     }
     # The template is filled in one pass. Repeated `str.replace` would be wrong, since an inserted
@@ -79,6 +79,12 @@ def write(
     filled = [parts[name] + rest for name, _, rest in (slot.partition("}}") for slot in slots)]
     write_text(out.parent, out.name, start + "".join(filled))
     return out
+
+
+def strict_json(data: Any) -> str:
+    """Writes JSON with NaN and infinity as strings, since a browser refuses them as numbers."""
+    finite = json.loads(json.dumps(data, default=str), parse_constant=str)
+    return json.dumps(finite, separators=(",", ":"))
 
 
 def compress(content: bytes) -> str:

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.runs import Run
-from rlzoo.logs.loggers import VAL_REWARD
+from rlzoo.logs.loggers import VAL_REWARD, first_comparable_row
 from rlzoo.rewards.incentives.analysis import CAUTION, Incentive
 from rlzoo.rewards.incentives.files import step_files
 from rlzoo.rewards.incentives.runs import Explanation, describe_evidence, describe_scores, why
@@ -35,18 +36,22 @@ def find_conflict(run: Run) -> Conflict | None:
     return (validation_conflict(run) or training_conflict(run)) if run.has_verdicts else None
 
 
+def rows_of_latest_reward(run: Run, mask: NDArray[np.bool_]) -> list[int]:
+    """Lists the marked rows of metrics.csv since a resume last changed what the reward means."""
+    first = first_comparable_row(run.metrics, VAL_REWARD)
+    return [row for row in range(first, len(mask)) if mask[row]]
+
+
 def validation_conflict(run: Run) -> Conflict | None:
     """Looks for a rising reward with falling accuracy between two validations.
 
     The last validation is compared with the first one, and then with the best one.
     """
     names = (run.score(), VAL_REWARD, "val/stderr")
-    if not all(name in run.metrics for name in (*names, "rollout_step")):
+    if not all(name in run.metrics for name in names):
         return None
-    steps = {*run.history().steps}
     accuracy, reward, error = (np.array(run.metrics[name], float) for name in names)
-    rows = [i for i, step in enumerate(run.metrics["rollout_step"]) if step in steps]
-    rows = [i for i in rows if np.isfinite(accuracy[i] + reward[i] + error[i])]
+    rows = rows_of_latest_reward(run, np.isfinite(accuracy + reward + error))
     if not rows:
         return None
     end = rows[-1]
@@ -69,7 +74,7 @@ def training_conflict(run: Run) -> Conflict | None:
     if not all(name in run.metrics for name in names):
         return None
     accuracy, reward, groups = (np.array(run.metrics[name], float) for name in names)
-    rows = np.flatnonzero(np.isfinite(accuracy + reward) & (groups > 0)).tolist()
+    rows = rows_of_latest_reward(run, np.isfinite(accuracy + reward) & (groups > 0))
     if len(rows) < 2:
         return None
     quarter = max(1, len(rows) // 4)
@@ -90,11 +95,9 @@ def largest_gain(run: Run, prefix: str, start: list[int], end: list[int]) -> str
     `start` and `end` select the rows of metrics.csv for these stages.
     """
     gains = {}
-    for column, values in run.metrics.items():
-        part = column.removeprefix(prefix)
-        if column.startswith(prefix) and f"reward.parts.{part}._target_" in run.config:
-            means = np.array(values, float)
-            weight = run.config.get(f"reward.parts.{part}.weight", 1.0)
+    for part, weight in run.part_weights.items():
+        if prefix + part in run.metrics:
+            means = np.array(run.metrics[prefix + part], float)
             gains[part] = weight * (means[end].mean() - means[start].mean())
     return max((part for part in gains if gains[part] > 0), key=gains.__getitem__, default=None)
 

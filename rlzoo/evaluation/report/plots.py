@@ -53,21 +53,26 @@ def plot_run(run_dir: Path, labels: Mapping[str, object] | None = None) -> Path:
             " logger=default or logger=csv, and let the run finish a rollout step."
         )
     name = run_dir.resolve().name
-    has_only_updates = "updates" in metrics and not metrics["responses"].any()
-    figure = plot_panels([(name, metrics)], "updates" if has_only_updates else "responses")
+    figure = plot_panels([(name, metrics)], default_cost([metrics]))
     title = ", ".join(f"{key} {value}" for key, value in (labels or {"run": name}).items())
-    figure.suptitle(title, y=1 - EDGE_INCHES / figure.get_figheight())
+    figure.suptitle(title, y=1 - EDGE_INCHES / figure.get_figheight(), parse_math=False)
     save_figure(figure, run_dir / "learning.png")
     return run_dir / "learning.png"
 
 
-def save_figure(figure: Figure, path: Path, dpi: int = 100) -> None:
-    """Saves a figure in the format that the file's extension names.
+def default_cost(runs: Sequence[Metrics]) -> str:
+    """Returns the column for the x-axis: responses, or updates if no run has generated any."""
+    has_responses = any(np.nansum(np.array(run.get("responses", []), float)) for run in runs)
+    return "updates" if not has_responses and all("updates" in run for run in runs) else "responses"
+
+
+def save_figure(figure: Figure, path: Path, dpi: int = 100, kind: str | None = None) -> None:
+    """Saves a figure in the format `kind`, or else in the one that the file's extension names.
 
     A PDF gets TrueType fonts, since conferences reject Type 3 fonts.
     """
     with rc_context({"pdf.fonttype": 42}), own_write(path.parent, path.name) as partial:
-        figure.savefig(partial, dpi=dpi, format=path.suffix.removeprefix(".") or "png")
+        figure.savefig(partial, dpi=dpi, format=kind or path.suffix.removeprefix(".") or "png")
 
 
 # Names of columns and runs may contain `$`, which matplotlib would parse as math.

@@ -91,9 +91,7 @@ def _damage(path: Path, modified: int) -> str:
 class Fork(NamedTuple):
     """The point at which a run branched off from another run's checkpoint.
 
-    The other run is called the trunk.
-
-    Up to this step, the branch's metrics.csv has the trunk's rows.
+    The other run is called the trunk. Up to this step, the branch's metrics.csv has its rows.
     """
 
     trunk: str  # the name of the run that was branched from
@@ -163,19 +161,17 @@ class Run(NamedTuple):
     @property
     def k(self) -> int | None:
         """The k of the most recent validation's avg@k, or None if the run has no avg@k."""
-        return next((k for k in reversed(validated_ks(self.metrics)) if self.values(AVG, k)), None)
+        by_row = {
+            row: k
+            for k in validated_ks(self.metrics)
+            for row, score in enumerate(self.metrics[f"{AVG}{k}"])
+            if score is not None
+        }
+        return by_row[max(by_row)] if by_row else None
 
     def values(self, name: str, k: int | str = "") -> list[float]:
         """Returns the values of a column in order, skipping empty cells."""
         return [value for value in self.metrics.get(f"{name}{k}", []) if value is not None]
-
-    def comparable_values(self, name: str) -> list[float]:
-        """Returns a metric's values, skipping early ones that used a different definition.
-
-        Those are the values before a resume that changed the column's meaning.
-        """
-        values = self.metrics.get(name, [])[first_comparable_row(self.metrics, name) :]
-        return [value for value in values if value is not None]
 
     def score(self) -> str:
         """Returns the name of the column that holds the validation score.
@@ -283,7 +279,7 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
     of one setting, and only the shortest of them counts.
     """
     configs = [used_settings(run) for run in runs]
-    choices = {name: [run.choices[name] for run in runs] for name in CHOICES}
+    choices = {name: choice_names(runs, name) for name in CHOICES}
     choices = {name: values for name, values in choices.items() if len(set(values)) > 1}
     settings = dict[str, list[Any]](choices)
     copies = set[tuple[str, str]]()
@@ -301,6 +297,22 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
             copies.add(identity)
             settings[key] = values
     return settings
+
+
+def choice_names(runs: Sequence[Run], group: str) -> list[str]:
+    """Returns the option that each run has chosen in a config group, such as "algo".
+
+    Only a summary has the option's real name, so an unfinished run takes that of a finished run
+    with the same settings in this group.
+    """
+
+    def settings(run: Run) -> str:
+        items = (x for x in used_settings(run).items() if x[0].startswith(f"{group}."))
+        return str(sorted(x for x in items if x[0].rpartition(".")[2] not in IGNORED_KEYS))
+
+    finished = {settings(run): run for run in runs if run.summary}
+    named = [run if run.summary else finished.get(settings(run), run) for run in runs]
+    return [run.choices[group] for run in named]
 
 
 def used_settings(run: Run) -> dict[str, Any]:

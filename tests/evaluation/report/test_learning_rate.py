@@ -30,3 +30,12 @@ def test_a_deterministic_policy_is_not_told_to_raise_its_rate():
     metrics = {"lr": [1e-4], "step_kl": [0.0], "step_entropy": [1e-4]}
     metrics |= {"rollout_step": [4], "length/mean": [25]}
     assert not [*learning_rate(Run(Path("run"), {"lr": 1e-4}, {}, {}, metrics))]
+
+
+@pytest.mark.parametrize("key", ["algo.lr", "algo.optimizer.lr"])
+def test_advice_is_about_the_rate_in_effect(key):
+    metrics = {"lr": [3e-4], "step_kl": [0.027], "step_entropy": [0.1]}
+    metrics |= {"rollout_step": [4], "length/mean": [25]}
+    assert not [*learning_rate(Run(Path("run"), {"lr": 1e-3, key: "auto"}, {}, {}, metrics))]
+    (finding,) = learning_rate(Run(Path("run"), {"lr": "auto", key: 3e-4}, {}, {}, metrics))
+    assert finding.fix == f"Try {key}=0.0001, or {key}=auto."

@@ -28,9 +28,10 @@ from rlzoo.evaluation.report.runs import (
     read_run,
     run_labels,
 )
+from rlzoo.logs.loggers import REWARD_RESTARTED
 from rlzoo.logs.panels import filled_panels
 from rlzoo.models.loading import TINY
-from tests.evaluation.report.generated import page_data
+from tests.evaluation.report.generated import page_data, write_run
 from tests.helpers import number_run, warm
 
 OPTIONS = ("val_every=1", "logger=csv")
@@ -204,7 +205,7 @@ PROBLEMS = {
     "The entropy has collapsed": {"entropy": [0.3] + [0.001] * 6},
     "Checkpointing is slow": {"time/checkpointing": [9.0, 9.0], "time/training": [5.0, 5.0]},
     "Validation has not improved": {"val/avg_at_8": [0.5, 0.4]},
-    "Validation was better before": {"val/avg_at_8": [0.3, 0.8, 0.5]},
+    "Validation was better before": {"val/avg_at_8": [0.3, 0.8, 0.5], "val/stderr": [0.02] * 3},
 }
 
 
@@ -217,7 +218,7 @@ def make_number_run(**columns: list[float]) -> Run:
 
 NUMBER_PROBLEMS = {
     "The reward has not risen": {"val/reward": [0.5, 0.4]},
-    "The reward was higher before": {"val/reward": [0.3, 0.8, 0.5]},
+    "The reward was higher before": {"val/reward": [0.3, 0.8, 0.5], "val/stderr": [0.02] * 3},
     "The reward has risen": {},
     "Responses are truncated": {"truncated": [0.1, 0.5], "length/mean": [20.0, 24.0]},
     "Responses have no reward": {"unverifiable": [0.2, 0.2]},
@@ -410,3 +411,73 @@ def test_title_names_model_and_file_after_the_run_too():
 def test_gain_within_the_intervals_is_not_called_good(errors, level):
     (finding,) = diagnose(make_run(**{"val/avg_at_8": [0.3, 0.6], "val/stderr": errors}))
     assert finding.level == level
+
+
+@pytest.mark.parametrize(
+    ("scores", "errors"),
+    [
+        ([0.400, 0.410, 0.406], [0.02] * 3),
+        ([0.400, 0.410, 0.399], [0.02] * 3),
+        ([0.0, 7 / 30, 3 / 30], [0.0, 0.079, 0.056]),
+        ([0.0, 4 / 30], [0.0, 0.063]),
+        ([26 / 30, 1.0], [0.063, 0.0]),
+    ],
+)
+def test_noise_is_neither_gain_nor_loss(scores, errors):
+    columns = {"val/avg_at_8": scores, "val/stderr": errors, "approx_kl": [0.02]}
+    (finding,) = diagnose(make_run(**columns))
+    assert finding.level != "good" and not finding.is_cause
+
+
+def test_advice_names_no_setting_that_only_some_algorithms_use():
+    fixes = [x.fix for columns in PROBLEMS.values() for x in diagnose(make_run(**columns))]
+    assert not re.search(r"algo\.|sampler=|best\.ckpt", str(fixes))
+
+
+def test_score_is_that_of_the_latest_k():
+    run = make_run(**{"val/avg_at_8": [0.1, None, 0.3], "val/avg_at_4": [None, 0.2, None]})
+    assert run.history().final() == 0.3
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"val/avg_at_8": [0.4, 0.1], "val/stderr": [0.03] * 2, "val/reward": [0.4, 5.0]},
+        {"accept_rate": [0.4, 0.1], "num_groups": [64] * 2, "reward": [0.4, 5.0]},
+    ],
+)
+def test_replaced_reward_has_not_risen(columns):
+    assert "reward rose" in str(diagnose(make_run(**columns)))
+    assert "reward rose" not in str(diagnose(make_run(**columns, **{REWARD_RESTARTED: [None, 1]})))
+
+
+def test_unfinished_seed_belongs_to_its_variant():
+    running = make_run()._replace(config={"model.path": "org/Model", "data.path": "a.jsonl"})
+    ended = running._replace(summary={"model": "hf", "data": "file"})
+    assert run_labels([running, ended]) == ["equal settings"] * 2
+
+
+def test_page_is_valid_json_with_infinite_settings(tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.evaluation.report.html.plotly", str)
+    for name in ("1.0", ".inf"):
+        run = write_run(tmp_path / f"clip{name}", 0, [0.1, 0.5])
+        (run / "config.yaml").write_text(f"clip: {name}")
+    command.main([str(tmp_path), "--out", str(tmp_path / "page.html")])
+    assert page_data(tmp_path / "page.html")["compare"]["differences"]["clip"] == ["Infinity", 1]
+
+
+def test_panels_follow_the_flags(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("a", "b", "c"):
+        run = write_run(Path(name, "run"), 0, [])
+        (run / "metrics.csv").write_text("rollout_step,responses,updates,accept_rate\n1,0,4,0.5\n")
+    command.main(["Ours=a", "b", "c", "--panels", "--format", "svg", "--out", "lr0.1"])
+    text = Path("lr0.1").read_text()
+    assert all(f"<!-- {label}" in text for label in ("Ours:", "b:", "c:", "updates"))
+    with pytest.raises(UserError, match="--against tokens"):
+        command.main(["a", "--format", "svg", "--against", "tokens"])
+
+
+def test_only_a_page_can_be_watched():
+    with pytest.raises(UserError, match="--watch"):
+        command.parse_arguments(["run", "--watch", "--format", "png"])
