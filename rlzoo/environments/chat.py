@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.data.chat_templates import TEMPLATE_ERRORS, template_variables, tokenizer_name
+from rlzoo.data.chat_templates import TEMPLATE_ERRORS, template_variables, tokenize, tokenizer_name
 from rlzoo.environments.xml_values import is_text_for_flag, read_value, takes_text, unquote
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
@@ -60,21 +60,38 @@ def after_answer(text: str, index: int, stops: Sequence[str]) -> str:
     return text[min(ends) :] if start >= 0 and ends else ""
 
 
+def tokenize_after(end: str, text: str, tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the tokens that a text has when it follows the end token `end`.
+
+    Alone, the text may get a leading space, or keep a line break that the end token absorbs.
+    """
+    before, both = tokenize([end, end + text], tokenizer)
+    return both[len(before) :] if both[: len(before)] == before else tokenize([text], tokenizer)[0]
+
+
+def encodable(text: str) -> str:
+    """Escapes lone surrogates, which JSON can produce but no tokenizer or file accepts."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+def json_at(text: str, start: int) -> tuple[Any, int]:
+    """Returns the JSON value at `start` and its end, or (None, `start`) if none is there."""
+    try:
+        return json.JSONDecoder().raw_decode(text, start)
+    except INVALID:
+        return None, start
+
+
 def json_objects(text: str) -> Iterator[tuple[int, int, Any]]:
     """Yields (start, end, value) for each JSON object in a text.
 
     The value is None for an opening brace that does not start a valid object.
     """
     start = text.find("{")
-    decoder = json.JSONDecoder()
     while start >= 0:
-        try:
-            value, end = decoder.raw_decode(text, start)
-        except INVALID:
-            value = None
-            end = start + 1
+        value, end = json_at(text, start)
         yield start, end, value
-        start = text.find("{", end)
+        start = text.find("{", max(end, start + 1))
 
 
 class Call(NamedTuple):
@@ -87,7 +104,9 @@ class Call(NamedTuple):
 
 def wrong_type(key: str, text: str, schema: Mapping[str, Any]) -> Call:
     """Returns a `Call` whose error says that an argument has the wrong type."""
-    expected = json.dumps({k: x for k, x in schema.items() if k != "description"})
+    expected = json.dumps(
+        {k: x for k, x in schema.items() if k != "description"}, ensure_ascii=False
+    )
     return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
 
 
@@ -127,7 +146,7 @@ class ToolFormat:
         self.instructions = ""
         if not self.native:
             del self.options["tools"]
-            lines = "\n".join(json.dumps(schema["function"]) for schema in self.schemas)
+            lines = "\n".join(json.dumps(x["function"], ensure_ascii=False) for x in self.schemas)
             self.instructions = INSTRUCTIONS.format(schemas=lines) if self.describe else ""
         # The tool schemas to pass to the chat template, which lists them in the prompt. The list is
         # empty if the template does not support tools, or if `describe` is False.
@@ -178,40 +197,52 @@ class ToolFormat:
         """
         for stop in self.stops:
             text = text.removesuffix(stop)
-        # `call` is a regex for a tool call; the default matches nothing. The substitution below
-        # removes <think> blocks but leaves tool calls intact, since their arguments may contain
-        # think tags.
-        call = "(?!)"
         if self.is_xml:
-            call = XML_CALL.pattern
-        elif self.open:
-            call = rf"{re.escape(self.open)}.*?(?:{re.escape(self.close or NEVER)}|\Z)"
-        text = re.sub(f"({call})|{THOUGHTS}", lambda m: m[1] or "", text, flags=re.DOTALL)
-        if self.is_xml:
+            # Calls stay intact while thoughts are removed, since arguments may contain think tags.
+            pattern = f"({XML_CALL.pattern})|{THOUGHTS}"
+            text = re.sub(pattern, lambda m: m[1] or "", text, flags=re.DOTALL)
             calls = [self._parse_xml(name, body) for name, body in closed_elements(XML_CALL, text)]
             incomplete = not calls and "<function=" in text
             return calls or [Call(error="the call is incomplete")] * incomplete
-        if not self.open:
-            return self._parse_alone(text)
-        _, *parts = text.split(self.open)
-        return [self._parse_json(part.partition(self.close or NEVER)[0]) for part in parts]
+        calls = [call for _, call in self.json_calls(text)]
+        if calls or self.open:
+            return calls
+        _, tag, code = re.sub(THOUGHTS, "", text, flags=re.DOTALL).partition(PYTHON_TAG)
+        return [self._parse_json(code)] if tag else []
 
-    def _parse_alone(self, text: str) -> list[Call]:
-        """Parses tool calls that have no opening tag: JSON objects with a "name" key.
+    def json_calls(self, text: str) -> Iterator[tuple[int, Call]]:
+        """Yields (start, call) for each call in JSON outside of thoughts.
 
-        The objects may be surrounded by other text.
+        A tag inside valid JSON is part of an argument, and neither opens nor closes anything.
         """
-        calls = []
-        for start, _, value in json_objects(text):
-            if value is None and re.match(r'{\s*"name"\s*:', text[start:]):
-                calls.append(self._parse_json(text[start:]))
-            elif value and isinstance(name := value.get("name"), str):
-                if name in self.parameters or not {"arguments", "parameters"}.isdisjoint(value):
-                    calls.append(self._read(value))
-        _, tag, code = text.partition(PYTHON_TAG)
-        if tag and not calls:
-            return [self._parse_json(code)]
-        return calls
+        opening = re.compile(rf"({re.escape(self.open or '{')}\s*)|{THOUGHTS}", re.DOTALL)
+        position = 0
+        while match := opening.search(text, position):
+            position = match.end()
+            if match[1] and self.open:
+                _, end = json_at(text, position)
+                rest = text[end:].partition(self.open)[0].partition(self.close or NEVER)[0]
+                position = end + len(rest)
+                body = text[match.start() + len(self.open) : position]
+                yield match.start(), self._parse_json(body)
+            elif match[1]:
+                value, end = json_at(text, match.start())
+                position = max(position, end)
+                if call := self._parse_alone(value, text[match.start() :]):
+                    yield match.start(), call
+
+    def _parse_alone(self, value: Any, text: str) -> Call | None:
+        """Parses a call without an opening tag, or returns None for an object that is no call.
+
+        Args:
+            value: the JSON object with which `text` begins; None if it is invalid.
+        """
+        if value is None:
+            return self._parse_json(text) if re.match(r'{\s*"name"\s*:', text) else None
+        name = value.get("name")
+        has_arguments = "arguments" in value or "parameters" in value
+        is_call = isinstance(name, str) and (name in self.parameters or has_arguments)
+        return self._read(value) if is_call else None
 
     def _parse_json(self, text: str) -> Call:
         try:
@@ -267,8 +298,10 @@ class ToolFormat:
                 removed, since they could end the message.
         """
         results = [(name, without_special_tokens(self.tokenizer, text)) for name, text in results]
-        text = after_answer(self._conversation([results]), 0, self.stops)
-        return list(self.tokenizer(text, add_special_tokens=False).input_ids)
+        chat = self._conversation([results])
+        text = after_answer(chat, 0, self.stops)
+        end = next(filter(chat.removesuffix(text).endswith, self.stops), "")
+        return tokenize_after(end, text, self.tokenizer)
 
     def end_token(self) -> int:
         """Returns the token with which the chat template ends an answer that calls a tool."""

@@ -26,7 +26,7 @@ CALLS = {
     "xml, json": XML.replace("VALUE", "v if v is string else v | tojson"),
 }
 TEXTS = ["", "a b", " x\n", "\n", "12", "1.50", "False", "true", '"q"', "it's", "[1]", "é\\n", "{"]
-TEXTS += ["a</parameter>", "</parameter>\n</function>b"]
+TEXTS += ["a</parameter>", "</parameter>\n</function>b", "a</call>", "<call>", "<think>"]
 
 
 def tool(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+from transformers import AddedToken
 
 from rlzoo.environments.chat import Call, ToolFormat
 from rlzoo.environments.examples import calculator
@@ -175,3 +176,22 @@ def test_the_schema_names_a_tool_without_a_description():
     with pytest.raises(UserError, match=r"search.*type annotation"):
         make_schema(search)
     assert json.dumps(make_schema(calculator))
+
+
+def test_descriptions_keep_their_script():
+    schema = make_schema(calculator)
+    schema["function"]["description"] = "计算"
+    tokenizer = load_tokenizer("tiny")
+    assert "计算" in ToolFormat(tokenizer, [schema], {}, [tokenizer.eos_token_id]).instructions
+
+
+def test_result_has_the_tokens_that_it_has_in_the_whole_chat():
+    """The end token absorbs the line break after it, as Phi-3's does."""
+    tokenizer = load_tokenizer("tiny")
+    tokenizer.add_tokens([AddedToken("<|stop|>", rstrip=True, special=True)])
+    tokenizer.chat_template = JSON_IN_TAGS.replace("<|end|>", "<|stop|>")
+    end = tokenizer.convert_tokens_to_ids("<|stop|>")
+    format_ = ToolFormat(tokenizer, [make_schema(calculator)], {}, [end])
+    results = [("calculator", "3")]
+    added = [end, *format_.continuation(results)]
+    assert tokenizer(format_._conversation([results])).input_ids[-len(added) :] == added
