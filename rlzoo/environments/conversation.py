@@ -63,15 +63,11 @@ class Conversation:
         if self._is_last_turn():
             self.record.count(skipped_calls=len(calls))
             return []
-        results = [
-            self.environment.run_tool(self.tools, call, self._environment_seed(i))
-            for i, call in enumerate(calls)
-        ]
-        self.record.count(
-            calls=len(calls),
-            invalid_calls=sum(call.error is not None for call in calls),
-            tool_errors=sum(result.raised for result in results),
-        )
+        results = []
+        for i, call in enumerate(calls):
+            self.record.count(calls=1, invalid_calls=call.error is not None)
+            results.append(self.environment.run_tool(self.tools, call, self._environment_seed(i)))
+            self.record.count(tool_errors=results[-1].raised)
         return results
 
     def _receive(self, response: Response, calls: Sequence[Call]) -> None:
@@ -123,8 +119,11 @@ class Conversation:
         known = self.record.calls[-1].token_ids.tolist()
         remaining = len(self.request.token_ids) + self.max_tokens - len(known)
         added = self._continuation(results, known[-1])
-        if len(added) >= remaining:
-            results = [self.environment.shorten(result) for result in results]
+        results = [*results]
+        for i in sorted(range(len(results)), key=lambda i: -len(results[i].text)):
+            if len(added) < remaining:
+                break
+            results[i] = self.environment.shorten(results[i])
             added = self._continuation(results, known[-1])
         if len(added) >= remaining:
             self.record.truncated = True

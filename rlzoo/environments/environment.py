@@ -32,6 +32,7 @@ class Environment(ToolRunner):
     """
 
     has_called = False  # whether any response has called a tool so far
+    failed_in_a_row: Sequence[Episode] = ()  # see `check_failures`
     # The context limits `max_context_tokens` and `val_context_tokens` apply only to a user's agent
     # program. A tool conversation is bounded by the response token limit instead.
     max_context_tokens = 0
@@ -100,7 +101,7 @@ class Environment(ToolRunner):
 
         It also warns if the turn limit ends most episodes, or if no response has called a tool.
         """
-        check_failures(episodes, self.max_failures)
+        self.failed_in_a_row = check_failures(episodes, self.max_failures, self.failed_in_a_row)
         if not self.tools or not episodes or world()[0] > 0:
             return
         played = [episode for episode in episodes if episode is not None]

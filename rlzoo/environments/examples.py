@@ -29,7 +29,8 @@ def calculator(expression: str) -> str:
         expression: Numbers, + - * / // % and parentheses, such as "(12 + 30) * 2".
     """
     value = evaluate(ast.parse(expression.strip(), mode="eval").body)
-    return str(int(value) if isinstance(value, float) and value.is_integer() else value)
+    # Beyond 2**53, a float does not know its last digits.
+    return str(int(value) if value == int(value) and abs(value) < 2**53 else value)
 
 
 def evaluate(node: ast.expr) -> float:

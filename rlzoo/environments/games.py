@@ -35,6 +35,12 @@ class Game:
         self.observation = ""
         self.rewards: list[float] = []
 
+    def __getattr__(self, name: str) -> Any:
+        """Returns an attribute of the user's instance, for rewards that take `environments`."""
+        if name == "env" or name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self.env, name)
+
     def reset(self, **row: Any) -> str:
         """Resets the game, and returns its first observation as text to append to the question.
 

@@ -3,10 +3,11 @@
 Classes written for TRL expect this: TRL constructs few instances and resets them often.
 """
 
-import io
-import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
+from copy import copy
+from enum import Enum
+from numbers import Number
 from operator import length_hint
 from random import Random
 from typing import Any
@@ -16,12 +17,12 @@ import numpy as np
 from rlzoo.errors import UserError
 from rlzoo.rewards.calling import close
 
-CONTAINERS = {list, set, dict, deque, defaultdict, Counter, OrderedDict, np.ndarray}
-# Attribute values of these types are copied and restored when an instance is reused.
-DATA = {
-    *(type(None), bool, int, float, str, bytes, tuple, frozenset, *CONTAINERS),
+# The contents of these types are restored when an instance is reused.
+CONTAINERS = {
+    *(list, set, dict, deque, defaultdict, Counter, OrderedDict, np.ndarray),
     *(Random, np.random.Generator, np.random.PCG64),
 }
+SCALARS = (type(None), Number, np.generic, Enum, str, bytes)
 # When an environment instance is reused, containers with more elements than this are not copied and
 # restored.
 MAX_COPIED = 10_000
@@ -52,7 +53,8 @@ class Instances:
             instance = self.idle.pop()
         except IndexError:
             return self.create()
-        self.states[id(instance)].restore(instance)
+        if id(instance) in self.states:
+            self.states[id(instance)].restore(instance)
         return instance
 
     def create(self) -> Any:
@@ -95,10 +97,11 @@ class Instances:
             close(instance)
 
 
-class State(pickle.Pickler):
+class State:
     """A snapshot of an environment instance's attributes, for restoring them later.
 
-    Only plain data is copied. Other objects are kept by reference.
+    Only plain data is copied. Other objects are kept by reference. Containers are refilled in
+    place, since those objects may refer to them.
 
     Args:
         shared: containers, keyed by `id`, that are not copied either.
@@ -108,36 +111,58 @@ class State(pickle.Pickler):
     """
 
     def __init__(self, instance: Any, shared: Mapping[int, Any]) -> None:
-        self.shared = shared
+        self.attributes = dict(getattr(instance, "__dict__", {}))
         self.containers: dict[int, Any] = {}
-        self.objects: list[Any] = []
-        buffer = io.BytesIO()
-        super().__init__(buffer)
-        attributes = getattr(instance, "__dict__", {})
-        self.dump(attributes)
-        self.containers.pop(id(attributes), None)
-        self.data = buffer.getvalue()
-
-    def persistent_id(self, value: Any) -> int | None:
-        """Tells pickle which values to keep by reference instead of copying them.
-
-        For such a value, it returns an index into `objects`. For any other value, it returns None.
-        """
-        if type(value) in DATA and id(value) not in self.shared:
-            size = value.size if isinstance(value, np.ndarray) else length_hint(value)
-            if size <= MAX_COPIED:
-                if type(value) in CONTAINERS:
-                    self.containers[id(value)] = value
-                return None
-        self.objects.append(value)
-        return len(self.objects) - 1
+        pending = [*self.attributes.values()]
+        while pending:
+            value = pending.pop()
+            is_known = id(value) in shared or id(value) in self.containers
+            if is_known or type(value) not in (tuple, *CONTAINERS):
+                continue
+            if (value.size if isinstance(value, np.ndarray) else length_hint(value)) > MAX_COPIED:
+                continue
+            if type(value) in CONTAINERS:
+                self.containers[id(value)] = value
+            pending += elements(value)
+        self.copies = {key: copy(value) for key, value in self.containers.items()}
 
     def restore(self, instance: Any) -> None:
-        unpickler = pickle.Unpickler(io.BytesIO(self.data))
-        unpickler.persistent_load = self.objects.__getitem__  # type: ignore[method-assign]
+        for key, container in self.containers.items():
+            refill(container, self.copies[key])
         # Only plain data is restored. Other attributes keep their current values, since `reset` may
         # need to close a connection from the previous episode.
         attributes = getattr(instance, "__dict__", {})
-        others = {name: v for name, v in attributes.items() if type(v) not in DATA}
+        others = {name: value for name, value in attributes.items() if not is_data(value)}
         attributes.clear()
-        attributes.update(unpickler.load() | others)
+        attributes.update(self.attributes | others)
+
+
+def is_data(value: Any) -> bool:
+    return isinstance(value, SCALARS) or type(value) in (tuple, frozenset, *CONTAINERS)
+
+
+def elements(container: Any) -> list[Any]:
+    """Returns the values in a container that may be containers themselves."""
+    if isinstance(container, np.random.Generator):
+        return [container.bit_generator]
+    if isinstance(container, np.ndarray):
+        return [*container.flat] if container.dtype == object else []
+    if isinstance(container, dict):
+        return [*container.values()]
+    return [*container] if isinstance(container, list | tuple | deque) else []
+
+
+def refill(container: Any, saved: Any) -> None:
+    """Gives a container the contents of its earlier copy."""
+    if isinstance(container, Random):
+        container.setstate(saved.getstate())
+    elif isinstance(container, np.random.PCG64):
+        container.state = saved.state
+    elif isinstance(container, np.ndarray) and container.flags.writeable:
+        container[...] = saved
+    elif isinstance(container, list | deque):
+        container.clear()
+        container.extend(saved)
+    elif isinstance(container, dict | set):
+        container.clear()
+        container.update(saved)

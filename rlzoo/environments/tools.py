@@ -17,11 +17,11 @@ from transformers.utils.chat_template_utils import get_json_schema
 
 from rlzoo.config.environment_class import check_environment_class, import_path, tool_name
 from rlzoo.declarations import Effect
-from rlzoo.environments.chat import Call, ToolFormat
+from rlzoo.environments.chat import Call, ToolFormat, encodable
 from rlzoo.environments.games import Game, create_instance
 from rlzoo.environments.instances import Instances
 from rlzoo.errors import UserError, one_line
-from rlzoo.rewards.inputs import copy_prompt
+from rlzoo.rewards.inputs import copy_containers, copy_prompt
 from rlzoo.rewards.threads import in_background, wait_for
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
@@ -102,7 +102,7 @@ class ToolRunner:
         self.max_turns = max_turns
         self.describe = describe
         self.max_result_chars = max_result_chars
-        self.seconds = seconds
+        self.seconds = min(seconds, threading.TIMEOUT_MAX)
         self.threads = threads
         self.max_failures = max_failures
         # The names of the tools that have returned a result that was too long.
@@ -121,8 +121,11 @@ class ToolRunner:
                 " and cannot call environment.tools. Leave them out, or play it in an agent."
             )
         self.tools = self.tools_of(instance)
-        if self.instances and (self.is_game or id(instance) in self.instances.states):
-            self.instances.give_back(instance)
+        if self.is_game:
+            self.release(instance)
+        elif self.instances:
+            # The first episode takes this instance, since its `close` may need a `reset` first.
+            self.instances.idle.append(instance)
         self.schemas = [make_schema(tool) for tool in self.tools.values()]
         if not self.schemas and not self.is_game:
             raise UserError(
@@ -132,7 +135,7 @@ class ToolRunner:
 
     @property
     def name(self) -> str:
-        return getattr(self.target, "__name__", "tools")
+        return "tools" if self.target is None else tool_name(self.target)
 
     def create(self) -> Any:
         """Returns a new or reused environment instance, or None if no class is configured."""
@@ -150,7 +153,7 @@ class ToolRunner:
         """Returns all tools by name: the plain functions, and the instance's public methods."""
         if isinstance(instance, Game):
             return {}
-        methods = inspect.getmembers(type(instance), inspect.isfunction)
+        methods = inspect.getmembers(type(instance), is_method)
         names = [name for name, _ in methods if name[0] != "_" and name not in NOT_TOOLS]
         tools = [*self.functions, *(getattr(instance, name) for name in names)]
         for name, count in Counter(tool.__name__ for tool in tools).items():
@@ -205,25 +208,25 @@ class ToolRunner:
         reason = None
         try:
             if problem is None:
-                returned = self.call(tools[name], call.arguments, seed)
+                returned = self.call(tools[name], copy_containers(call.arguments), seed)
+                text = str(returned)
                 self.working.add(name)
         except (Exception, SystemExit) as error:
             if self.is_game and isinstance(error, UserError):
                 raise
-            reason = f"{type(error).__name__}: {one_line(error)}"
+            reason = encodable(f"{type(error).__name__}: {one_line(error)}")
             if is_outage(error):
                 raise EnvironmentFailure(f"The tool {name} raised {reason}") from error
             self.count_error(name, reason)
             problem = one_line(error) or type(error).__name__
-        text = str(returned)
-        content: Any = returned if isinstance(returned, list) else None
+        content: Any = copy_containers(returned) if isinstance(returned, list) else None
         if problem is not None:
             text = f"Error: {problem}"
             content = str({"error": problem})
         if (omitted := len(text) - self.max_result_chars) > 0:
             self.warn_of_length(name, len(text))
             text = f"{text[: self.max_result_chars]}... ({omitted} characters omitted)"
-        return ToolResult(name, text, content, error=reason)
+        return ToolResult(name, encodable(text), content, error=reason)
 
     def count_error(self, name: str, reason: str) -> None:
         """Counts a tool's exception, and warns if the tool seems to be broken.
@@ -278,6 +281,12 @@ class ToolRunner:
                 raise
             message = f"no result within environment.seconds={self.seconds:g}"
             raise TimeoutError(message) from None
+
+
+def is_method(member: Any) -> bool:
+    """Returns whether a class's member is a function, also under a decorator such as `cache`."""
+    is_wrapper = inspect.ismethoddescriptor(member) and hasattr(member, "__wrapped__")
+    return inspect.isfunction(member) or (is_wrapper and callable(member))
 
 
 def as_function(tool: Tool) -> Tool:

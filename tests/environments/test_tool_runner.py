@@ -1,18 +1,22 @@
 """What can be a tool, and what becomes of its exceptions."""
 
 import asyncio
-from functools import partial, update_wrapper
+from fractions import Fraction
+from functools import cache, partial, update_wrapper
+from random import Random
 
+import numpy as np
 import pytest
 import requests
 
 from rlzoo.config.choices import tool_choice
 from rlzoo.environments import Environment
 from rlzoo.environments.chat import Call
+from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import EnvironmentFailure
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from tests.environments.agents.scripted import play
+from tests.environments.agents.scripted import TOKENIZER, play
 
 ERRORS = {"down": requests.ConnectionError("refused"), "bug": NameError("no index")}
 
@@ -135,3 +139,110 @@ def test_calls_in_the_last_turn_name_the_turn_limit(caplog):
     call = '<tool_call>{"name": "search", "arguments": {"index": "a", "query": "b"}}</tool_call>'
     play(environment, call)
     assert "environment.max_turns=1" in caplog.text and "None of" not in caplog.text
+
+
+@pytest.mark.parametrize("amount", [1, np.float64(1), np.int32(1), Fraction(1)], ids=repr)
+def test_reused_instance_behaves_like_a_new_one(amount):
+    class Board:
+        def __init__(self):
+            self.total = 0
+            self.moves = []
+            self.note = self.moves.append
+            self.grid = np.zeros((2, 2))
+            self.top = self.grid[0]
+            self.dice = (Random(0), np.random.default_rng(0))
+
+        def reset(self, **row):
+            self.total += amount
+            self.note([die.random() for die in self.dice])
+            self.top += 1
+            return f"{self.total} {self.moves} {self.grid}"
+
+    environment = Environment(Board, tools=[search])
+    assert {environment.observe(Prompt("p", "?", "")) for _ in range(4)} == {Board().reset()}
+
+
+def test_every_instance_is_closed():
+    running = set()
+
+    class Sandbox:
+        def __init__(self):
+            running.add(self)
+
+        def reset(self, **row): ...
+
+        def close(self):
+            running.remove(self)
+
+    play(Environment(Sandbox, tools=[search]))
+    assert not running
+
+
+def test_cached_method_is_a_tool():
+    class Library:
+        def reset(self, **row): ...
+
+        @cache  # noqa: B019
+        def titles(self) -> str:
+            """Lists the titles."""
+            return "Emma"
+
+    assert [*Environment(Library).tools] == ["titles"]
+
+
+def fetching(*results, **settings):
+    """Plays an episode whose first answer calls a tool once for each result."""
+
+    def fetch(index: int) -> object:
+        """Fetches.
+
+        Args:
+            index: Which.
+        """
+        return results[index]
+
+    call = '<tool_call>{"name": "fetch", "arguments": {"index": %d}}</tool_call>'
+    answer = "".join(call % i for i in range(len(results)))
+    rollouts = play(Environment(tools=[fetch], max_turns=2, **settings), answer, count=1)
+    return TOKENIZER.decode(rollouts.responses[0])
+
+
+@pytest.mark.parametrize(
+    "result", ["\ud83d", 10**5000, "x " * 900], ids=["half a character", "huge number", "long"]
+)
+def test_unreadable_result_spoils_no_other(result):
+    assert fetching("owl " * 12, result).count("owl") == 12
+
+
+def test_time_limit_may_be_huge():
+    assert run(Environment(tools=[Lookup()], seconds=1e12), "a", "Lookup").text == "wiki a 1"
+
+
+def test_messages_keep_the_values_of_their_time():
+    stack = []
+
+    def push(items: list) -> list:
+        """Pushes.
+
+        Args:
+            items: What.
+        """
+        stack.append(items.pop())
+        return stack
+
+    environment = Environment(tools=[push])
+    call = Call("push", {"items": [1, 2]})
+    assert [environment.run_tool(environment.tools, call).returned for _ in "ab"] == [[2], [2, 2]]
+
+
+def test_lasting_outage_stops_a_run_with_small_steps(caplog):
+    environment = Environment(tools=[partial(search, "wiki")])
+    call = '<tool_call>{"name": "search", "arguments": {"query": "down"}}</tool_call>'
+    play(environment, call, count=5)
+    with pytest.raises(UserError, match="failed for 10 of 10"):
+        play(environment, call, count=5)
+    assert "None of" not in caplog.text
+
+
+def test_calculator_invents_no_digits():
+    assert [*map(calculator, ["6 / 2", "1e23"])] == ["3", "1e+23"]

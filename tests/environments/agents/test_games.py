@@ -140,3 +140,10 @@ def test_unused_reward_of_a_game_names_its_class(caplog):
     prompt = Prompt("p", "Play.", "1")
     try_reward(as_reward("boxed"), [prompt], Environment(Walk))
     assert "Walk.step" in caplog.text and "reward=environment" in caplog.text
+
+
+def test_reward_reads_the_attributes_of_a_game():
+    def place(environments, **columns):
+        return [game.place for game in environments]
+
+    assert play(Environment(Walk), "1", reward=place).rewards.tolist() == [3, 3]
