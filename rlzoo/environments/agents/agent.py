@@ -4,13 +4,13 @@ import inspect
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from typing import Annotated, Any
 
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.config.environment_class import check_agent, import_path
+from rlzoo.config.environment_class import check_agent, import_path, tool_name
 from rlzoo.data.environment import OnResponse
 from rlzoo.data.prompt_log import log_first_prompt
 from rlzoo.data.templates import PromptTemplate
@@ -31,7 +31,7 @@ from rlzoo.environments.agents.outcomes import (
 )
 from rlzoo.environments.agents.rendering import Renderer
 from rlzoo.environments.agents.threads import in_thread
-from rlzoo.environments.failures import MIN_FAILURES, check_failures
+from rlzoo.environments.failures import check_failures
 from rlzoo.environments.priority import episode_priorities
 from rlzoo.environments.record import EpisodeRecord
 from rlzoo.errors import UserError
@@ -85,7 +85,7 @@ class Agent:
     ) -> None:
         self.target: Any = import_path(target) if isinstance(target, str) else target
         check_agent(self.target)
-        self.name: str = getattr(self.target, "__name__", type(self.target).__name__)
+        self.name = tool_name(self.target)
         self.limits = Limits(max_turns, max_tokens, seconds)
         # The maximum context lengths in tokens, for training and for validation. The run sets them
         # later.
@@ -108,7 +108,7 @@ class Agent:
         self.has_logged_prompt = False
         # The most recent episodes in an unbroken series of failures. The list is cleared when
         # `check_episodes` gets an episode that has not failed.
-        self.failed_in_a_row: list[Episode | None] = []
+        self.failed_in_a_row: Sequence[Episode] = ()
         # Whether any episode has ended without raising an error or reaching a limit.
         self.has_had_result = False
 
@@ -155,13 +155,7 @@ class Agent:
         """Raises a UserError if too many episodes failed; warns once about other problems."""
         ended = [episode for episode in episodes if episode is not None]
         self._check_results(ended)
-        # As long as every episode fails, failures are added up over consecutive steps. Otherwise a
-        # run with few episodes per step could never reach MIN_FAILURES, the minimum for stopping
-        # the run.
-        have_all_failed = all(episode.failed for episode in ended)
-        self.failed_in_a_row = [*self.failed_in_a_row, *ended] if have_all_failed else []
-        check_failures(self.failed_in_a_row or episodes, self.max_failures)
-        del self.failed_in_a_row[:-MIN_FAILURES]
+        self.failed_in_a_row = check_failures(episodes, self.max_failures, self.failed_in_a_row)
         for episode in ended:
             if episode.failed is not None:
                 self.warn_once("failed", f"{episode.failed}. Such episodes do not train.")
@@ -261,7 +255,7 @@ class Agent:
     def note_parameters(self, request: ChatRequest, episode: AgentEpisode) -> None:
         """Warns once about each parameter of an agent's request that has no effect."""
         for name, value in request.not_applied(episode.renderer.template_arguments).items():
-            if name == "temperature" and value == episode.params.temperature:
+            if name in SAMPLING and value == getattr(episode.params, name, None):
                 continue
             reason = "the policy samples freely, as it is trained"
             if name in SAMPLING:
@@ -336,5 +330,7 @@ class Agent:
 
 def is_async(function: Callable[..., Any]) -> bool:
     """Returns whether a function, or the `__call__` of an object, is an `async def`."""
+    if isinstance(function, partial):
+        return is_async(function.func)
     candidates = (function, inspect.unwrap(function), type(function).__call__)
     return any(map(inspect.iscoroutinefunction, candidates))

@@ -222,7 +222,10 @@ class ChatRequest(ApiRequest):
     @property
     def forces_call(self) -> bool:
         """Whether the reply must call a tool."""
-        return bool(self.tools) and self.tool_choice not in (None, "auto", "none")
+        choice: Any = self.tool_choice
+        if isinstance(choice, dict) and isinstance(choice.get("allowed_tools"), dict):
+            choice = choice["allowed_tools"].get("mode")
+        return bool(self.tools) and choice not in (None, "auto", "none")
 
     def options_text(self) -> str:
         """Returns, as JSON, the parameters that affect the reply but are not in the prompt."""

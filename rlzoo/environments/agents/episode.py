@@ -61,8 +61,8 @@ class Completion:
     turn: int | None
     stop: StopStrings | None
     max_tokens: int
-    # The position of this request among the episode's requests. Concurrent requests have the same
-    # position.
+    # The number of replies that the episode had before this request. Requests that are sent
+    # together have the same position.
     position: int
     # The messages of this request that come after its last policy answer, or all its messages if it
     # has no policy answer. The list is empty for the episode's first request.
@@ -131,7 +131,7 @@ class AgentEpisode:
         self.own_answers: dict[bytes, OwnAnswer] = {}
         self.num_calls = 0
         self.num_unanswered = 0
-        self.num_positions = 0
+        self.num_replies = 0
         # Counts the turns of an ordinary tool conversation: the dataset prompt, followed only by
         # answers and tool results. See `_turn`.
         self.num_turns = 0
@@ -233,7 +233,6 @@ class AgentEpisode:
         first_prompt_tokens = len(prompt_ids) if own is None else own.completion.first_prompt_tokens
         room = self._room(len(prompt_ids), first_prompt_tokens)
         is_first = not self.num_calls
-        self.num_positions += not self.num_unanswered
         completion = Completion(
             id=f"chatcmpl-{derive_seed(self.seed, number):016x}",
             request=request,
@@ -243,7 +242,7 @@ class AgentEpisode:
             turn=self._turn(prompt_ids, own, chat.messages[num_known:]),
             stop=self._stop_strings(request),
             max_tokens=min(room, request.token_limit or room),
-            position=self.num_positions,
+            position=self.num_replies,
             new_messages=[] if is_first else chat.messages[num_known:],
             waiting=[reply],
         )
@@ -392,6 +391,7 @@ class AgentEpisode:
         choices = [answer.choice for _, answer in sorted(completion.answers.items())]
         num_tokens = len(completion.prompt_ids)
         completion.reply = completion_reply(completion.request, completion.id, choices, num_tokens)
+        self.num_replies += 1
         completion.chat = None
         completion.prompt_ids = ()
         completion.request.messages.clear()

@@ -271,6 +271,9 @@ class AgentEpisodes:
                 content = content._replace(limit="context")
             self._stop(running, content)
             return
+        if event.time - self.last_event < PATIENCE_SECONDS:
+            # A reward or a refusal is answered at once, which wakes the agent's event loop.
+            self.last_idle = 0.0
         if isinstance(content.request, ChatRequest):
             self.runner.note_parameters(content.request, running.episode)
         try:

@@ -5,9 +5,11 @@ import re
 import reprlib
 import traceback
 from collections.abc import Mapping
+from decimal import Decimal
 from fractions import Fraction
 from typing import Any, NamedTuple
 
+from rlzoo.environments.chat import encodable
 from rlzoo.environments.record import EpisodeRecord
 from rlzoo.errors import one_line
 from rlzoo.rewards.agent_outcomes import AgentOutcome
@@ -58,7 +60,7 @@ def write_outcome(record: EpisodeRecord, ending: Ending, name: str, refusal: str
         refusal: why the endpoint has refused the latest request, if it has.
     """
     ending = with_checked_value(ending)
-    error = None if ending.error is None else describe_error(ending.error)
+    error = None if ending.error is None else encodable(describe_error(ending.error))
     limit = ending.limit
     record.truncated |= limit == "context"
     failed = None
@@ -71,7 +73,7 @@ def write_outcome(record: EpisodeRecord, ending: Ending, name: str, refusal: str
         failed += why_no_call(limit, refusal)
     record.episode = record.episode._replace(failed=failed, error=error, limit=limit)
     if isinstance(ending.value, str):
-        add_final_answer(record, ending.value)
+        add_final_answer(record, encodable(ending.value))
     elif not record.calls:
         add_final_answer(record, "")
     turn_rewards = [call.reward for call in record.calls if call.reward is not None]
@@ -110,6 +112,8 @@ def with_checked_value(ending: Ending) -> Ending:
     if value is None or isinstance(value, str):
         return ending
     scalar = value.item() if getattr(value, "ndim", None) == 0 else value
+    if isinstance(scalar, Decimal):
+        scalar = float(scalar)
     if isinstance(scalar, int | float | Fraction) and -MAX_REWARD <= scalar <= MAX_REWARD:
         return Ending(float(scalar))
     message = (
@@ -122,9 +126,8 @@ def with_checked_value(ending: Ending) -> Ending:
 def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
     """Returns whether an agent's return value seems to be the policy's answer, not a reward.
 
-    That is the case if `value` is an integer above 1 that appears in `message`.
-
-    Such a number is above the usual range of rewards.
+    That is the case if `value` is an integer above 1 that appears in `message`. Such a number is
+    above the usual range of rewards.
     """
     if not (isinstance(value, int | float) and 1 < value <= MAX_REWARD and value == int(value)):
         return False

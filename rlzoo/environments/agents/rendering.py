@@ -28,7 +28,7 @@ from rlzoo.environments.agents.chat_api import (
     are_readable,
 )
 from rlzoo.environments.agents.reply_format import reply_instructions
-from rlzoo.environments.chat import PROBE, Call, ToolFormat
+from rlzoo.environments.chat import PROBE, PYTHON_TAG, Call, ToolFormat, tokenize_after
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop
@@ -211,7 +211,7 @@ class Renderer:
         if rest[:start].strip() and not functions:
             return None
         if last_token in self.stop_ids:
-            start += len(end)
+            return tokenize_after(end, rest[start + len(end) :], self.tokenizer)
         return tokenize([rest[start:]], self.tokenizer)[0]
 
     def answer(
@@ -345,8 +345,10 @@ def text_before_calls(text: str, tool_format: ToolFormat) -> str:
     if not tag or not tool_format.parse(rest):
         thoughts = tag = ""
         rest = text
-    markers = [tool_format.open or "{", *["<function="] * tool_format.is_xml]
-    return thoughts + tag + min((rest.partition(marker)[0] for marker in markers), key=len)
+    if tool_format.is_xml:
+        return thoughts + tag + rest.partition(tool_format.open)[0].partition("<function=")[0]
+    start = next((start for start, _ in tool_format.json_calls(rest)), 0)
+    return thoughts + tag + rest[:start].removesuffix(PYTHON_TAG)
 
 
 def through_stop(whole: str, text: str, stop: Sequence[str]) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rlzoo.environments.agents.chat_api import ChatRequest, ResponseFormat
+from rlzoo.environments.xml_values import listed
 
 # These keywords of a JSON schema do not constrain the reply, so they are not shown to the policy.
 ANNOTATIONS = ("title", "$defs", "definitions", "$schema", "$id", "$comment")
@@ -84,7 +85,8 @@ def reply_form(schema: Any, root: Mapping[str, Any], references: tuple[str, ...]
         form = f"[{form_of(rest.pop('items'))}, ...]"
         del rest["type"]
     elif rest.get("type") == "object" and isinstance(rest.get("properties"), Mapping):
-        required = rest.pop("required", None) or ()
+        required = listed(rest, "required")
+        rest.pop("required", None)
         fields = [
             f"{as_json(name)}: {form_of(part)}{'' if name in required else ' (optional)'}"
             for name, part in rest.pop("properties").items()

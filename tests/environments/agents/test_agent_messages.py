@@ -6,6 +6,8 @@ import json
 import logging
 import urllib.error
 import urllib.request
+from decimal import Decimal
+from functools import partial
 
 import openai
 import pytest
@@ -13,9 +15,11 @@ import pytest
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.environments.agents import Agent, set_reward
 from rlzoo.environments.agents.outcomes import describe_error
+from rlzoo.environments.agents.rendering import text_before_calls
 from rlzoo.errors import UserError
 from rlzoo.types import Episode, Prompt
-from tests.environments.agents.scripted import RIGHT, TOKENIZER, ask, play, say
+from tests.environments.agents.scripted import RIGHT, TOKENIZER, ScriptedEngine, ask, play, say
+from tests.environments.tool_chats import CALL, tool_format
 
 
 def raised(function, *arguments):
@@ -172,3 +176,63 @@ def test_row_without_a_question_offers_none():
     assert agents[0]._arguments(prompt) == {"seed": 3}
     with pytest.raises(UserError, match="data.question_column"):
         agents[1]._arguments(prompt)
+
+
+def test_partial_of_an_async_object_is_an_agent():
+    class Solver:
+        async def __call__(self, client, question, reward):
+            await ask(client, question)
+            return reward
+
+    agent = Agent(partial(Solver(), reward=Decimal("0.5")))
+    assert (play(agent).rewards.tolist(), agent.name) == ([0.5, 0.5], "Solver")
+
+
+def test_the_runs_own_sampling_settings_cause_no_warning(caplog):
+    play(lambda client, question: say(client, question, temperature=1, top_p=1))
+    assert "not applied" not in caplog.text
+
+
+def test_half_a_character_leaves_an_episode_storable():
+    def solve(client, question):
+        raise ValueError(json.loads(say(client, question)))
+
+    assert b"ud83d" in play(solve, r'"\ud83d"').episodes[0].error.encode()
+
+
+@pytest.mark.parametrize("tag", ["", "<tool_call>"])
+@pytest.mark.parametrize("text", [r"It is \frac{1}{2}.", f"[THINK]<tool_call>{CALL}[/THINK] So."])
+def test_text_before_a_call_is_kept_whole(text, tag):
+    format_ = tool_format()
+    format_.open = tag
+    assert text_before_calls(text + tag + CALL, format_) == text
+
+
+def test_calls_keep_their_order_beside_a_slow_call():
+    class SlowEngine(ScriptedEngine):
+        def generate(self, requests, params, version, on_response, follow_ups):
+            count = 0
+            while requests:
+                for request in requests:
+                    answer = (count, 0, self.respond(request, 0))
+                    count += 1
+                    if "slow" in TOKENIZER.decode(request.token_ids):
+                        slow = answer
+                    else:
+                        on_response(*answer)
+                requests = []
+                while count < 6 and not requests:
+                    requests = follow_ups.take("all")
+            on_response(*slow)
+            follow_ups.take("all")
+
+    async def solve(client):
+        await asyncio.gather(ask(client, "slow"), steps(client))
+
+    async def steps(client):
+        for i in range(5):
+            await ask(client, str(i))
+            await set_reward(client, i)
+
+    (turns,) = play(solve, SlowEngine(lambda text, seed: "a"), count=1).turns
+    assert [turn.reward for turn in turns if turn.reward is not None] == [0, 1, 2, 3, 4]

@@ -6,7 +6,7 @@ from typing import Literal
 import pytest
 from pydantic import BaseModel, Field
 
-from rlzoo.environments.agents.chat_api import ResponseFormat
+from rlzoo.environments.agents.chat_api import ChatRequest, ResponseFormat
 from rlzoo.environments.agents.reply_format import format_instruction
 from tests.environments.agents.scripted import (
     TOKENIZER,
@@ -114,3 +114,17 @@ def test_text_format_changes_neither_prompt_nor_seed():
         return engine.calls
 
     assert calls(response_format={"type": "text"}) == calls()
+
+
+def test_required_may_be_a_flag():
+    schema = {"type": "object", "properties": {"a": {"type": "string"}}, "required": True}
+    assert '"a"' in format_instruction(
+        ResponseFormat(type="json_schema", json_schema={"schema": schema})
+    )
+
+
+@pytest.mark.parametrize("mode", ["auto", "required"])
+def test_allowed_tools_force_a_call_by_their_mode(mode):
+    choice = {"type": "allowed_tools", "allowed_tools": {"mode": mode, "tools": [ADD]}}
+    request = ChatRequest(messages=[user("?")], tools=[ADD], tool_choice=choice)
+    assert request.forces_call == (mode == "required")
