@@ -74,7 +74,8 @@ def missing_build_tools() -> str | None:
     # Look for Python's C headers where Triton looks for them, by using the same `sysconfig` scheme.
     scheme = sysconfig.get_default_scheme().replace("posix_local", "posix_prefix")
     include = sysconfig.get_paths(scheme)["include"]
-    folders = [include, *os.environ.get("CPATH", "").split(os.pathsep)]
+    paths = [os.environ.get(name, "") for name in ("CPATH", "C_INCLUDE_PATH")]
+    folders = [include, *os.pathsep.join(paths).split(os.pathsep)]
     if any(Path(folder, "Python.h").is_file() for folder in folders):
         return None
     return (

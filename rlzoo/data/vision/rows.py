@@ -323,7 +323,7 @@ def storable(cell: Any) -> Any:
     if isinstance(cell, Image.Image):
         return data_url(to_bytes(cell))
     if isinstance(cell, os.PathLike):
-        return os.path.abspath(cell)
+        return os.path.abspath(os.path.expanduser(cell))
     if isinstance(cell, Mapping):
         return {key: storable(value) for key, value in cell.items()}
     return [*map(storable, cell)] if isinstance(cell, list | tuple) else cell
