@@ -171,10 +171,10 @@ class Prompt:
         Unlike `row_key`, it ignores a system prompt, tools and other columns.
         """
         question = self.question
-        if self.turns and not self.is_text and self.turns[0].get("role") == "system":
+        if self.turns and not self.is_text and self.turns[0].get("role") in ("system", "developer"):
             # Remove the system message from the start of `question`. In `question`, each chat
             # message has a role prefix such as "user: ", unless the chat has only one message.
-            system = f"system: {str(self.turns[0].get('content')).strip()}\n\n"
+            system = f"{self.turns[0]['role']}: {str(self.turns[0].get('content')).strip()}\n\n"
             question = question.removeprefix(system)
             if len(self.turns) == 2:
                 question = question.removeprefix("user: ")
@@ -198,4 +198,4 @@ class Prompt:
     @property
     def tolerance(self) -> Fraction:
         """The largest difference from the reference answer that still counts as correct."""
-        return Fraction(self.row.get(TOLERANCE, 0))
+        return Fraction(self.row.get(TOLERANCE) or 0)

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from rlzoo.data.chats import read_question
 from rlzoo.data.lazy import (
     as_lazy,
     check_same_on_ranks,
@@ -124,3 +125,10 @@ def test_rank_with_other_media_is_refused(monkeypatch):
     check_same_on_ranks([CAT], [TEXT])
     with pytest.raises(UserError, match="Rank 1 has other prompts"):
         check_same_on_ranks([replace(CAT, media_hash="d0")], [TEXT])
+
+
+@pytest.mark.parametrize("role", ["system", "developer"])
+def test_instructions_do_not_hide_a_question(role):
+    chat = [{"role": role, "content": "Add."}, {"role": "user", "content": "1+1"}]
+    turns, question = read_question(chat)
+    assert Prompt("a", question, "2", turns=turns).text_key == Prompt("b", "1+1", "2").text_key
