@@ -48,11 +48,11 @@ class PartialResponse(NamedTuple):
         """
         joined = join_responses([self.as_response(), segment])
         joined = cut_at_stop(joined, params.stop)
-        new_versions = self.versions.new_full((len(joined.token_ids) - self.length,), version)
+        new_versions = self.versions.new_full((len(segment.token_ids),), version)
         return self._replace(
             token_ids=joined.token_ids,
             logprobs=joined.logprobs,
-            versions=torch.cat([self.versions, new_versions]),
+            versions=torch.cat([self.versions, new_versions])[: len(joined.token_ids)],
             is_stopped=not joined.truncated,
             near_ties=joined.near_ties,
             per_token=joined.per_token,

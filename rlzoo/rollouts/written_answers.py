@@ -53,6 +53,8 @@ class WrittenAnswers:
                 kind="plain text",
             )
             token_ids = None
+        if prompt.opens_think:
+            text = text.lstrip()
         return token_ids or self.encode_verbatim(prompt, text)
 
     def message(self, prompt: Prompt, text: str) -> Message:
@@ -100,7 +102,7 @@ class WrittenAnswers:
 
     def encode_verbatim(self, prompt: Prompt, text: str) -> list[int]:
         """Tokenizes a text without the chat template, and adds an end token if it has none."""
-        if prompt.opens_think:
+        if prompt.opens_think and text.lstrip().startswith("<think>"):
             text = text.lstrip().removeprefix("<think>").lstrip()
         (token_ids,) = tokenize([text], self.tokenizer)
         has_ended = token_ids and token_ids[-1] in self.end_ids

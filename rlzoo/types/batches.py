@@ -373,6 +373,9 @@ def collate(
         tensors["response_mask"][i, :length] = mask
         for name, values in {"weights": 1.0, **row.tokens}.items():
             tensors[name][i, :length] = values * mask
+            if row.generated is not None:
+                # A product with 0 does not remove NaN or infinity.
+                tensors[name][i, :length].masked_fill_(mask.logical_not(), 0.0)
     if any(row.spans or not len(row.prompt_ids) for row in rows):
         tensors[CUTS] = torch.tensor(cut_rows(rows, total)).T.contiguous()
     batch = RolloutBatch(tensors, divisor)

@@ -198,7 +198,9 @@ class PerResponse(Tensors):
         return torch.cat([torch.as_tensor(value) for value in values])
 
     def item(self, value: Tensor, i: int) -> float:
-        return value[i].to(self.torch_dtype).item()
+        import torch
+
+        return torch.as_tensor(value[i]).to(self.torch_dtype).item()
 
     def from_items(self, items: Sequence[float | None], sizes: Sizes) -> Tensor | None:
         import torch

@@ -219,8 +219,8 @@ class RolloutFields:
         """
         import torch
 
-        if isinstance(indices, torch.Tensor):
-            indices = torch.arange(len(self))[indices].tolist()
+        index = indices.cpu() if isinstance(indices, torch.Tensor) else torch.tensor([*indices])
+        indices = torch.arange(len(self))[index].flatten().tolist() if index.numel() else []
         values: dict[str, Any] = {
             name: None if FIELDS[name].temporary else FIELDS[name].at(value, indices)
             for name, value in self.present_fields().items()

@@ -28,10 +28,11 @@ def as_token_ids(value: object, name: str, vocabulary: int) -> Tensor:
             f"{name} is {value!r:.60}, but must be a list or a tensor [L] of token ids. Encode a"
             " text with tokenizer.encode(text, add_special_tokens=False)."
         )
+    token_ids = token_ids.long()
     unknown = token_ids[(token_ids < 0) | (token_ids >= vocabulary)]
     if len(unknown):
         raise UserError(
             f"{name} has the token id {int(unknown[0])}, outside of 0 to {vocabulary - 1}."
             " Use the run's tokenizer, and leave padding out."
         )
-    return token_ids.long()
+    return token_ids

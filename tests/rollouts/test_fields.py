@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, fields, replace
 from types import SimpleNamespace
 from typing import Annotated, NamedTuple
 
+import numpy as np
 import pandas as pd
 import pyarrow.parquet
 import pytest
@@ -437,3 +438,28 @@ def test_new_value_survives_two_ranks_a_resume_and_the_files(options, tmp_path):
     assert resumed.has_old_tokens, "which were in the checkpoint"
     for rollouts in filter(len, steps.values()):
         assert plain(rollouts.echoes) == plain([*map(echoes_of, rollouts.responses)])
+
+
+@pytest.mark.parametrize("form", [list, tuple, np.array, pd.Series, lambda x: [*torch.tensor(x)]])
+def test_masks_indices_and_rewards_may_have_any_form(form):
+    rollouts = random_rollouts(0, count=4)
+    expected = by_response(rollouts.at([0, 3]))
+    assert by_response(rollouts.at(form([True, False, False, True]))) == expected
+    assert by_response(rollouts.at(form([0, -1]))) == expected
+    assert len(rollouts.at(form([]))) == 0
+    rollouts.rewards = form([0.0, 0.5, 1.0, 2.0])
+    assert rollouts.store(1)["reward"] == 0.5
+
+
+def test_microbatch_is_zero_on_tokens_that_were_only_read():
+    (row,) = random_rollouts(0).rows([0])
+    tokens = {"score": torch.tensor([2.0, torch.nan, -torch.inf])}
+    row = row._replace(response_ids=torch.arange(3), tokens=tokens, generated=torch.arange(3) == 0)
+    assert collate([row]).score.tolist() == [[2, 0, 0]]
+
+
+def test_stop_string_of_a_resumed_run_may_cut_an_earlier_segment():
+    segment = Response(torch.arange(3), torch.zeros(3), True, 0)
+    response = PartialResponse(0).extended(segment, 4, SimpleNamespace(stop=None))
+    params = SimpleNamespace(stop=SimpleNamespace(end=lambda token_ids: 2))
+    assert response.extended(segment, 5, params).versions.tolist() == [4, 4]

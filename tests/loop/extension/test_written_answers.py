@@ -1,5 +1,6 @@
 """A text that is given as a response has the tokens that `algo=sft` trains on."""
 
+import numpy as np
 import pytest
 
 from rlzoo.data.prompts import FilePrompts
@@ -91,6 +92,12 @@ def test_sampled_tokens_and_own_prompts_bypass_the_template(tmp_path):
     assert given(tokenizer, QUESTION, tokenizer.encode("7")) == "7"
     assert given(tokenizer, QUESTION, "7", [-1.0, -1.0]) == "7<|end|>"
     assert given(tokenizer, QUESTION, "7", token_ids=[20, 21]) == "7<|end|>"
+
+
+def test_sampled_response_keeps_its_tokens(tmp_path):
+    tokenizer = tokenizer_with(tmp_path, template(opening="<think>"))
+    assert given(tokenizer, QUESTION, "\n7", [-1.0] * 3) == "\n7<|end|>"
+    assert given(tokenizer, QUESTION, np.array(tokenizer.encode("7"), np.uint16)) == "7"
 
 
 def test_thoughts_belong_to_the_solution_of_the_data_alone(tmp_path):
