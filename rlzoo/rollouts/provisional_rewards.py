@@ -25,6 +25,7 @@ COPYING = frozenset(
         *("setitem", "index_fill", "index_copy", "index_put", "put", "scatter", "masked_fill"),
         *("masked_scatter", "index_add", "scatter_add"),
         *("empty_like", "zeros_like", "ones_like", "full_like"),
+        *("new_empty", "new_zeros", "new_ones", "new_full"),
     }
 )
 # To detect whether `extend_rollouts` overwrites a reward, each reward is tagged with a unique
@@ -84,6 +85,8 @@ class ProvisionalRewards(Tensor):
                 call(as_markers)
             else:
                 target.markers.zero_()
+        elif name == "copy_" and result._base is None and result.is_floating_point():
+            return cls.of(result, result.clone().copy_(as_markers(args[1])))
         is_new = isinstance(result, Tensor) and not shares_memory(result, as_plain(target))
         if is_copying and is_new and result.is_floating_point():
             return cls.of(result, call(as_markers))

@@ -20,7 +20,8 @@ REARRANGING = frozenset(
     {
         *("__getitem__", "amax", "amin", "clone", "contiguous", "cpu", "detach", "expand"),
         *("expand_as", "flatten", "flip", "gather", "repeat", "reshape", "roll", "squeeze"),
-        *("transpose", "unsqueeze", "view"),
+        *("transpose", "unsqueeze", "view", "view_as", "reshape_as", "permute", "narrow"),
+        *("index_select", "masked_select", "repeat_interleave", "take_along_dim"),
     }
 )
 # PyTorch raises these errors if an operation does not support a dtype. It does so before it changes
@@ -46,9 +47,17 @@ class DiscreteFloats(Tensor):
     def __torch_function__(
         cls, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
+        operation = getattr(func, "__name__", "")
+        is_write = operation == "__setitem__" or (operation.endswith("_") and operation[0] != "_")
+
         def call(choice: int | None) -> Any:
             named = {name: unwrap(value, choice) for name, value in (kwargs or {}).items()}
-            return func(*unwrap(args, choice), **named)
+            operands = unwrap(args, choice)
+            result = func(*operands, **named)
+            if is_write and choice is not None and isinstance(args[0], DiscreteFloats):
+                # The operation has written to a copy of the tensor in its original type.
+                unwrap(args[0], None).copy_(operands[0])
+            return result
 
         try:
             result = call(None)
@@ -56,7 +65,7 @@ class DiscreteFloats(Tensor):
             if is_out_of_memory(error):
                 raise
         else:
-            is_rearranged = args and getattr(func, "__name__", "") in REARRANGING
+            is_rearranged = args and operation in REARRANGING
             is_discrete = is_rearranged and isinstance(args[0], DiscreteFloats)
             return result.as_subclass(type(args[0])) if is_discrete else result
         with suppress(*REFUSALS):

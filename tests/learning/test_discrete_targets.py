@@ -20,6 +20,7 @@ AS_ORIGINAL = [
     lambda flag, index: TABLE.expand(*index.shape, 3).gather(-1, index[..., None]),
     lambda flag, index: TABLE[index.amax(1)] * ~flag[:, 0],
     lambda flag, index: torch.nn.functional.one_hot(index, 3),
+    lambda flag, index: TABLE[index.view_as(flag).permute(1, 0)],
 ]
 AS_FLOATS = [
     lambda flag, index: 1 - flag,
@@ -85,3 +86,11 @@ def test_lack_of_memory_is_not_taken_for_a_refused_type():
     with pytest.raises(torch.OutOfMemoryError):
         BooleanFloats.__torch_function__(allocate, (), (flag,))
     assert attempts == [torch.float32]
+
+
+def test_writes_through_a_boolean_target_are_kept():
+    batch = make_batch("lists")
+    assigned, filled = batch.index.clone(), batch.index.clone()
+    assigned[batch.flag] = 7
+    filled.masked_fill_(batch.flag, 7)
+    assert assigned[:, 0].tolist() == filled[:, 0].tolist() == [7, 0, 7]

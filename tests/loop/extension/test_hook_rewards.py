@@ -80,6 +80,8 @@ TENSOR_COPIES = {
     "reshape": lambda x: x.expand(2, 2).reshape(4)[2:],
     "where": lambda x: torch.where(torch.zeros(2, dtype=torch.bool), 9.0, x),
     "copy_": lambda x: torch.zeros_like(x).copy_(x),
+    "new_zeros": lambda x: x.new_zeros(2).index_copy_(0, torch.arange(2), x),
+    "new tensor": lambda x: torch.empty(2).copy_(x),
 }
 
 
