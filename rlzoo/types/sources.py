@@ -145,9 +145,10 @@ def check_not_splits(names: Iterable[Any]) -> None:
 
     Passing `{"train": ..., "test": ...}` as a mixture would train on the test split.
     """
-    if {"train"} < {*names} <= SPLITS:
+    splits = [name for name in names if name in SPLITS]
+    if {"train"} < {*splits}:
         raise UserError(
-            f"data= has the splits {', '.join(names)}, and a dict is a mixture of sources, which"
+            f"data= has the splits {', '.join(splits)}, and a dict is a mixture of sources, which"
             " all train. Pass the training split as data=, and files of the others as val_path="
             " and test_path=."
         )
@@ -216,5 +217,5 @@ def naming_source(name: str | None) -> Iterator[None]:
         if name is None:
             raise
         prefix = f"data.sources.{source_key(name)}."
-        message = re.sub(r"(?<![\w./-])data\.(?=[a-z]+[_=])", prefix, str(error))
+        message = re.sub(r"(?<![\w./-])data\.(?=[a-z]+[_=]|(?:path|subset)\b)", prefix, str(error))
         raise UserError(f"Source {name!r}: {message}") from None

@@ -235,6 +235,7 @@ def test_wrong_weight_is_refused(weight):
         ([Source("gsm8k", name="x"), Source("code", name="x")], "Two sources have the name 'x'"),
         ({"two\nlines": "gsm8k"}, "one line of text"),
         ({"train": "a.jsonl", "test": "b.jsonl"}, "has the splits train, test"),
+        ({"train": "a.jsonl", "extra": "c.jsonl", "test": "b.jsonl"}, "has the splits train, test"),
         ({}, "no sources"),
     ],
 )
