@@ -1,7 +1,7 @@
 """Describes how many responses a run will generate, for the table printed at its start."""
 
 from rlzoo.callbacks.validation import Validation
-from rlzoo.logs.limits import Limits, StepCosts, run_length
+from rlzoo.logs.limits import Limits, StepCosts, pilot_reuse, run_length
 from rlzoo.logs.progress import format_duration, format_rows
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers.base import Sampler
@@ -27,9 +27,11 @@ def describe_costs(
     rows = {"each step": f"{step:,} responses of up to {data.params.max_response_tokens:,} tokens"}
     if costs.pilots:
         pilots = data.sampler.pilots * data.prompts_per_allocation
-        use = (
-            "set the budgets, and also train" if costs.reused == costs.pilots else "set the budgets"
-        )
+        use = "set the budgets"
+        if costs.reused == costs.pilots:
+            use += ", and also train"
+        elif pilot_reuse(data.sampler, data):
+            use += ", and some also train"
         rows["pilots"] = f"{pilots:,} responses {every(data.steps_per_allocation)}; they {use}"
     extra_pilots = costs.pilots - costs.reused
     length = run_length(limits, costs, max_epochs)
@@ -84,6 +86,8 @@ def describe_ends(length: tuple[int, str] | None, limits: Limits) -> str:
     if length:
         steps, limit = length
         ends.append(f"about {steps:,} steps ({limit})" if steps > 1 else f"1 step ({limit})")
+        if limits.max_tokens and not limit.startswith("limits.max_tokens"):
+            ends.append(f"no new step after {limits.max_tokens:,} generated tokens")
     elif limits.max_tokens:
         ends.append(f"{limits.max_tokens:,} generated tokens")
     if limits.max_seconds:

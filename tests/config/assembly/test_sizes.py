@@ -176,6 +176,15 @@ def test_costs_name_the_prompts_that_a_sampler_adds(oversample):
         assert ("fewer steps" in text) == (limits.max_updates is None)
 
 
+def test_costs_name_a_token_limit_beside_other_limits():
+    data = data_of(512)
+    data.sampler = Dynamic()
+    limits = Limits(max_responses=90_000, max_tokens=5000)
+    for tokens in (0, 100):
+        text = describe_costs(data, StepCosts(1024, 4, tokens=tokens), limits, None)
+        assert text.count("5,000") == 1
+
+
 def val_prompts(*overrides: str) -> int | None:
     with hydra_config(overrides) as cfg:
         resolve_num_validated(cfg)
