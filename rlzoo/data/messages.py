@@ -138,7 +138,10 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
         if role in ("tool", "ipython"):
             markers["content"] = mark(f"the {role} turn")
         elif role != "assistant" and not is_written(message["content"]):
-            return f"the {role} turn"
+            # A template may escape the text, or take out a switch such as /no_think. The turn
+            # counts as rendered if both of its ends are.
+            name = f"the {role} turn"
+            markers["content"] = f"{mark(name)} {message['content']} {mark(name)}"
         if message.get("function_call"):  # OpenAI's legacy format of a tool call
             markers["function_call"] = {"name": mark("function_call"), "arguments": "{}"}
         thoughts = [key for key in THOUGHT_KEYS if str(message.get(key) or "").strip()]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from rlzoo.data.messages import missing_part
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
@@ -99,3 +100,16 @@ def test_chat_without_an_answer_is_no_example(tmp_path: Path, place: int) -> Non
     prompts = load(tmp_path, rows, answer_column=None)
     assert (prompts[place].turns, prompts[place].solution) == ((ADD, ASK), None)
     assert prompts[0].turns == ({"role": "user", "content": "0+1"},)
+
+
+@pytest.mark.parametrize("role", ["system", "user"])
+def test_template_may_rewrite_a_turn_but_not_cut_it(role: str) -> None:
+    messages = [{"role": role, "content": 'Be "brief". /no_think'}]
+
+    def missing(write: Any) -> str | None:
+        text = write(messages[0]["content"])
+        return missing_part(messages, text, lambda chat: write(chat[0]["content"]))
+
+    assert missing(lambda text: text.replace("/no_think", "")) is None
+    assert missing(json.dumps) is None
+    assert missing(lambda text: text[:18]) == missing(lambda text: text[-18:]) == f"the {role} turn"
