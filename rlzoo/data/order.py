@@ -89,6 +89,9 @@ class PromptOrder:
             if missing > left:
                 if start > 0:
                     return self.cut(count, sampler, data_pass + 1, 0)
+                if len(rejected) < missing and left:
+                    rejected += self.take(order[position:])
+                    position = len(order)
                 self.check_available(count, len(chosen) + len(rejected))
                 chosen |= self.take(np.array(rejected[:missing], int))
                 break

@@ -11,12 +11,14 @@ import pytest
 
 from rlzoo.data import files, prompts, rows, table_scan
 from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, uniform
+from rlzoo.data.order import PromptOrder
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import open_table
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
+from rlzoo.types import Prompt
 from rlzoo.types.prompts import normalize_spaces
 from tests.rollouts.epochs import begin_epoch
 
@@ -222,3 +224,16 @@ def test_a_subset_has_the_prompts_and_hashes_at_its_indices(
     for prompts_ in (lazy, as_lazy([*lazy])):
         part = prompts_.subset(indices)
         assert [*part] == expected and (part.hashes.ids == index_prompts(expected).ids).all()
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_every_prompt_that_fits_is_available(seed: int) -> None:
+    class Choosy(Uniform):
+        def choose(self, prompts: Any, count: int) -> list[int]:
+            return []
+
+    data = [Prompt(f"p{i}", f"{i}?", "1", token_ids=(1,) * i) for i in range(1, 11)]
+    order = PromptOrder(as_lazy(data), seed, max_prompt_tokens=8, responses_per_prompt=2)
+    assert sorted(order.next_prompts(8, Choosy())) == [*range(8)]
+    with pytest.raises(UserError, match="leaves only 8 of the 10"):
+        order.next_prompts(11, Uniform())
