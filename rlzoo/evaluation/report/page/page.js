@@ -191,13 +191,13 @@ function comparisonPanel(panel) {
   return result;
 }
 
-/** The 95% interval of each validation. */
+/** The standard errors of each validation. They are no 95% interval, since they vanish at 0 and 100%. */
 function validationInterval(run, scale) {
   const { x, y } = points(run, run.score, scale), error = points(run, "val/stderr", 1.96 * scale).y;
   const [least, most] = run.has_verdicts ? [0, scale] : [-Infinity, Infinity];
   if (error.length !== y.length) return [];
-  if (x.length <= 2) return [{ x, y, error_y: { array: error }, mode: "markers", marker: { size: 1, color: COLORS[0] }, name: "95% interval", showlegend: false }];
-  return band(x, y.map((value, i) => Math.max(least, value - error[i])), y.map((value, i) => Math.min(most, value + error[i])), { name: "95% interval" });
+  if (x.length <= 2) return [{ x, y, error_y: { array: error }, mode: "markers", marker: { size: 1, color: COLORS[0] }, name: "± 1.96 standard errors", showlegend: false }];
+  return band(x, y.map((value, i) => Math.max(least, value - error[i])), y.map((value, i) => Math.min(most, value + error[i])), { name: "± 1.96 standard errors" });
 }
 
 function budgets() {
@@ -227,7 +227,7 @@ function budgets() {
     if (sizes.length === 1) equal.set(sizes[0], [...(equal.get(sizes[0]) || []), run.name]);
     return cards;
   });
-  const texts = [...equal].map(([size, names]) => `${names.length < data.runs.length ? `${names.join(", ")}: each` : "Each"} prompt got ${size} responses.`);
+  const texts = [...equal].map(([size, names]) => `${names.length < data.runs.length ? `${names.join(", ")}: each` : "Each"} prompt of the latest budgets got ${size} responses.`);
   return element("div", { class: "grid" }, tokenUses(), trainedPrompts(), cards, texts.length ? card("Equal budgets", texts.map((text) => element("p", {}, text))) : null);
 }
 
@@ -325,7 +325,7 @@ function compare() {
     card("Notes", notes.map((note) => element("p", { class: "soft" }, visible(note)))),
     card("Settings that differ", settings.length
       ? table(["setting", ...data.runs.map((run) => run.name)], settings.map(([key, values]) => [key, ...values.map(text)]), { stacked: true })
-      : element("p", {}, "Only the seed differs.")));
+      : element("p", {}, "No setting other than the seed differs.")));
 }
 
 /** The mean curve of each variant with its interval. */
