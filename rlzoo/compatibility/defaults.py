@@ -6,7 +6,7 @@ from typing import Any
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.compatibility.settings import is_auto, is_gvm
 
-PARSER_VERSION = 3  # the default of data.parser_version
+PARSER_VERSION = 4  # the default of data.parser_version
 # The defaults that have changed in the `sizes` section of `model=tiny`. Each maps to a pair:
 # (values in older releases, current value).
 CHANGED_SIZES = {

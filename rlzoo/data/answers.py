@@ -25,6 +25,7 @@ from rlzoo.rewards.math.extraction import (
     may_have_sections,
     without_thoughts,
 )
+from rlzoo.utils.first_release import began_before
 
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 # Two `\boxed{...}` expressions may form one answer if they start at most this many characters
@@ -32,10 +33,14 @@ _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 _BOX_DISTANCE = 200
 # Captures the rest of the line after "answer is". The lookahead finds every occurrence in a line.
 _SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)
+# From `parser_version=4`, the answer may also stand on a later line than "answer is".
+_WRAPPED_SENTENCE = re.compile(r"answer is\b[:\s]*+(?=([^\n]+))", re.IGNORECASE)
 # `parser_version=1` uses this pattern, which finds only the first "answer is" of a line.
 _FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
 # Matches a serialized list of quoted answers. It does not match [1, 2], which is an interval.
 _LIST = re.compile(r"""\[".*"\]|\['(?=(?s:.*)'\]\Z).*',?\s+'.*'\]""")
+# Matches a list of one answer, as pandas writes it to a CSV file.
+_SINGLE_LIST = re.compile(r"\['[^']+'\]")
 
 
 def plain(value: Any) -> str:
@@ -84,7 +89,7 @@ def hashes(value: Any) -> str:
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
 
-def sentence(value: Any, pattern: re.Pattern[str] = _SENTENCE) -> str:
+def sentence(value: Any, pattern: re.Pattern[str] = _WRAPPED_SENTENCE) -> str:
     """Extracts the rest of the line after the last "answer is" (MetaMath's format)."""
     answers = pattern.findall(to_text(value))
     if not answers:
@@ -148,11 +153,13 @@ def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], st
 
     The format is a key of ANSWER_FORMATS.
     """
-    if answer_format == "sentence" and parser_version == 1:
-        return partial(sentence, pattern=_FIRST_SENTENCE)
     parse = ANSWER_FORMATS[answer_format]
+    if answer_format == "sentence" and parser_version < 4:
+        parse = partial(sentence, pattern=_FIRST_SENTENCE if parser_version == 1 else _SENTENCE)
     if answer_format in ("plain", *SOLUTION_FORMATS):
-        return partial(read_final_section, parse=parse, parser_version=parser_version)
+        parse = partial(read_final_section, parse=parse, parser_version=parser_version)
+    if answer_format != ANY and parser_version < 4:
+        return lambda value: normalize_number(parse(value), keeps_scripts=False)
     return parse
 
 
@@ -172,9 +179,7 @@ def is_tagged(text: str) -> bool:
 def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: int) -> str:
     """Extracts a reference answer from the text after any `<think>` reasoning.
 
-    The verifier reads the same part of a response.
-
-    Reasoning in `<think>` tags is never the answer. The format inside an `<answer>` element is
+    The verifier reads the same part of a response. The format inside an `<answer>` element is
     detected separately, so `parse` does not apply to it.
     """
     if not has_sections(value, parser_version):
@@ -207,11 +212,13 @@ def final_answer(text: str, parser_version: int = PARSER_VERSION) -> str:
 def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
     """Prepares the cells of an answer column for detecting their answer format.
 
-    The `<think>` reasoning is removed from each cell. Cells with an `<answer>` element are left
-    out, since they fit any format.
+    The `<think>` reasoning is removed from each cell. Empty cells and those with an `<answer>`
+    element are left out, since they fit any format.
     """
     evidence = []
     for cell in cells:
+        if parser_version > 3 and not is_filled(cell) and not isinstance(cell, list | dict):
+            continue
         if not has_sections(cell, parser_version):
             evidence.append(cell)
         elif not is_tagged(cell):
@@ -241,6 +248,9 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
         if not accepts_any:
             raise
         return ANY
+    are_lists = values and all(_SINGLE_LIST.fullmatch(str(value)) for value in values)
+    if are_lists and not accepts_any and not began_before(0, 9):
+        return ANY_OF
     filled = [*filter(is_filled, values)] if accepts_any else []
     is_single = (isinstance(value, list) and len(value) == 1 for value in filled)
     if answer_format == ANY_OF and not all(is_single):
@@ -252,12 +262,20 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
     return ANY if filled else answer_format
 
 
+def has_answer_mark(text: str) -> bool:
+    """Returns whether a text has ####, other than in a Markdown heading above a boxed answer."""
+    _, mark, rest = text.rpartition("####")
+    line, _, below = rest.partition("\n")
+    is_heading = any(map(str.isalpha, line)) and any(box in below for box in _BOXES)
+    return bool(mark) and (not is_heading or began_before(0, 9))
+
+
 def cell_format(value: Any) -> str:
     """Guesses the answer format of a single cell."""
     text = value.strip() if isinstance(value, str) else ""
     if isinstance(value, list) or _LIST.fullmatch(text):
         return ANY_OF
-    if "####" in text:
+    if has_answer_mark(text):
         return "hashes"
     if any(box in text for box in _BOXES):
         return "boxed"

@@ -150,15 +150,20 @@ def json_value(value: Any) -> Any:
     return float(str(value)) if isinstance(value, np.floating) else value
 
 
-def normalize_number(text: str) -> str:
+def normalize_number(text: str, keeps_scripts: bool = True) -> str:
     """Rewrites a number in plain ASCII decimal notation. Any other text is returned unchanged.
 
     This converts scientific notation, full-width digits, the Unicode minus sign, and no-break
     spaces between thousands.
+
+    Args:
+        keeps_scripts: whether a text with raised, lowered or circled digits, such as 10², stays.
     """
     if not text.isascii():
         ascii_text = unicodedata.normalize("NFKC", _SPACED.sub("", text)).replace("\u2212", "-")
-        text = ascii_text if _NUMBER.fullmatch(ascii_text) else text
+        if _NUMBER.fullmatch(ascii_text):
+            has_scripts = "No" in map(unicodedata.category, text)
+            text = text if keeps_scripts and has_scripts else ascii_text
     return decimal_text(Decimal(text)) if _SCIENTIFIC.fullmatch(text) else text
 
 

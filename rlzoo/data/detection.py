@@ -8,6 +8,7 @@ import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from numbers import Number
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -50,7 +51,13 @@ from rlzoo.data.image_columns import (
     usual_image_column,
     warn_of_unused_images,
 )
-from rlzoo.data.inspection import warn_of_damage, warn_of_unused_options, warn_of_unused_parts
+from rlzoo.data.inspection import (
+    is_complete,
+    warn_of_damage,
+    warn_of_unlisted_options,
+    warn_of_unused_options,
+    warn_of_unused_parts,
+)
 from rlzoo.data.lazy import SYSTEMS
 from rlzoo.data.options import (
     CHOICE_FORMATS,
@@ -179,15 +186,32 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
             chosen = available_columns(settings, rows, name)
         num_first = len(rows)
         rows += later_questions(table, LATER, chosen, rows, sampled)
-        if chosen.answer == AUTO and not filled_columns([*CHOICE_ANSWERS, "solution"], rows):
-            # The first rows have no answers. Later rows may have some, if the table mixes several
-            # tasks.
-            rows += later_questions(table, ANSWERS, chosen, rows, sampled)
+        if missing := missing_names(chosen, rows):
+            rows += later_questions(table, [*map(re.escape, missing)], chosen, rows, sampled)
         columns = resolve_columns(chosen, rows, name, file_rows)
         proposals.append(Proposal(columns, name, chosen, rows, num_first))
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
         proposals += map(Proposal, columns_of_other_rows(columns, chosen, rows, name))
     return proposals or [Proposal(NO_COLUMNS)]
+
+
+def missing_names(settings: Columns, rows: Sequence[Row]) -> list[str]:
+    """Lists the top-level columns that the settings ask for and `rows` lack, in lower case.
+
+    Later rows may have them, if the table mixes several tasks.
+    """
+    lacks_answers = not filled_columns([*CHOICE_ANSWERS, "solution"], rows)
+    if settings.parser_version < 4:
+        return [*ANSWERS] if lacks_answers and settings.answer == AUTO else []
+    names = [x for _, x in settings.names() if x not in (AUTO, OPTIONAL, REQUIRED, ANY)]
+    names = [name for name in names if not any(has_column(row, name) for row in rows)]
+    is_optional = settings.answer == OPTIONAL and settings.solution in (AUTO, None)
+    if lacks_answers and (settings.answer == AUTO or is_optional):
+        names += [*ANSWERS, "solution"]
+    for setting, usual in ((settings.solution, SOLUTIONS[:1]), (settings.tolerance, TOLERANCES)):
+        if setting == AUTO and not filled_columns(usual, rows):
+            names += usual
+    return sorted({name.partition(".")[0].lower() for name in names})
 
 
 def inspect_rows(proposal: Proposal) -> None:
@@ -198,7 +222,9 @@ def inspect_rows(proposal: Proposal) -> None:
     warn_of_damage(rows[:num_first], columns, name)
     if AUTO in settings.question:
         warn_of_unused_parts(rows, columns, settings, name)
-    if columns.answer is None and settings.options == (AUTO,):
+    if columns.options:
+        warn_of_unlisted_options(rows, columns, name)
+    elif columns.answer is None and settings.options == (AUTO,):
         warn_of_unused_options(rows, columns, name)
 
 
@@ -278,9 +304,7 @@ def later_questions(
 def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) -> Columns:
     """Adapts the answer format in `columns` to a further file of the same table.
 
-    The format changes if that file writes its answers differently.
-
-    `rows` are rows of the later file.
+    The format changes if that file writes its answers differently. `rows` are rows of that file.
     """
     is_detected = settings.answer_format in (AUTO, ANY)
     if not is_detected or columns.answer is None or columns.answer_format == ANY or columns.options:
@@ -302,9 +326,8 @@ def columns_of_other_rows(
 ) -> Iterator[Columns]:
     """Repeats column detection for rows that keep their answer options in other columns.
 
-    Yields each further set of columns.
-
-    If there are only a few such rows, they count as invalid and get no columns.
+    Yields each further set of columns. If there are only a few such rows, they count as invalid and
+    get no columns.
     """
     while True:
         without_options = columns._replace(options=())
@@ -392,7 +415,7 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
     column, is_prompt = detect_question(rows, name, settings.parser_version)
     if settings.is_raw:
         return settings._replace(question=(column,))
-    question = (column,) if is_prompt else join_parts(column, rows)
+    question = (column,) if is_prompt else join_parts(column, rows, settings.parser_version)
     return settings._replace(question=question, is_prompt=is_prompt)
 
 
@@ -412,12 +435,16 @@ def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns
         answer_format = "plain"
     elif options and WRONG_OPTION.fullmatch(options[0]):
         # The option columns hold only wrong answers, and the answer column holds the correct
-        # option.
-        options = (answer, *options)
-        answer_format = "first_option"
+        # option. A complete prompt does not show the shuffled letters, so its answer is the text.
+        if settings.parser_version > 3 and all(is_complete(row, settings) for row in rows):
+            options = ()
+        else:
+            options = (answer, *options)
+            answer_format = "first_option"
     elif options and answer_format in (AUTO, ANY):
         choices = [row for row in rows if any(is_filled(get_cell(row, x)) for x in options)]
-        choice_format = detect_choice_format(options, answer, choices, name)
+        are_named = settings.options != (AUTO,) and settings.parser_version > 3
+        choice_format = detect_choice_format(options, answer, choices, name, are_named)
         options = options if choice_format else ()
         answer_format = choice_format or answer_format
     return settings._replace(answer=answer, answer_format=answer_format, options=options)
@@ -459,9 +486,8 @@ def undetected_format(settings: Columns) -> str:
 def later_rows(table: Table, patterns: Sequence[str]) -> list[int]:
     """Returns row indices to sample: 200 rows, starting at each column's first filled cell.
 
-    Only columns whose names match `patterns` are considered.
-
-    A mixture of data sets may have options, or a context, only after thousands of other rows.
+    Only columns whose names match `patterns` are considered. A mixture of data sets may have
+    options, or a context, only after thousands of other rows.
     """
     names = set[str]()
     indices = set[int]()
@@ -542,16 +568,25 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
     raise ambiguous("question", names[0], other, table)
 
 
-def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
+def join_parts(question: str, rows: Sequence[Row], parser_version: int) -> tuple[str, ...]:
     """Lists the columns whose texts are joined to form the full question, in reading order.
 
     A context goes before the question; Alpaca's `input` and starter code go after it. Nothing is
     joined to a chat, and a column is skipped if the question already contains its text.
     """
-    if any(isinstance(get_cell(row, question), list) for row in rows):
+    cells = (get_cell(row, question) for row in rows)
+    if any(is_chat(cell) if parser_version > 3 else isinstance(cell, list) for cell in cells):
         return (question,)
     names = filled_columns(PARTS if question.lower() == "instruction" else PARTS[:-1], rows)
-    names = [question, *(name for name in names if not is_copied(name, (question,), rows))]
+
+    def is_new(name: str) -> bool:
+        has_numbers = any(
+            isinstance(row.get(name), Number) and is_filled(row[name]) for row in rows
+        )
+        is_input = name.lower() == "input" and parser_version > 3
+        return (is_input and has_numbers) or not is_copied(name, (question,), rows)
+
+    names = [question, *filter(is_new, names)]
     return tuple(sorted(names, key=lambda name: (name.lower() in PARTS[-2:], name == question)))
 
 

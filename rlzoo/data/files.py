@@ -17,6 +17,7 @@ import rlzoo
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError, first_line
 from rlzoo.utils.atomic_files import atomic_write
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import TEXT, data_limits_lifted
 
 FORMATS = {  # file extension -> format
@@ -32,6 +33,8 @@ SAVED = ("state.json", "dataset_dict.json")
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")  # OWNER/NAME
 # Maps rlzoo's split names to the usual names on the hub.
 SPLIT_NAMES = {"train": "train", "val": "validation", "test": "test"}
+# Maps the words in a path that name a split to that split.
+SPLIT_WORDS = SPLIT_NAMES | dict.fromkeys(("validation", "valid", "dev"), "validation")
 # `cached_arrays` caches the result of scanning a table on disk if the scan covers at least this
 # many rows.
 LARGE = 50_000
@@ -117,10 +120,13 @@ def check_shards(files: Iterable[Path], setting: str) -> None:
         if match := re.match(r"(.*?)-(\d+)-of-(\d+)\b", file.name):
             shards.setdefault((match[1], int(match[3])), set()).add(int(match[2]))
     for (name, total), numbers in shards.items():
+        # Some writers count shards from 1.
+        first = int(total in numbers)
+        numbers = {number - first for number in numbers}
         if missing := sorted(set(range(total)) - numbers):
             raise UserError(
-                f"{setting} has {len(numbers)} of the {total} files of {name}: number {missing[0]}"
-                " is missing. Complete the download, or name single files."
+                f"{setting} has {len(numbers)} of the {total} files of {name}: number"
+                f" {missing[0] + first} is missing. Complete the download, or name single files."
             )
 
 
@@ -206,11 +212,10 @@ def splits_by_name(folder: Path, tables: Sequence[Path], setting: str) -> dict[s
             f"{setting}: the folder has images, but no table. Add a CSV or JSON lines file with the"
             " question, the answer and the name of the image's file in each row."
         )
-    names = SPLIT_NAMES | dict.fromkeys(("validation", "valid", "dev"), "validation")
     splits: dict[str, list[Path]] = {}
     for table in tables:
         words = re.findall("[a-z]+", str(table.relative_to(folder)).lower())
-        split = next((names[word] for word in words if word in names), "train")
+        split = next((SPLIT_WORDS[word] for word in words if word in SPLIT_WORDS), "train")
         splits.setdefault(split, []).append(table)
     return splits
 
@@ -229,13 +234,11 @@ def image_folder_splits(folder: Path) -> dict[str, list[Path]]:
     Such a file lists the images in its column `file_name`.
     """
     splits: dict[str, list[Path]] = {}
-    for parent in (folder, *(folder / name for name in (*SPLIT_NAMES, "validation"))):
+    for parent in (folder, *(folder / name for name in SPLIT_WORDS)):
         for table in filter(Path.is_file, (parent / "metadata.jsonl", parent / "metadata.csv")):
             with table.open("rb") as file:
                 if b"file_name" in file.readline(TEXT.size):
-                    split = (
-                        "train" if parent == folder else SPLIT_NAMES.get(parent.name, parent.name)
-                    )
+                    split = "train" if parent == folder else SPLIT_WORDS[parent.name]
                     splits.setdefault(split, []).append(table)
     return splits
 
@@ -266,12 +269,13 @@ def choose_split(splits: Sequence[str], name: str | None, purpose: str, setting:
 def cache_folder() -> Path:
     from huggingface_hub import constants
 
-    return Path(os.environ.get("HF_DATASETS_CACHE") or f"{constants.HF_HOME}/datasets") / "rlzoo"
+    folder = os.environ.get("HF_DATASETS_CACHE") or f"{constants.HF_HOME}/datasets"
+    return Path(folder).expanduser() / "rlzoo"
 
 
 def full_key(key: object) -> str:
-    """Completes a cache key with rlzoo's version, and with whether rows of any size are read."""
-    return repr((key, rlzoo.__version__, data_limits_lifted()))
+    """Completes a cache key with rlzoo's version, and with how a resumed run reads its rows."""
+    return repr((key, rlzoo.__version__, data_limits_lifted(), began_before(0, 9)))
 
 
 def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:

@@ -27,6 +27,7 @@ import pyarrow.parquet
 
 from rlzoo.data.json_text import MARKING, array_elements, line_blocks
 from rlzoo.errors import UserError
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import DOCUMENT, ROW, TEXT, OverLimit
 
 COMPRESSED = {  # magic bytes -> fsspec's name of the compression
@@ -43,7 +44,7 @@ NO_TABLES = {
     rb"\s*<(?:!doctype|html|table|\?xml)": "a web page or XML. Download the data, or convert it",
     rb"version https://git-lfs": "a pointer of Git LFS. Download the file with git lfs pull",
     rb"\xd0\xcf\x11\xe0": "an old Excel sheet. Save it as CSV in UTF-8",
-    rb"SQLite|<stata|(?:RDX.\n)?X\n\0|\x93NUMPY|\x80[\2-\5]": (
+    rb"SQLite format|<stata|(?:RDX.\n)?X\n\0|\x93NUMPY|\x80[\2-\5]": (
         "a database, or data of Python, R or Stata. Save its table as CSV or Parquet"
     ),
     rb".{257}ustar": "a tar archive. Unpack it with tar xf",
@@ -61,7 +62,7 @@ BATCH_BYTES = 2**25
 BLOCK = 2**22
 # Increase this version when a parser fix changes the prompts, because a resumed run compares its
 # prompts with those in the checkpoint.
-PARSER_VERSION: Final = 3
+PARSER_VERSION: Final = 4
 # A text file is read into a table with a single column of this name, with one prompt per line.
 PROMPT = "prompt"
 # A JSON file is read into a table with a single column of this name. Each cell holds one unparsed
@@ -164,15 +165,20 @@ def detect_kind(path: Path, head: bytes, encoding: str) -> str:
 def is_table(text: str) -> bool:
     """Returns whether the first lines of a .txt file look like CSV.
 
-    They do if the header is a usual name of a question column, or if every line has the same number
-    of separators.
+    They do if the header is no sentence, and either has a usual name of a question column or as
+    many separators as every other line.
     """
     lines = [line for line in text.splitlines()[:20] if line.strip()]
     separator, names, _ = find_header(lines)
     # Skip the last line, which may be cut off.
     counts = {line.count(separator) for line in lines[:-1]}
     is_even = len(names) > 1 and len(lines) > 2 and len(counts) == 1
-    return is_even or " ".join(names).lower() in QUESTIONS
+    if began_before(0, 9):
+        return is_even or " ".join(names).lower() in QUESTIONS
+    if len({name.lower() for name in names} & NAMES) > 1:
+        return True
+    is_sentence = any(" " in name and name.endswith((".", "?", "!")) for name in names[-1:])
+    return not is_sentence and (is_even or any(name.lower() in QUESTIONS for name in names))
 
 
 @contextmanager
@@ -344,7 +350,9 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
         names = {*QUESTIONS} - {"input"}
         return isinstance(row, dict) and any(name.lower() in names for name in row)
 
-    if table.keys() >= {"columns", "index", "data"}:  # pandas' orient="split"
+    # pandas' orient="split", with or without its index
+    is_split = table.keys() >= {"columns", "data"} and not has_question(table)
+    if is_split and isinstance(table["data"], list) and all(type(x) is list for x in table["data"]):
         return [dict(zip(table["columns"], row, strict=True)) for row in table["data"]]
     lists = {name: cells for name, cells in table.items() if isinstance(cells, list) and cells}
     tables = [name for name, rows in lists.items() if has_question(rows[0])]

@@ -81,15 +81,35 @@ def warn_of_unused_options(rows: Sequence[Row], columns: Columns, table: str) ->
                 return
 
 
+def is_complete(row: Row, columns: Columns) -> bool:
+    """Returns whether a row's question is a complete prompt, to which no options are added."""
+    return columns.is_prompt or columns.is_raw or is_chat(get_cell(row, columns.chat))
+
+
+def warn_of_unlisted_options(rows: Sequence[Row], columns: Columns, table: str) -> None:
+    """Warns if the rows have complete prompts, and none of them contains its options."""
+    are_listed = []
+    for row in rows:
+        with suppress(InvalidRow):
+            if is_complete(row, columns):
+                cells = {"options": row_options(row, columns.options).texts}
+                are_listed.append(is_copied("options", columns.question, [{**row, **cells}]))
+    if are_listed and not any(are_listed):
+        log.warning(
+            f"{table}: the options in {quoted(columns.options)} are not part of the prompts, since"
+            " nothing is added to a chat, a complete prompt or raw text. Write them into column"
+            f" {columns.chat!r}, or set data.options_column=null."
+        )
+
+
 # Functions that warn of ignored keys inside a cell's dicts
 
 
 def unused_keys(row: Row, columns: Columns) -> Iterator[tuple[str, str]]:
     """Finds the dict keys that rlzoo ignores in a row's images and message contents.
 
-    Yields (column, key) pairs.
-
-    Keys of the messages themselves are not checked, since the chat template may read them.
+    Yields (column, key) pairs. Keys of the messages themselves are not checked, since the chat
+    template may read them.
     """
     for name in columns.images:
         for cell in image_cells(get_cell(row, name)):

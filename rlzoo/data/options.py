@@ -1,5 +1,6 @@
 """Multiple-choice data: finds the option columns, and the option that an answer refers to."""
 
+import logging
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -14,6 +15,9 @@ from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
+from rlzoo.utils.first_release import began_before
+
+log = logging.getLogger(__name__)
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 # The ways in which multiple-choice data can identify the correct option. With `mark`, the correct
@@ -56,6 +60,8 @@ _MARK = re.compile(r"(?:is)?_?(?:correct|right)|labels?", re.IGNORECASE)
 # answer.
 _ANSWERS = re.compile(r"answers|answer[ _]?[a-j0-9]", re.IGNORECASE)
 _LABEL = re.compile(r"(?:^|(?<=[\s,;]))\(?([A-J])\s?[).:]\s*", re.IGNORECASE)
+# Matches the start of a list or dict that is written as text.
+_SERIALIZED = re.compile(r"""\s*[\[{]\s*["'{]""")
 # Matches LaTeX's \text{...} or \textbf{...} around an answer letter.
 _TEXT_COMMAND = re.compile(r"\A\\text(?:bf)?\{(.*)\}\Z")
 # Matches the word before the label in an answer such as "option2".
@@ -89,6 +95,9 @@ class Options(NamedTuple):
     def position(self, answer: str, answer_format: str) -> int:
         """Returns the index of the option that an answer refers to."""
         position = -1
+        if answer_format.startswith("index") and not began_before(0, 9):
+            # pandas writes an integer as 2.0 if its column has empty cells.
+            answer = answer.removesuffix(".0")
         label = _NAMED.sub("", answer.strip("(). ").upper())
         if answer_format == "option":
             # The answer may have a label in front, as in "B) Rome".
@@ -118,9 +127,12 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
     if len(names) > 1:
         cells = [get_cell(row, name) for name in names]
         texts = option_texts(x for cell in cells for x in (cell if type(cell) is list else [cell]))
-        # Label each option with the last character of its column's name, such as A for `option_a`.
-        # Answers may use these labels.
-        options = Options([name[-1].upper() for name in names], texts)
+        # If the names differ only in their last character, that is the label, such as A for
+        # `option_a`. Answers may use these labels.
+        has_labels = len({name[:-1].lower() for name in names}) == 1 and len(names) == len(texts)
+        has_labels |= began_before(0, 9)
+        labels = [name[-1].upper() for name in names] if has_labels else [*LETTERS[: len(texts)]]
+        options = Options(labels, texts)
     else:
         options = parse_options(get_cell(row, names[0]))
     if answer_format == "first_option":
@@ -129,6 +141,8 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
         options = Options(list(LETTERS[: len(texts)]), texts)
     if len([*filter(None, options.texts)]) < 2:
         raise InvalidRow(f"column {names[0]!r} (data.options_column) has fewer than two options")
+    if len(options.texts) > len(LETTERS) and not began_before(0, 9):
+        raise InvalidRow(f"column {names[0]!r} (data.options_column) has more than 26 options")
     return options
 
 
@@ -139,7 +153,8 @@ def option_texts(cells: Iterable[Any]) -> list[str]:
 def parse_options(cell: Any) -> Options:
     """Parses the options in a cell: a list or dict (possibly as JSON), or text like `A) 1 B) 2`."""
     if isinstance(cell, str):
-        marks = list(_LABEL.finditer(cell))
+        is_serialized = _SERIALIZED.match(cell) and not began_before(0, 9)
+        marks = [] if is_serialized else list(_LABEL.finditer(cell))
         if len(marks) > 1 and "".join(mark[1] for mark in marks).upper() == LETTERS[: len(marks)]:
             ends = [mark.start() for mark in marks[1:]] + [len(cell)]
             spans = zip(marks, ends, strict=True)
@@ -187,9 +202,10 @@ def option_fields(cell: Any) -> dict[str, list[Any]]:
 def read_marks(cell: Any) -> list[bool]:
     """Returns for each option whether the data flags it as correct; [] if there are no flags."""
     for name, column in option_fields(cell).items():
-        # The values [0, 1] may just number two options, so they are not read as flags for the
+        # The labels [0, 1] may just number two options, so they are not read as flags for the
         # correct option.
-        is_number = [*map(str, column)] == ["0", "1"]
+        is_label = name.lower().startswith("label") or began_before(0, 9)
+        is_number = is_label and [*map(str, column)] == ["0", "1"]
         if _MARK.fullmatch(name) and not is_number and all(x in (None, 0, 1) for x in column):
             return [*map(bool, column)]
     return []
@@ -275,35 +291,44 @@ def count_matches(rows: Sequence[Row], names: Sequence[str], answer: str, format
     return count
 
 
-def is_first_marked(cell: Any) -> bool:
-    """Returns whether the first option is flagged as correct and the options have no letters.
+def is_first_marked(cells: Sequence[Any]) -> bool:
+    """Returns whether the first option is always the correct one, in options without letters.
 
     Args:
-        cell: the options with their flags, or just the list of flags.
+        cells: for each row, the options with their flags, or just the list of flags.
     """
-    has_letters = "'A'" in str(cell)
-    marks = read_marks(cell) or cell
-    return not has_letters and bool(marks[0])
+    if began_before(0, 9):
+        return all("'A'" not in str(cell) and (read_marks(cell) or cell)[0] for cell in cells)
+    has_letters = all("'A'" in str(cell) for cell in cells)
+    marks = (read_marks(cell) or read_marks({"correct": cell}) for cell in cells)
+    return not has_letters and all(flags[0] for flags in marks if flags)
 
 
 def detect_choice_format(
-    options: tuple[str, ...], answer: str, rows: Sequence[Row], table: str
+    options: tuple[str, ...], answer: str, rows: Sequence[Row], table: str, are_named: bool
 ) -> str | None:
     """Detects how answers identify an option, such as by letter or by index.
 
-    Returns None if the columns do not hold multiple-choice options.
+    Returns None if the columns do not hold multiple-choice options. Detected columns named a, b and
+    so on count as options only if the answers are letters.
 
-    Columns named a, b and so on count as options only if the answers are letters.
+    Args:
+        are_named: whether `data.options_column` names the columns, so that they must hold options.
     """
     values = [cell for row in rows if is_filled(cell := get_cell(row, answer))]
     is_text = any(isinstance(value, str) for value in values)
     formats = ("letter", "option", "index", "index_from_1") if is_text else CHOICE_FORMATS
     matches = {name: count_matches(rows, options, answer, name) for name in formats}
     best = max(formats, key=matches.__getitem__)
-    is_letters = len(options) > 1 and all(len(name) == 1 for name in options)
-    if best == "mark" and all(map(is_first_marked, values)):
+    is_letters = not are_named and len(options) > 1 and all(len(name) == 1 for name in options)
+    if best == "mark" and is_first_marked(values):
         best = "first_option"
     if matches[best] >= MIN_MATCHES * len(values) and not (is_letters and best != "letter"):
+        if best == "index" and matches["index_from_1"] == matches[best]:
+            log.warning(
+                f"{table}: column {answer!r} may count the options from 0 or from 1. It is read"
+                " from 0; otherwise set data.answer_format=index_from_1."
+            )
         return best
     if values and all(str(value).strip() in NO_LABEL for value in values):
         raise UserError(
@@ -312,7 +337,7 @@ def detect_choice_format(
             f" data.options_column=[{','.join(options)}] for a reward that needs no answers. If -1"
             " is the answer, set data.options_column=null."
         )
-    if len(options) > 1 or all(isinstance(value, dict) for value in values):
+    if (len(options) > 1 and not are_named) or all(isinstance(value, dict) for value in values):
         return None
     example = str(values[0])[:80] if values else None
     raise UserError(

@@ -85,8 +85,10 @@ class FilePrompts:
             data file's folder, and then the working directory.
         fetch_images: whether images are downloaded from their web addresses.
         skip_totals: whether to leave out the last row of a CSV file if it holds the column sums.
-        parser_version: selects an older parser, so that runs of older versions can resume. 2 reads
-            the data as rlzoo 0.4.0 did: it looks for the answer in the whole cell, including
+        parser_version: selects an older parser, so that runs of older versions can resume. 3 reads
+            the data as rlzoo 0.8.0 did: it turns 10² into 102, ends at a line break after "answer
+            is:", and looks for optional answers and solutions only in the first rows. 2 reads
+            it as rlzoo 0.4.0 did: it also looks for the answer in the whole cell, including
             `<think>` reasoning. 1 reads it as rlzoo 0.3.0 did: in addition, it takes the first
             "answer is" of a line, leaves 0,125 in a CSV file unchanged, and may take a constant
             column as the question.
@@ -126,7 +128,7 @@ class FilePrompts:
         file_format: Literal["auto", "jsonl", "parquet", "csv", "arrow", "text"] = "auto",
         answer_format: AnswerFormat = "auto",
         skip_totals: bool = True,
-        parser_version: Literal[1, 2, 3] = PARSER_VERSION,
+        parser_version: Literal[1, 2, 3, 4] = PARSER_VERSION,
         on_bad_row: Literal["error", "skip"] = "error",
         max_prompts: AtLeast1 | None = None,
         val_prompts: AtLeast1 | None = None,

@@ -367,7 +367,7 @@ def index_columns(
                 pyarrow.json.ReadOptions(block_size=len(lines) + 1),
                 pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore"),
             )
-        if len(rows) < len(batch) or any(is_converted(rows.field(x)) for x in (question, answer)):
+        if len(rows) != len(batch) or any(is_converted(rows.field(x)) for x in (question, answer)):
             return None
         if any(map(may_be_too_long, (rows[question], rows[answer]))):
             return None

@@ -107,3 +107,37 @@ def test_roles_are_those_of_chat_templates(tmp_path: Path) -> None:
     (tmp_path / "rows.jsonl").write_text(json.dumps({"prompt": chat, "answer": 2}))
     with pytest.raises(UserError, match="ends with an assistant's message"):
         FilePrompts(str(tmp_path / "rows.jsonl"), val_fraction=0).load("train")
+
+
+SUMS = [f"If x is {i}, what is x + 1?" for i in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("rows.txt", "\n".join(SUMS)),
+        ("rows.txt", "question,answer\n" + "".join(f'"{x}",1\n' for x in SUMS)),
+        ("rows.txt", "id\tquestion\n" + "".join(f"{'x' * 600}\t{x}\n" for x in SUMS)),
+        ("rows.csv", "sqlite_file,question\n" + "".join(f'a,"{x}"\n' for x in SUMS)),
+        ("rows.json", json.dumps({"columns": ["question"], "data": [[x] for x in SUMS]})),
+    ],
+    ids=["commas", "quoted commas", "long rows", "sqlite", "split without index"],
+)
+def test_name_and_layout_of_a_file_change_no_question(tmp_path: Path, name: str, text: str) -> None:
+    (tmp_path / name).write_text(text)
+    source = FilePrompts(str(tmp_path / name), answer_column=None, val_fraction=0)
+    assert [prompt.question for prompt in source.load("train")] == SUMS
+
+
+def test_shards_may_count_from_1() -> None:
+    shards = [Path(f"train-{i:05}-of-00003.parquet") for i in (1, 2, 3)]
+    check_shards(shards, "data.path")
+    with pytest.raises(UserError, match="number 2 is missing"):
+        check_shards(shards[::2], "data.path")
+
+
+def test_two_objects_on_a_line_are_an_invalid_row(tmp_path: Path) -> None:
+    rows = [json.dumps({"question": x, "answer": "1"}) for x in SUMS]
+    (tmp_path / "rows.jsonl").write_text("{}\n{}{}\n{}\n".format(*rows))
+    with pytest.raises(UserError, match="line 2: is not JSON"):
+        FilePrompts(str(tmp_path / "rows.jsonl")).load("train")

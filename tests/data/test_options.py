@@ -10,6 +10,7 @@ import pytest
 from rlzoo.data.options import correct_letter, row_options
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
+from tests.data import loaded_rows
 
 Q = "Which number is prime?"
 FOUR = {"A": "4", "B": "6", "C": "7", "D": "8"}
@@ -271,3 +272,64 @@ def test_options_without_labels_are_refused(tmp_path, names, label):
     found = load(tmp_path, rows, answer_column=None, options_column=names)
     assert found[0] == ("0?\n\nA. cat\nB. dog", "")
     assert load(tmp_path, rows, options_column=None)[0] == ("0?", "-1")
+
+
+@pytest.mark.parametrize("answer", ["D", 3, "3.0", "z"])
+@pytest.mark.parametrize("names", [[*"ABCD"], ["first", "second", "third", "fourth"]])
+def test_names_of_listed_columns_change_no_option(
+    tmp_path: Path, names: list[str], answer: Any
+) -> None:
+    row = {"question": "Last?", "answer": answer, **dict(zip(names, "wxyz", strict=True))}
+    (prompt,) = loaded_rows.load(tmp_path, [row], options_column=names)
+    assert (prompt.question, prompt.answer) == ("Last?\n\nA. w\nB. x\nC. y\nD. z", "D")
+    with pytest.raises(UserError, match="names none of them"):
+        loaded_rows.load(tmp_path, [row | {"answer": "neither"}], options_column=names)
+
+
+@pytest.mark.parametrize("write", [list, json.dumps, repr])
+def test_letters_inside_listed_options_are_no_labels(write: Any) -> None:
+    texts = ["Take vitamin A.", "Take vitamin B."]
+    assert row_options({"choices": write(texts)}, ["choices"]).texts == texts
+
+
+def test_more_options_than_letters_are_refused(tmp_path: Path) -> None:
+    row = {"question": "Which?", "choices": [f"x{i}" for i in range(30)], "answer": 28}
+    with pytest.raises(UserError, match="more than 26 options"):
+        loaded_rows.load(tmp_path, [row], answer_format="index")
+
+
+@pytest.mark.parametrize("flag", [bool, int])
+def test_second_of_two_options_can_be_marked(flag: Any) -> None:
+    row = {"choices": [{"text": text, "is_correct": flag(i)} for i, text in enumerate("xy")]}
+    assert correct_letter(row, ["choices"], "choices", "mark") == "B"
+
+
+def test_option_with_the_text_a_does_not_reveal_the_answers(tmp_path: Path) -> None:
+    rows = [
+        {"question": f"{x}?", "choices": {"text": [x, "y", "z"], "correct": [1, 0, 0]}}
+        for x in "Abcdefgh"
+    ]
+    assert len({prompt.answer for prompt in loaded_rows.load(tmp_path, rows)}) > 1
+
+
+def test_chat_has_no_letters_of_shuffled_options(tmp_path: Path) -> None:
+    chat = [{"role": "user", "content": "Rome or Oslo?"}]
+    row = {"prompt": chat, "correct_answer": "Rome", "distractor1": "Oslo"}
+    assert loaded_rows.load(tmp_path, [row])[0].answer == "Rome"
+
+
+@pytest.mark.parametrize("listed", ["", " A. Rome B. Oslo"])
+def test_chat_without_its_options_gets_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, listed: str
+) -> None:
+    chat = [{"role": "user", "content": f"Which?{listed}"}]
+    loaded_rows.load(tmp_path, [{"prompt": chat, "choices": ["Rome", "Oslo"], "answer": "A"}])
+    assert ("not part of the prompts" in caplog.text) == (not listed)
+
+
+@pytest.mark.parametrize("index", range(4))
+def test_index_that_may_count_from_1_gets_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, index: int
+) -> None:
+    loaded_rows.load(tmp_path, [{"question": "Which?", "choices": [*"xyz"], "answer": index}])
+    assert ("from 0 or from 1" in caplog.text) == (index in (1, 2))

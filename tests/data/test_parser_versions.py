@@ -12,6 +12,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.math.grading import read_reference_answer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
+from rlzoo.utils.first_release import begun_in
 from tests.data.loaded_rows import load
 
 
@@ -102,3 +103,79 @@ def test_earlier_parser_reads_the_thoughts(tmp_path):
     for version, answer in ((2, "5"), (3, "30")):
         (prompt,) = load(tmp_path, rows, parser_version=version)
         assert (prompt.answer, prompt.solution) == (answer, cell)
+
+
+@pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
+@pytest.mark.parametrize(
+    ("cell", "answer", "earlier"),
+    [
+        ("10²", "10²", "102"),
+        (r"So \boxed{101₂}.", "101₂", "1012"),
+        ("１２", "12", "12"),
+        ("The answer is:\n42", "42", ":"),
+    ],
+)
+def test_answer_keeps_its_value(tmp_path, options, cell, answer, earlier):
+    rows = [{"question": "Which?", "answer": cell}]
+    assert load(tmp_path, rows, **options)[0].answer == answer
+    assert load(tmp_path, rows, parser_version=3, **options)[0].answer == earlier
+
+
+def test_markdown_heading_is_not_the_answer(tmp_path):
+    rows = [{"question": "2+2", "solution": "#### Step 1\nAdd.\n#### Result\nSo \\boxed{4}."}]
+    assert load(tmp_path, rows)[0].answer == "4"
+
+
+@pytest.mark.parametrize("empty", [None, "", " ", float("nan")])
+def test_empty_answer_has_no_format(tmp_path, empty):
+    rows = [{"question": "a", "answer": "So.\n#### 4"}, {"question": "b", "answer": empty}]
+    assert [x.answer for x in load(tmp_path, rows, answer_column="optional")] == ["4", ""]
+
+
+@pytest.mark.parametrize(
+    ("usual", "rare", "options"),
+    [
+        ({}, {"answer": "4"}, {"answer_column": "optional"}),
+        ({}, {"reward_model": {"ground_truth": "4"}}, {"answer_column": "optional"}),
+        ({}, {"solution": r"\boxed{4}"}, {"on_bad_row": "skip"}),
+        ({}, {"My sum": "4"}, {"answer_column": "My sum", "on_bad_row": "skip"}),
+        ({"answer": "4"}, {"persona": "Be brief."}, {"system_column": "persona"}),
+        ({"answer": "4"}, {"solution": "Add."}, {}),
+        ({"answer": "4"}, {"tolerance": "0.5"}, {"tolerance_column": "auto"}),
+    ],
+)
+def test_order_of_the_rows_changes_no_prompt(tmp_path, usual, rare, options):
+    rows = [{"question": f"{i}?"} | usual | (rare if i < 3 else {}) for i in range(210)]
+
+    def read(rows):
+        return {
+            x.id: (x.answer, x.solution, x.turns, x.row) for x in load(tmp_path, rows, **options)
+        }
+
+    assert read(rows[::-1]) == read(rows)
+
+
+def test_number_is_a_part_of_an_instruction(tmp_path):
+    rows = [{"instruction": "Square it.", "input": 5, "answer": 25}]
+    assert load(tmp_path, rows)[0].question == "Square it. 5"
+
+
+def test_chat_as_text_stays_a_chat_beside_a_context(tmp_path):
+    chat = [{"role": "user", "content": "Who?"}]
+    rows = [{"question": json.dumps(chat), "context": "Ann came.", "answer": "Ann"}]
+    assert load(tmp_path, rows)[0].turns == (*chat,)
+
+
+@pytest.mark.parametrize(
+    ("cells", "now", "earlier"),
+    [
+        ({"answer": "['18']"}, ("Q", "18"), ("Q", "['18']")),
+        ({"answer": "#### Result\n\\boxed{4}"}, ("Q", "4"), ("Q", "Result")),
+        ({"question": "[{'role': 'user', 'content': 'array(x)'}]"}, ("array(x)", "1"), ("x)", "1")),
+    ],
+)
+def test_resumed_run_keeps_the_prompts_of_its_release(tmp_path, cells, now, earlier):
+    rows = [{"question": "Q", "answer": "1"} | cells]
+    assert [(x.question, x.answer) for x in load(tmp_path, rows)] == [now]
+    with begun_in("0.8.0"):
+        assert [(x.question, x.answer) for x in load(tmp_path, rows, parser_version=3)] == [earlier]
