@@ -105,6 +105,7 @@ def leave_one_out_advantages(
     """
     stats = group_stats(rewards, group_ids)
     advantages = (rewards - stats.mean) * stats.size / (stats.size - 1).clamp(min=1)
+    advantages = torch.where(stats.degenerate, 0.0, advantages)
     alone = rewards if singleton == "reward" else torch.zeros_like(rewards)
     return torch.where(stats.size == 1, alone, advantages)
 
@@ -155,7 +156,9 @@ def shrunk_advantages(rewards: Tensor, group_ids: GroupIds) -> Tensor:
     others = (total[inverse] - wide) / (n - 1).clamp(min=1)
     baseline = (1 - share) * others + share * mean[inverse]
     alone = (n == 1) & (count[inverse] == 0)
-    return torch.where(alone, 0.0, wide - baseline).to(rewards.dtype)
+    advantages = wide - baseline
+    is_rounding = advantages.abs() <= DEGENERATE
+    return torch.where(alone | is_rounding, 0.0, advantages).to(rewards.dtype)
 
 
 @converts_tensors
@@ -170,8 +173,8 @@ def whiten(values: Tensor, weights: Tensor, *, epsilon: float = 1e-8) -> Tensor:
     Returns:
         Same shape; 0 where the weight is 0, and everywhere if the weights sum to less than 2.
     """
-    wide = values.double()
     count = weights.double()
+    wide = torch.where(count > 0, values.double(), 0.0)
     total = count.sum()
     if total < 2:
         return torch.zeros_like(values)

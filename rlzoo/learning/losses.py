@@ -124,9 +124,8 @@ def sequence_clipped_surrogate_loss(
 ) -> LossOutput:
     """GSPO's surrogate, summed over response tokens (arXiv:2507.18071 Eq. 5 and 7).
 
-    Each response has one ratio, the geometric mean of its tokens' ratios.
-
-    The mean log-ratio is clamped to +-20 nats, the log-ratios of single tokens are not.
+    Each response has one ratio, the geometric mean of its tokens' ratios. The mean log-ratio is
+    clamped to +-20 nats, the log-ratios of single tokens are not.
 
     Args:
         logprobs, old_logprobs, advantages, weights: [B, T], as in `clipped_surrogate_loss`.
@@ -190,7 +189,9 @@ def value_loss(
     if clip is not None:
         clipped = old_values + (values - old_values).clamp(-clip, clip)
         clipped_error = (clipped - returns) ** 2
-        was_clipped = (clipped_error > error).float()
+        # Within the clip range, the two errors differ only by rounding.
+        is_outside = (values - old_values).abs() > clip
+        was_clipped = (is_outside & (clipped_error > error)).float()
         error = torch.max(error, clipped_error)
     half = torch.where(weights != 0, 0.5 * error, 0.0)
     metrics = {

@@ -14,6 +14,7 @@ from rlzoo.learning.advantages import (
     leave_one_out_advantages,
     shrunk_advantages,
     split_groups,
+    whiten,
 )
 from rlzoo.learning.selection import mixed_groups
 
@@ -157,3 +158,15 @@ def test_a_shrunk_baseline_has_no_bias_and_lower_variance(size):
     gradients = [f(rewards, groups) * score for f in (leave_one_out_advantages, shrunk_advantages)]
     assert gradients[1].mean() == pytest.approx(float(gradients[0].mean()), rel=0.03)
     assert gradients[1].var() < 0.95 * gradients[0].var()
+
+
+@pytest.mark.parametrize("formula", [group_advantages, leave_one_out_advantages, shrunk_advantages])
+def test_rounding_of_equal_rewards_gives_no_advantage(formula):
+    rewards = torch.tensor([0.7, 0.7 + 1e-7, 0.7, 0.1, 0.1, 0.1, 0.3, 0.3, 0.3])
+    assert not formula(rewards, torch.arange(9) // 3).any()
+
+
+def test_whitening_ignores_values_without_weight():
+    weights = torch.tensor([1, 2, 0])
+    results = [whiten(torch.tensor([1.0, 2.0, x]), weights) for x in (0, torch.nan, -torch.inf)]
+    assert all(result.equal(results[0]) for result in results)

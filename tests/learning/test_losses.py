@@ -10,6 +10,7 @@ from rlzoo.learning.losses import (
     kl_to_reference,
     policy_gradient_loss,
     sequence_clipped_surrogate_loss,
+    value_loss,
 )
 
 
@@ -127,3 +128,10 @@ def test_importance_weights_are_truncated_or_masked(mode, first, second):
     low, cap = (0.8, 1.3) if mode == "geometric_mask" else (0.4, 2.0)
     weights = importance_weights(ratios.log(), torch.zeros(2, 3), mask, cap, low, mode)
     torch.testing.assert_close(weights[mask], torch.tensor(first + second))
+
+
+def test_rounding_of_a_value_is_no_clipping():
+    values, old, returns = torch.randn(3, 8, 64, generator=torch.Generator().manual_seed(0))
+    weights = torch.ones(8, 64)
+    assert value_loss(values, old, returns, weights, 100.0).metrics["value/clip_fraction"] == 0
+    assert value_loss(values, old, returns, weights, 0.1).metrics["value/clip_fraction"] > 0
