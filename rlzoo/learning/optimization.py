@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from rlzoo.errors import UserError
+from rlzoo.learning.auto_lr import peak_lr
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.gather import HALF, full_tensor, lost_update_fraction
 from rlzoo.types import OptimizerFactory, SchedulerFactory
@@ -255,8 +256,8 @@ class UpdateWatch:
             raise UserError(
                 f"{self.skips_in_a_row} updates in a row had a gradient that is not finite"
                 f" (algo.max_skipped_updates={self.max_skipped}). Resume the last checkpoint with a"
-                " lower algo.optimizer.lr, or look for a reward or a log-prob that is not finite in"
-                " rollouts/."
+                " lower algo.optimizer.lr and resume=weights, or look for a reward or a log-prob"
+                " that is not finite in rollouts/."
             )
         return self.skipped
 
@@ -286,7 +287,7 @@ def warn_of_lost_updates(optimizer: Optimizer) -> None:
         # No warning is needed, since DeepSpeed updates a float32 copy of the weights.
         return
     for group in optimizer.param_groups:
-        lr = group.get("initial_lr", group["lr"])
+        lr = peak_lr(group)
         half = [p for p in group["params"] if p.dtype in HALF]
         if (lost := lost_update_fraction(half, lr)) > 0.5:
             dtype = str(half[0].dtype).removeprefix("torch.")
@@ -300,9 +301,9 @@ def warn_of_lost_updates(optimizer: Optimizer) -> None:
 def clip_gradients(optimizer: Optimizer, limit: float, frozen: Collection[str]) -> dict[str, float]:
     """Clips each parameter group by its own norm, and drops the gradients of `frozen` groups.
 
-    Returns the norms before clipping, by the name of the group.
+    Returns the norms before clipping, by name. Groups with the same name get their joint norm.
     """
-    norms = {}
+    norms: dict[str, float] = {}
     for index, group in enumerate(optimizer.param_groups):
         name = group.setdefault("name", f"group_{index}" if index else "policy")
         if name in frozen:
@@ -310,7 +311,8 @@ def clip_gradients(optimizer: Optimizer, limit: float, frozen: Collection[str]) 
                 parameter.grad = None
         parameters = [p for p in group["params"] if p.grad is not None]
         if parameters:
-            norms[name] = float(full_tensor(nn.utils.clip_grad_norm_(parameters, limit)))
+            norm = float(full_tensor(nn.utils.clip_grad_norm_(parameters, limit)))
+            norms[name] = math.hypot(norms.get(name, 0.0), norm)
     return norms
 
 

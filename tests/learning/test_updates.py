@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
+from rlzoo.learning.optimization import clip_gradients
 from rlzoo.logs.ledger import Ledger
 
 GOOD, EMPTY, NAN, INF = "good", "empty", "nan", "inf"
@@ -92,3 +93,13 @@ def test_gradients_are_clipped_by_their_global_norm():
     module.configure_gradient_clipping(optimizer, gradient_clip_val=2.0)
     assert module.policy.weight.grad.item() == pytest.approx(2.0)
     assert module.update_watch.grad_norms == [{"policy": 8.0}]
+
+
+@pytest.mark.parametrize("gradients", [(3.0, 4.0), (3.0, 0.0), (math.nan, 1.0)])
+def test_norm_covers_all_groups_of_one_name(gradients):
+    parameters = [nn.Parameter(torch.zeros(())) for _ in gradients]
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.grad = torch.tensor(gradient)
+    optimizer = torch.optim.SGD([{"name": "policy", "params": [p]} for p in parameters])
+    norms = clip_gradients(optimizer, 1.0, ())
+    assert norms == {"policy": pytest.approx(math.hypot(*gradients), nan_ok=True)}
