@@ -152,16 +152,15 @@ class PackedScores(NamedTuple):
 def write_scores(rollouts: Rollouts, name: str, scores: Iterable[tuple[Entry, Tensor]]) -> None:
     """Stores per-token scores, such as log-probs, in `rollouts.scores[name]`.
 
-    Each tensor belongs to a whole rollout or to one sequence of an episode.
-
-    The prompt tokens between the sequences of an episode get 0.
+    Each tensor belongs to a whole rollout or to one sequence of an episode. The prompt tokens
+    between the sequences of an episode get 0.
     """
     all_scores = rollouts.scores.setdefault(name, [torch.zeros(0)] * len(rollouts))
     for entry, values in scores:
         if isinstance(entry, Piece):
             size = len(rollouts.responses[entry.rollout])
             if len(all_scores[entry.rollout]) != size:
-                all_scores[entry.rollout] = values.new_zeros(size)
+                all_scores[entry.rollout] = values.new_zeros(size, *values.shape[1:])
             all_scores[entry.rollout][entry.span.start : entry.span.stop] = values
         else:
             all_scores[entry] = values

@@ -15,14 +15,15 @@ from rlzoo.engines.diagnosis.causes import rollout_test
 from rlzoo.engines.servers.scoring import ScoringServer
 from rlzoo.learning.losses import token_level
 from rlzoo.learning.microbatching import batch_tokens
-from rlzoo.learning.scoring import count_tokens
+from rlzoo.learning.pieces import Piece
+from rlzoo.learning.scoring import count_tokens, write_scores
 from rlzoo.loop.pilots import gradient_norms
 from rlzoo.loop.policy_change import ChangeMeter
 from rlzoo.loop.supervised.data import correct_responses
 from rlzoo.loop.updates import compute_advantages
 from rlzoo.models.flops import policy_flops
 from rlzoo.models.logprobs import response_scores, sequence_logprobs
-from rlzoo.types import collate
+from rlzoo.types import Span, collate
 from tests.conftest import make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.recorded_episodes import (
@@ -247,3 +248,11 @@ def test_supervised_training_on_rollout_files_has_what_each_call_read(tmp_path):
     write_rollouts(tmp_path / "step_000000.parquet", rollouts, SimpleNamespace(decode=str))
     pairs = [(list(x), list(y)) for x, y in correct_responses(str(tmp_path), "data")]
     assert pairs == call_tokens(rollouts, 0) + call_tokens(rollouts, 1)
+
+
+def test_split_episode_keeps_several_scores_per_token():
+    rollouts = recorded_rollouts((1,))
+    size = len(rollouts.responses[0])
+    scores = torch.rand(size, 3)
+    write_scores(rollouts, "top", [(Piece(0, Span(None, 0, size), size), scores)])
+    assert rollouts.scores["top"][0].equal(scores)
