@@ -146,7 +146,7 @@ class Auto(Uniform):
         return {"reward_variance": variances.tolist(), "length": lengths.tolist()}
 
     def state_dict(self) -> dict[str, Any]:
-        state = {"memory": self.memory.state_dict(), "probabilities": self.probabilities}
+        state = {"memory": self.memory.state_dict(), "probabilities": dict(self.probabilities)}
         return self.difficulty.state_dict() | state | {"sums": self.sums.tolist()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -57,6 +57,9 @@ class GRESO(Uniform):
 
     @learns_from("verdicts", "groups")
     def observe(self, observation: Observation) -> None:
+        num_groups = sum(len(correct) > 0 for correct in observation.correct)
+        if not num_groups:
+            return
         counts = dict.fromkeys(self.targets, 0)
         for prompt_id, correct in zip(observation.prompt_ids, observation.correct, strict=True):
             if not correct:
@@ -69,7 +72,7 @@ class GRESO(Uniform):
             self.visits[prompt_id] = kind, visits + 1 if last_kind == kind else 1
             counts[kind] += 1
         for kind, count in counts.items():
-            too_many = count > self.targets[kind] * len(observation.prompt_ids)
+            too_many = count > self.targets[kind] * num_groups
             chance = self.chances[kind] + (-CHANCE_STEP if too_many else CHANCE_STEP)
             self.chances[kind] = min(1.0, max(MIN_CHANCE, chance))
 

@@ -49,7 +49,11 @@ class AcceptRateEstimates:
         num_correct = observation.num_correct
         num_responses = observation.num_responses
         decayed = (self.moments - INITIAL_MOMENTS) * PRIOR_DECAY**steps
-        self.moments = INITIAL_MOMENTS + decayed + moments(num_correct, num_responses)
+        self.moments = INITIAL_MOMENTS + decayed
+        # Single responses would move the estimate of E[p] but not that of E[p^2], which gives the
+        # prior an arbitrary variance.
+        if (num_responses > 1).any():
+            self.moments += moments(num_correct, num_responses)
         for prompt_id in observation.prompt_ids:
             self.rows.setdefault(prompt_id, len(self.rows))
         new = np.zeros((len(self.rows) - len(self.table), 3))

@@ -229,6 +229,12 @@ class ReinforceAda(Sampler):
                 f" {total} responses for {prompts} prompts. Lower it, or raise"
                 " datamodule.responses_per_prompt."
             )
+        if self.max_rounds == 1 and self.per_round * prompts < total:
+            raise UserError(
+                f"sampler.max_rounds=1 generates only {self.per_round * prompts} of the {total}"
+                " responses of a rollout step. Raise it, or set sampler.per_round to"
+                " datamodule.responses_per_prompt."
+            )
         return self.per_round, min(total, self.per_round * self.max_rounds)
 
     def allocate(self, prompt_ids: Sequence[str], total: int, round_: int = 0) -> list[int]:

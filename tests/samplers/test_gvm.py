@@ -321,3 +321,17 @@ def test_override_of_budgets_needs_no_lengths(cost):
     members = {"budgets": lambda self, rates, norms, total: GVM.budgets(self, rates, norms, total)}
     actual, expected = (with_pilots(x, cost=cost).allocate("abc", 30) for x in (members, {}))
     assert actual == expected
+
+
+@pytest.mark.parametrize("steps", [["ab", "cd"], ["cd", "ab"]])
+def test_unsolved_prompts_get_the_same_budget_in_any_step(steps):
+    sampler = GVM(pilots=0)
+    for ids in steps:
+        correct = [[name == "a", False, False, False] for name in ids]
+        sampler.observe(Observation(ids, correct, [float(name == "a") for name in ids]))
+    _, *unsolved = sampler.allocate("abcd", 32)
+    assert max(unsolved) - min(unsolved) <= 1
+
+
+def test_automatic_n_max_allows_a_large_n_min():
+    assert GVM(n_min=20).bounds(8, 8 * 32) == (20, 64)

@@ -194,3 +194,26 @@ def test_a_posterior_counts_each_response_once_and_discounts_it():
     copy = AcceptRateEstimates(0.5)
     copy.load_state_dict(rates.state_dict())
     assert copy.mean(["a", "b"]).tolist() == rates.mean(["a", "b"]).tolist()
+
+
+def test_greso_ignores_empty_groups():
+    sampler = GRESO()
+    sampler.observe(Observation([], []))
+    assert sampler.chances == GRESO().chances
+    sampler.observe(Observation("abcdefgh", [[False, False]] + [[]] * 7))
+    assert sampler.chances["wrong"] == pytest.approx(0.49)
+
+
+def test_single_responses_count_equally_if_correct_or_wrong():
+    ids = [*map(str, range(100))]
+    hard, easy = AcceptRateEstimates(1.0), AcceptRateEstimates(1.0)
+    hard.observe(Observation(ids, [[i < 10] for i in range(100)]))
+    easy.observe(Observation(ids, [[i >= 10] for i in range(100)]))
+    assert hard.mean(ids) == pytest.approx(1 - easy.mean(ids))
+
+
+def test_refusals_name_settings_of_the_sampler():
+    with pytest.raises(UserError, match="at least first=8"):
+        TwoRounds(first=8, n_max=4)
+    with pytest.raises(UserError, match="sampler.max_rounds=1"):
+        ReinforceAda(max_rounds=1).bounds(4, 32)

@@ -75,6 +75,10 @@ class GVM:
         self.norms |= dict.fromkeys(counts, 0.0)
         all_correct = sum(x.num_correct for x in counts.values())
         if not all_correct:
+            if self.sampler.unsolved == "posterior" and not self.sampler.pilots:
+                for prompt, count in counts.items():
+                    self.rates[prompt] = 0.5 / (count.num_responses + 1)
+                    del self.norms[prompt]
             return
         mean_rate = all_correct / sum(x.num_responses for x in counts.values())
         mean_norm = sum(x.num_correct * x.norm for x in counts.values()) / all_correct
