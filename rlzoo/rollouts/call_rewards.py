@@ -2,11 +2,13 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from types import MethodType
 from typing import Any
 
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.rewards.declaration import declared
 from rlzoo.rewards.inputs import copy_containers
+from rlzoo.rewards.threads import wait_for
 from rlzoo.rewards.weighted import WeightedReward, add_rewards
 from rlzoo.utils.cleanup import warn_on_error
 
@@ -32,8 +34,9 @@ class OpenReward:
         return tuple(part.name for part in self.reward.parts.values())
 
     def is_for(self, choice: Any) -> bool:
-        is_setting = isinstance(choice, str | Mapping)
-        return self.choice is choice or (is_setting and self.choice == choice)
+        # Each access to a method creates a new object.
+        by_value = isinstance(choice, str | Mapping | MethodType)
+        return self.choice is choice or (by_value and self.choice == choice)
 
 
 class CallRewards:
@@ -101,7 +104,7 @@ class CallRewards:
         for close, name in close_methods(x.reward for x in entries).items():
             if close not in shared:
                 with warn_on_error(f"Closing the reward {name}"):
-                    close()
+                    wait_for(close())
 
 
 def close_methods(rewards: Iterable[WeightedReward]) -> dict[Callable[[], object], str]:

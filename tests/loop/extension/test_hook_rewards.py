@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 import torch
 
+from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.rollouts.call_rewards import CallRewards
 from rlzoo.types import Rollouts
 from tests.loop.extension.counting import A, Steps, extended, group_size
 
@@ -210,3 +212,25 @@ def test_close_goes_on_after_a_failure(opened, caplog):
     rewards[1].close()
     steps.generator.close()
     assert not opened and "Closable raised KeyError" in caplog.text
+
+
+class AsyncClient:
+    is_closed = False
+
+    def __call__(self, completions):
+        return [0.0] * len(completions)
+
+    async def close(self):
+        self.is_closed = True
+
+
+def test_async_close_of_a_call_reward_is_awaited():
+    rewards, client = CallRewards(as_reward(AsyncClient())), AsyncClient()
+    rewards.get(client)
+    rewards.close()
+    assert client.is_closed
+
+
+def test_method_as_a_call_reward_is_built_once():
+    rewards, client = CallRewards(as_reward(AsyncClient())), AsyncClient()
+    assert rewards.get(client.__call__) is rewards.get(client.__call__)
