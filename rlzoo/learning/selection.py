@@ -65,7 +65,8 @@ def single_warning(rollouts: Rollouts, name: str) -> str | None:
     return (
         f"{single} of {len(rollouts.prompts)} prompts have one response in this rollout step:"
         f" {name} compares the responses of a prompt and learns nothing from them (column"
-        " single_groups). Give the sampler n_min=2, as in GVM(n_min=2) or sampler.n_min=2."
+        " single_groups). Excluded responses, such as unverifiable ones, do not count. Raise"
+        " datamodule.responses_per_prompt, or set sampler.n_min=2 if the sampler has that setting."
     )
 
 

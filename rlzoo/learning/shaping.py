@@ -39,16 +39,18 @@ def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
     """Marks responses that got a negative reward for their wrong answer, [N] bool.
 
     With several reward parts, a part is assumed to judge the answer if it gives 1 to every correct
-    response.
+    response. Nothing is marked if some part tells correct from wrong without a negative reward.
     """
     if not rollouts.parts:
         return wrong & (rollouts.rewards < 0)
     correct = rollouts.correct
+    if not correct.any():
+        return torch.zeros_like(wrong)
     negative = False
     for part in rollouts.parts.values():
-        if correct.any() and (part[correct] == 1).all():
-            if (part[wrong] == 0).all():
-                return torch.zeros_like(wrong)
+        if ((part[wrong] >= 0) & (part[wrong] < part[correct].min())).all():
+            return torch.zeros_like(wrong)
+        if (part[correct] == 1).all():
             negative |= bool((part[wrong] < 0).all())
     return wrong & negative
 

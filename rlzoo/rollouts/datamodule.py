@@ -85,6 +85,12 @@ log = logging.getLogger(__name__)
 MAX_ANSWERS = 8192
 
 
+def length_bound(prompts: LazyPrompts, room: int) -> int:
+    """Returns an upper bound on the tokens of a prompt, which is exact if it exceeds `room`."""
+    candidates = prompts.subset(np.flatnonzero(prompts.hashes.max_tokens > room))
+    return max([room, *(len(prompt.token_ids) for prompt in candidates)])
+
+
 @default_hooks
 class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     """Prompts, the inference engine that answers them, and the reward that scores the answers.
@@ -424,8 +430,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         longest = max(int(prompts.hashes.max_tokens.max()) for prompts in (train, val))
         # For prompts that are not tokenized yet, `longest` is only an upper bound on their length.
         # So the length check uses it only if it is within `max_prompt_tokens`.
-        is_exact = longest <= self.max_prompt_tokens
-        check_length(limits, self.max_prompt_tokens, limit, longest if is_exact else None)
+        is_within = longest <= self.max_prompt_tokens
+        if is_within and limits.longest is not None:
+            room = limits.longest - limit
+            longest = max(length_bound(prompts, room) for prompts in (train, val))
+        check_length(limits, self.max_prompt_tokens, limit, longest if is_within else None)
         self.train_prompts = drop_overlap(train, val, self.on_overlap)
         self._train_index = index_train_split(train, val, self.on_overlap)
         self.val_prompts = [*val]

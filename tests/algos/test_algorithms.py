@@ -299,3 +299,10 @@ def test_the_entropy_bonus_has_the_gradient_of_the_mean_entropy():
 def test_maxrl_has_no_advantage_where_rewards_cancel():
     rollouts = step(*([1.0, -n / 100, n / 100 - 1] for n in range(100)))
     assert not build("maxrl", configure=False).compute_advantages(rollouts).any()
+
+
+@pytest.mark.parametrize("accuracy", [[2.0, 0.0], [1.0, 0.25]])
+def test_format_penalty_is_no_penalty_for_the_answer(accuracy):
+    rollouts = step([1.0, -1.0])
+    rollouts.parts = {"format": torch.tensor([1.0, -1.0]), "accuracy": torch.tensor(accuracy)}
+    assert build("reinforce_rej", configure=False).shape_rewards(rollouts).tolist() == [1, -2]

@@ -3,8 +3,10 @@ import re
 import pytest
 import torch
 
+from rlzoo.data.lazy import as_lazy
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.errors import UserError
+from rlzoo.models.loading import limits_of
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, add_further_rounds
 from rlzoo.samplers import GVM, Dynamic, Observation, TwoRounds, Uniform
@@ -188,3 +190,23 @@ def test_validation_prompts_that_are_trained_on_are_named(caplog):
     data.source.load = lambda split: ArithmeticPrompts(num_train=50).load("train")
     data.setup("fit")
     assert "50 of 50 validation prompts are also trained on" in caplog.text
+
+
+@pytest.mark.parametrize("slack", [0, 5])
+def test_bounds_of_lazy_lengths_do_not_decide_what_fits(slack, monkeypatch):
+    data = make()
+    splits = {split: data.encode(split) for split in ("train", "val")}
+    longest = max(len(x.token_ids) for prompts in splits.values() for x in prompts)
+    splits["train"].hashes.max_tokens[:] += slack
+    data.encode = splits.get
+    data.max_prompt_tokens = longest + 9
+
+    def load(room):
+        limits = limits_of(data.tokenizer)._replace(longest=room + data.max_response_tokens)
+        monkeypatch.setattr(data.tokenizer, "token_limits", limits, raising=False)
+        data.train_prompts = as_lazy([])
+        data.load_prompts()
+
+    load(longest)
+    with pytest.raises(UserError, match=f"the longest prompt has {longest}"):
+        load(longest - 1)

@@ -32,6 +32,8 @@ SAME_END = (
     "Choose an instruction-tuned policy, or set eos_token in its tokenizer_config.json to that of"
     " the teacher and first train it with algo=sft."
 )
+# A smaller rise in the share of truncated responses may be noise.
+MIN_RISE = 0.1
 # A teacher is a directory, a hub name, a server's address, or a function that builds the model.
 Teacher = PathText | PolicyFactory
 # Either a single teacher, or a mapping from a data column's values to teachers. Each prompt's value
@@ -208,13 +210,13 @@ class Teachers:
         """Warns once if more and more responses are cut off at the length limit.
 
         The warning comes when the share of untruncated responses falls below half of its peak so
-        far.
+        far, and by more than `MIN_RISE`.
         """
         if self.least_truncated is None or not len(rollouts):
             return
         truncated = float(rollouts.truncated.float().mean())
         self.least_truncated = min(self.least_truncated, truncated)
-        if truncated - self.least_truncated > (1 - self.least_truncated) / 2:
+        if truncated - self.least_truncated > max((1 - self.least_truncated) / 2, MIN_RISE):
             log.warning(
                 f"{truncated:.0%} of the responses of rollout step {rollouts.rollout_step} reach"
                 f" the length limit, {self.least_truncated:.0%} did before. The teacher may end its"

@@ -356,3 +356,11 @@ def test_a_missing_teacher_is_an_error_at_the_start(tmp_path):
     column = ("algo.teacher={1: tiny}", "algo.teacher_column=level")
     assert "no model for level=" in warm.refused(tmp_path, *OPD, *column)
     assert not (tmp_path / "rollouts").exists()
+
+
+def test_teacher_is_not_blamed_if_responses_hardly_ever_ended(caplog):
+    teachers, rollouts = Teachers("http://localhost:1"), recorded_rollouts((32,))
+    for truncated in (32, 31, 32):
+        rollouts.truncated = torch.arange(32) < truncated
+        teachers.warn_if_endless(rollouts)
+    assert not caplog.records
