@@ -92,7 +92,9 @@ def test_untrusted_overrules_a_stored_trust_remote_code(
 ):
     stranger.rename(tmp_path / "policy")
     model = {"path": str(tmp_path / "policy"), "trust_remote_code": True}
-    (tmp_path / "config.yaml").write_text(json.dumps({"model": model}))
+    settings = {name: {"_target_": "unused.Class"} for name in ("algo", "model", "trainer")}
+    settings["model"] |= model
+    (tmp_path / "config.yaml").write_text(json.dumps(settings))
     checkpoints = Path(__file__).parent / "fixtures" / "format_7" / "checkpoints"
     shutil.copytree(checkpoints, tmp_path / "checkpoints")
     export = [f"{tmp_path}/checkpoints/last.ckpt", f"{tmp_path}/out"]

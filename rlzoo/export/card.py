@@ -9,7 +9,8 @@ from huggingface_hub import ModelCardData
 
 from rlzoo.data.files import is_hub_name
 from rlzoo.export.settings import write_settings
-from rlzoo.logs.loggers import AVG, VAL_REWARD, read_rows
+from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_rows
+from rlzoo.logs.scores import score_history
 from rlzoo.utils.own_files import foreign_files, has_record, write_text
 from rlzoo.utils.plain_values import plain_value, unescape, value_at
 
@@ -140,11 +141,11 @@ def reward_text(config: Mapping[str, Any]) -> str:
 def prompt_code(template: Mapping[str, Any]) -> str:
     """Returns the line that applies the prompt template in the model card's example code."""
     texts = template.get("user_prefix") or "", template.get("user_suffix") or ""
-    prefix, suffix = (repr(str(text)) if text else "" for text in texts)
+    prefix, suffix = (repr(unescape(str(text))) if text else "" for text in texts)
     question = " + ".join(filter(None, (prefix, "question", suffix)))
     if not template.get("apply_chat_template", True):
         return f"prompt = {question}"
-    system = template.get("system")
+    system = unescape(str(template.get("system") or ""))
     first = f'{{"role": "system", "content": {system!r}}}, ' if system else ""
     return f'prompt = [{first}{{"role": "user", "content": {question}}}]'
 
@@ -173,33 +174,43 @@ def validation(summary: Mapping[str, Any]) -> dict[str, str]:
 
     If the reward does not judge responses as correct or wrong, the mean reward is reported instead.
     """
+    # `val_since` is set if a resume has changed what the score means.
+    before = "earlier in the run" if summary.get("val_since") else "before"
     scores = {}
     for key, last in summary.items():
         if key.startswith("val_avg_at_") and key.endswith("_last"):
             k = key.removeprefix("val_avg_at_").removesuffix("_last")
             first = summary[key.replace("_last", "_first")]
             scores[f"validation accuracy, {k} responses to each question"] = (
-                f"{first:.1%} before, {last:.1%} after training"
+                f"{first:.1%} {before}, {last:.1%} after training"
             )
     if not scores and "val_reward_last" in summary:
         first = summary["val_reward_first"]
         last = summary["val_reward_last"]
-        scores["mean reward in validation"] = f"{first:.3g} before, {last:.3g} after training"
+        scores["mean reward in validation"] = f"{first:.3g} {before}, {last:.3g} after training"
     return scores
 
 
 def summary_at(run_dir: Path, rollout_step: int) -> dict[str, float]:
-    """Rebuilds a run's summary (costs and scores) from metrics.csv, up to `rollout_step`."""
-    rows = [x for x in read_rows(run_dir / "metrics.csv") if int(x["rollout_step"]) <= rollout_step]
-    summary: dict[str, float] = {}
-    for row in rows:
-        for column, text in row.items():
-            if not text:
-                continue
-            name = column.removeprefix("time/").replace("/", "_")
-            if column.startswith(AVG) or column == VAL_REWARD:
-                summary.setdefault(f"{name}_first", float(text))
-                summary[f"{name}_last"] = float(text)
-            else:
-                summary[name] = float(text)
+    """Rebuilds a run's summary (costs and scores) from metrics.csv, up to `rollout_step`.
+
+    It has scores only if the weights of that step were validated.
+    """
+    rows = read_rows(run_dir / "metrics.csv")
+    rows = [x for x in rows if x.get("rollout_step") and int(x["rollout_step"]) <= rollout_step]
+    if not rows:
+        return {}
+    metrics = {column: [float(x.get(column) or "nan") for x in rows] for column in rows[0]}
+    steps = metrics["rollout_step"]
+    summary = {"val_since": steps[first_comparable_row(metrics)]}
+    for column, values in metrics.items():
+        name = column.removeprefix("time/").replace("/", "_")
+        is_score = column.startswith(AVG) or column == VAL_REWARD
+        start = first_comparable_row(metrics, column) if is_score else 0
+        history = score_history(steps[start:], values[start:])
+        if not is_score and history.scores:
+            summary[name] = history.scores[-1]
+        elif history.trained and history.steps[-1] == rollout_step:
+            summary[f"{name}_first"] = history.first
+            summary[f"{name}_last"] = history.final()
     return summary

@@ -11,19 +11,21 @@ from rlzoo.logs.run_settings import stored_settings
 from rlzoo.models.checkpoints import read_state, run_state
 from rlzoo.models.paths import SETTINGS
 from rlzoo.models.stored_paths import RunLocation
+from rlzoo.utils.targets import is_node
 
 
 def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
     """Returns the `StoredRun` (settings and folder) of the run that wrote a checkpoint.
 
-    Its settings are empty if they are unknown.
-
     The settings are read from the run directory, as of the last resume, or else from the
-    checkpoint.
+    checkpoint. They are empty if they are unknown.
     """
     run_dir = checkpoint.parent.parent
-    if (run_dir / "config.yaml").is_file():
-        return StoredRun.of_directory(run_dir, untrusted)
+    has_file = (run_dir / "config.yaml").is_file()
+    nearby = StoredRun.of_directory(run_dir, untrusted) if has_file else None
+    # The `config.yaml` of a user's project lacks the whole nodes that a run saves.
+    if nearby and all(is_node(nearby.settings.get(x)) for x in ("algo", "model", "trainer")):
+        return nearby
     try:
         # A plain Trainer has no configuration, so its checkpoints hold None here.
         state = read_state(checkpoint)
@@ -31,6 +33,8 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
         config = RunLocation.from_checkpoint(checkpoint, state).relocate(config)
     except (KeyError, TypeError, UserError):
         # Checkpoints of format 1 have no record of their settings.
+        if nearby:
+            return nearby
         config = None
     # rlzoo refuses to import Python modules from `folder`, since they came with the run. The user's
     # own modules are in the working directory, so `folder` must be a different path.

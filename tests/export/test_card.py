@@ -3,10 +3,14 @@
 import shutil
 
 import pytest
+import torch
 from omegaconf import DictConfig, OmegaConf
 from transformers import TextGenerationPipeline
 
-from rlzoo.export import write_card
+from rlzoo.export import model_card, run_config, write_card
+from rlzoo.export.card import summary_at
+from rlzoo.logs.loggers import AVG, restart_columns
+from rlzoo.logs.run_settings import escaped
 from rlzoo.models.loading import TINY
 
 SETTINGS = {
@@ -46,3 +50,31 @@ def test_example_passes_the_arguments_of_the_chat_template(tmp_path, monkeypatch
     monkeypatch.setattr(TextGenerationPipeline, "_forward", record)
     exec((folder / "README.md").read_text().split("```python")[1].split("```")[0], {})
     assert prompts == ["1+"]
+
+
+def test_card_has_only_scores_of_the_exported_weights(tmp_path):
+    header = f"rollout_step,responses,{AVG}4,{[*restart_columns(AVG)][0]}"
+    rows = [header, "0,0,0.1,", "1,8,,", "2,16,0.3,", "3,24,0.5,1", "4,32,0.6,", ""]
+    (tmp_path / "metrics.csv").write_text("\n".join(rows))
+    cards = [model_card(SETTINGS, summary_at(tmp_path, step), ".") for step in range(5)]
+    assert "| training responses | 8 |" in cards[1] and "accuracy" not in cards[1]
+    assert "10.0% before, 30.0% after" in cards[2]
+    assert "50.0% earlier in the run, 60.0% after" in cards[4]
+
+
+def test_example_has_the_texts_that_the_model_saw():
+    template = {"system": "Use ${x}$.", "user_suffix": "Use ${y}$."}
+    card = model_card(escaped({"data": {"template": template}}), {}, ".")
+    assert all(text in card for text in template.values())
+
+
+@pytest.mark.parametrize("config", [None, {"model": {"path": "tiny"}}])
+def test_files_of_a_project_do_not_describe_its_checkpoints(config, tmp_path):
+    checkpoint = tmp_path / "checkpoints" / "a.ckpt"
+    checkpoint.parent.mkdir()
+    record = {"config": config, "settings": {}}
+    torch.save({"state_dict": {}, "callbacks": {"Loop": {"record": record}}}, checkpoint)
+    (tmp_path / "config.yaml").write_text("model: {path: other}\n")
+    (tmp_path / "metrics.csv").write_text("name,loss\na,1\n")
+    assert run_config(checkpoint) == (config or {})
+    assert summary_at(tmp_path, 1) == {}
