@@ -209,6 +209,9 @@ def are_equal(old: Any, new: Any) -> bool:
     old, new = only_item(old), only_item(new)
     if isinstance(old, str) and isinstance(new, str):
         return is_same_definition(old, new)
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        if all(isinstance(item, str) for item in (*old, *new)):
+            return all(map(is_same_definition, old, new))
     # Comparing the JSON texts also makes NaN equal to NaN.
     return old == new or json.dumps(old, default=str) == json.dumps(new, default=str)
 

@@ -136,6 +136,8 @@ def setting_groups() -> frozenset[str]:
 IMPORT_PATH = r"\w+(?:\.\w+)+"
 # Matches the path of a file or folder, or a name on the Hugging Face hub.
 PATH = r"[^,={}\[\]()]*[/.][^,={}\[\]()]*"
+# In quotes, a path may have commas, brackets and `=`, as globs and the folders of sweeps do.
+QUOTED_PATH = re.compile(r"""(['"])(?![\[{])[^'"]*[/.][^'"]*\1""")
 # Command-line shorthands such as `algo=my.Class`, where the value does not name a YAML file of the
 # config group. Each entry is (config group, regex for the value, overrides that replace the
 # shorthand).
@@ -160,7 +162,10 @@ def expand_choices(overrides: Iterable[str]) -> Iterator[str]:
         group, _, value = override.partition("=")
         text = value.strip("'\"")
         for name, pattern, expanded in CHOICES:
-            if group == name and (re.fullmatch(pattern, text) or is_folder(pattern, name, text)):
+            matches = re.fullmatch(pattern, text) or (
+                pattern == PATH and QUOTED_PATH.fullmatch(value)
+            )
+            if group == name and (matches or is_folder(pattern, name, text)):
                 file = group_file(name, text)
                 yield from (line.format(value=value, file=file) for line in expanded)
                 break
@@ -234,7 +239,7 @@ def no_flag(flag: str, arguments: Sequence[str]) -> UserError:
     """Returns the error for a setting that is written as a flag: `--lr 1e-4` or `--lr=1e-4`."""
     key, _, value = flag.lstrip("-").partition("=")
     following = [*arguments[arguments.index(flag) + 1 :], ""][0]
-    value = value or ("VALUE" if not following or {*"=-"} & {*following[:1]} else following)
+    value = value or ("VALUE" if following[:1] in ("", "-") or "=" in following else following)
     name = key.replace("-", "_")
     return UserError(f"There is no flag {flag}. Write a setting as {name}={value}")
 
@@ -468,8 +473,8 @@ def reference_message(error: GrammarParseError) -> str:
 def syntax_message(override: str) -> str:
     return (
         f"{override!r} is not an override that Hydra can read. Write key=value, without"
-        " spaces around '='; a value that holds a space or one of ,=:(){}[] needs quotes for"
-        " Hydra and for the shell: \"key='a, b'\"."
+        " spaces around '='; a value that holds a space, a non-ASCII letter or one of ,=:(){}[]"
+        " needs quotes for Hydra and for the shell: \"key='a, b'\"."
     )
 
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from rlzoo.config.composition import compose_config, flags_first
+from rlzoo.config.comparison import are_equal
+from rlzoo.config.composition import compose_config, expand_choices, flags_first
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 
@@ -41,6 +42,7 @@ def test_error_says_how_to_write_a_path(override, words):
         (["--lr=1e-5"], "as lr=1e-5"),
         (["--lr", "1e-5"], "as lr=1e-5"),
         (["--lr"], "as lr=VALUE"),
+        (["--plan", "lr=1"], "as plan=VALUE"),
         (["-m", "--a=b"], "as a=b"),
     ],
 )
@@ -60,3 +62,15 @@ def test_settings_of_own_classes_are_suggested(overrides, words):
     with pytest.raises(UserError) as raised:
         compose_config(overrides, "train")
     assert words in str(raised.value)
+
+
+@pytest.mark.parametrize("path", ["'rows (1).jsonl'", '"d/part[0-3].csv"', "'lr=1,seed=0/a.txt'"])
+def test_quoted_path_may_have_any_sign(path):
+    assert [*expand_choices([f"data={path}"])] == ["data=file", f"data.path={path}"]
+    sweep = [f"data={path},{path}"]
+    assert [*expand_choices(sweep)] == sweep
+
+
+def test_old_import_paths_in_a_list_are_no_change():
+    assert are_equal(["rlzoo.tasks.f", "a.b"], ["rlzoo.data.tasks.f", "a.b"])
+    assert not are_equal(["rlzoo.tasks.f", "a.b"], ["rlzoo.data.tasks.f", "a.c"])
