@@ -299,7 +299,7 @@ def saved_state(cfg: DictConfig) -> str:
     checkpoint = last_checkpoint(cfg)
     if checkpoint.exists():
         return f"The last checkpoint is {checkpoint}."
-    return "No rollout step was finished, so a resumed run starts anew."
+    return "No checkpoint is saved, so a resumed run starts anew."
 
 
 def go_on(cfg: DictConfig) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,21 @@ if TYPE_CHECKING:
     from rlzoo.callbacks.checkpoint import Checkpoint
 
 CHECKPOINT = "callbacks.checkpoint"
+
+
+def callback_list(callbacks: Iterable[Callback] | Callback | None, sampler: Any) -> list[Callback]:
+    """Returns the callbacks as a list. Like a Trainer, it accepts a single callback, or None.
+
+    Raises:
+        UserError: `callbacks` and `sampler` together hold several samplers.
+    """
+    if callbacks is None:
+        return []
+    listed = [*callbacks] if isinstance(callbacks, Iterable) else [callbacks]
+    samplers = [x for x in listed if hasattr(x, "allocate") and x is not sampler]
+    if len(samplers) + (sampler is not None) > 1:
+        raise UserError("callbacks= has a second sampler, but a run uses one. Pass it as sampler=.")
+    return listed
 
 
 def checkpoint_callback(callbacks: Sequence[Callback]) -> Checkpoint | None:

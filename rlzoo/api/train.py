@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import signal
 import sys
 import threading
@@ -12,9 +13,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack, cast, overload
 
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.api.given_callbacks import callback_choices, check_checkpoint_callback
+from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
+from rlzoo.compatibility.defaults import is_given
 from rlzoo.config import local
 from rlzoo.config.choices import (
     algorithm_choice,
@@ -27,11 +31,11 @@ from rlzoo.config.choices import (
     sampler_choice,
     tool_choice,
 )
-from rlzoo.config.composition import UnknownKeys, compose_in_program, search_path_of
+from rlzoo.config.composition import UnknownKeys, compose_in_program, search_path_of, syntax_message
 from rlzoo.config.config_file import chosen_groups
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.other_libraries import explain
-from rlzoo.config.program import configured_by, split_settings
+from rlzoo.config.program import configured_by, names_given, split_settings
 from rlzoo.config.schema import check_run_paths, check_settings
 from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
@@ -41,6 +45,7 @@ from rlzoo.loop.launch.inputs import check_folder, check_start, resumed_release
 from rlzoo.loop.launch.run_dir import unchanged_if_refused
 from rlzoo.models.freeing import free_large_algorithms
 from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, under_torchrun
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
@@ -76,7 +81,7 @@ def train(
     tools: Sequence[Callable[..., Any]] = (),
     environment: str | type | Callable[[], Any] | None = None,
     agent: str | Callable[..., Any] | None = None,
-    callbacks: Sequence[Callback] = (),
+    callbacks: Sequence[Callback] | Callback | None = (),
     **settings: Any,
 ) -> TrainedRun:
     """Trains a model with reinforcement learning, like `rlzoo run`.
@@ -132,12 +137,16 @@ def train(
         with local.owned_by({}) as objects:
             # If `model` is an earlier `TrainedRun`, use the directory of its trained policy.
             model = getattr(model, "policy_path", model)
-            reward = choose_reward(reward, environment, settings)
+            callbacks = callback_list(callbacks, sampler)
+            names = [text.lstrip("+").partition("=")[0] for text in (*overrides, *settings)]
+            reward = choose_reward(reward, environment, names)
             chosen = trainer_choice(has_gpu=False) | tool_choice(tools, environment, agent)
             with search_path_of(overrides):
                 chosen |= component_choices(algo, sampler, model, data, reward)
                 overrides = (*recipe_devices(overrides, settings), *overrides)
             chosen |= callback_choices(callbacks, overrides, settings)
+            overrides, arguments = split_object_arguments(overrides, chosen)
+            settings = arguments | settings
             with configured_by(overrides, chosen | settings) as cfg:
                 if data is None and not any(text.startswith("data=") for text in overrides):
                     check_questions(cfg)
@@ -148,8 +157,11 @@ def train(
                 with unchanged_if_refused(Path(cfg.run_dir)):
                     with resumed_release(cfg):
                         add_inputs(cfg, model, tokenizer, data)
+                        # Earlier releases used the GPU's precision even with `accelerator="cpu"`.
+                        stays_on_cpu = asks_for_cpu(cfg) and not began_before(0, 9)
                     check_start(cfg)
-                    choose_gpu(cfg, overrides, chosen, settings)
+                    if not stays_on_cpu:
+                        choose_gpu(cfg, overrides, chosen, settings)
                     fit(cfg)
                 wait_for_results()
                 return trained_run(cfg, objects)
@@ -167,6 +179,39 @@ def train(
     finally:
         _in_use.release()
         free_large_algorithms()
+
+
+def split_object_arguments(
+    overrides: Sequence[str], chosen: Mapping[str, Any]
+) -> tuple[tuple[str, ...], dict[str, Any]]:
+    """Turns the overrides for a reward or sampler that was passed as an object into keywords.
+
+    Its node is set after Hydra has applied the overrides, and would replace their values.
+
+    Returns:
+        The remaining overrides, and the keywords.
+    """
+    _, values = split_settings(chosen)
+    nodes = tuple(f"{key}." for key in values if key.startswith(("reward", "sampler")))
+    remaining = []
+    keywords = {}
+    for text in overrides:
+        key = text.lstrip("+").partition("=")[0]
+        is_choice = "." not in key
+        # The math verifier's settings are dropped with the verifier that the object replaces.
+        is_for_verifier = re.match(r"reward\.parts\.accuracy\b(?!\.weight$)", key)
+        if is_choice or is_for_verifier or not f"{key}.".startswith(nodes):
+            remaining.append(text)
+            continue
+        try:
+            keywords[key] = OverridesParser.create().parse_override(text).value()
+        except HydraException as error:
+            raise UserError(syntax_message(text)) from error
+    return tuple(remaining), keywords
+
+
+def asks_for_cpu(cfg: DictConfig) -> bool:
+    return is_given("trainer.accelerator", names_given()) and cfg.trainer.accelerator == "cpu"
 
 
 def choose_gpu(
@@ -354,26 +399,28 @@ def save_model(
     Its tokenizer is saved too, and its prompt template if known. So are the names of its frozen
     weights, unless the model is quantized or has adapters.
     """
-    from transformers import AutoTokenizer
-
     from rlzoo.models.loaded import write_merged
     from rlzoo.models.lora.from_peft import has_adapters
     from rlzoo.models.model_files import copy_processor, declare_defaults
     from rlzoo.models.quantization import prepare_quantized, quantization_of
     from rlzoo.models.saving import save_policy, write_frozen, write_template
     from rlzoo.models.staging import staged
-    from rlzoo.models.tokenizer import adopt_processor_template
+    from rlzoo.models.tokenizer import adopt_processor_template, read_tokenizer
     from rlzoo.models.trained_template import trained_template
     from rlzoo.models.weight_digests import differs_from_files
 
-    if under_torchrun():
+    if under_torchrun() or srun_ranks():
         raise UserError(
             "model= is a loaded model, and this program has several processes. Save it once with"
             " model.save_pretrained(FOLDER) and tokenizer.save_pretrained(FOLDER), and pass FOLDER."
         )
-    if tokenizer is None:
-        name = model.config._name_or_path
-        tokenizer = AutoTokenizer.from_pretrained(name, trust_remote_code=trust_remote_code)
+    if isinstance(tokenizer, str | os.PathLike | None):
+        name = os.path.expanduser(tokenizer or model.config._name_or_path)
+        if not name:
+            raise UserError(
+                "model= was built from a config, so it has no tokenizer. Pass tokenizer=."
+            )
+        tokenizer = read_tokenizer(name, trust_remote_code)
         adopt_processor_template(tokenizer, name, model.config)
     path = folder / "model"
     if path.exists() and folder_content(folder.parent) is Content.RESUMABLE_RUN:
@@ -442,9 +489,13 @@ def fit(cfg: DictConfig) -> None:
         # alive.
         if stopped_by:
             hint = f'rlzoo.train(..., run_dir="{cfg.run_dir}", ckpt_path="last")'
+            is_saved = run.last_checkpoint(cfg).exists()
             if stopped_by == "SIGINT":
-                raise KeyboardInterrupt(f"The run was interrupted. {hint} continues it.")
-            print(f"rlzoo: {stopped_by}: saved. {hint} continues the run.", file=sys.stderr)
+                can_resume = OmegaConf.select(cfg, "callbacks.checkpoint") is not None
+                advice = f"{hint} continues it." if can_resume else "No checkpoint is saved."
+                raise KeyboardInterrupt(f"The run was interrupted. {advice}")
+            state = f"saved. {hint} continues the run." if is_saved else "no checkpoint is saved."
+            print(f"rlzoo: {stopped_by}: {state}", file=sys.stderr)
             sys.exit(run.PREEMPTED)
         report_local_objects(cfg)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import logging
 import os
@@ -29,6 +30,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Chat = Sequence[Mapping[str, Any]]  # messages with role and content
+MAX_NAME_BYTES = 255  # the longest file name on common file systems
 
 
 class run_property(cached_property[T]):
@@ -154,6 +156,11 @@ class TrainedRun:
     def policy_path(self) -> Path:
         """The folder with the trained model in Hugging Face format."""
         folder = self.path / "policy"
+        if not folder.is_dir() and has_ended(self.path):
+            raise UserError(
+                f"{folder} does not exist, although the run has ended. Export a checkpoint:"
+                f" rlzoo export {self.path / 'checkpoints' / 'last.ckpt'} {folder}"
+            )
         if not folder.is_dir():
             raise UserError(
                 f"{folder} does not exist: the run has not ended. Continue it with"
@@ -179,6 +186,8 @@ class TrainedRun:
         """
         from rlzoo.api.answering import answer_questions
 
+        if hasattr(questions, "columns"):
+            raise UserError('generate got a table. Pass one column, such as table["question"].')
         limit = self._stored.value("datamodule.max_response_tokens") or 1024
         options = {"do_sample": False, "max_new_tokens": limit} | options
         items: list[Any] = [questions] if isinstance(questions, str | Mapping) else list(questions)
@@ -206,16 +215,19 @@ class TrainedRun:
             pass@k and the response length.
         """
         from rlzoo.cli.evaluate import configuration, evaluate
-        from rlzoo.config.config_file import text
+        from rlzoo.config.config_file import expand_rewards, text
+        from rlzoo.config.plain_values import plain_setting
 
-        other = "_".join(f"{key}={value}" for key, value in sorted(settings.items()) if key != "k")
-        folder = self.path / "evaluation" / (re.sub(r"[^\w.=-]+", "-", other) or "default")
+        settings = {key: plain_setting(key, value) for key, value in settings.items()}
+        folder = self.path / "evaluation" / evaluation_name(settings)
+        if isinstance(settings.get("model"), str):
+            settings["model.path"] = settings.pop("model")
         overrides = suite_choice(suites, Path(settings.get("run_dir", folder)).expanduser())
         overrides |= {"model.path": str(self.path), "run_dir": str(folder)} | settings
         if self.untrusted:
             overrides["untrusted"] = True
         arguments = [f"{key}={text(value)}" for key, value in overrides.items()]
-        cfg = configuration(arguments)
+        cfg = configuration(expand_rewards(arguments))
         with local.owned_by(self._local_objects):
             evaluate(cfg, arguments)
         results = json.loads(Path(cfg.run_dir, "figures.json").read_text())
@@ -245,6 +257,15 @@ class TrainedRun:
         return str(api.upload_folder(repo_id=name, folder_path=self.policy_path))
 
 
+def evaluation_name(settings: Mapping[str, Any]) -> str:
+    """Names the folder of an evaluation after its settings, except `k`."""
+    text = "_".join(f"{key}={value}" for key, value in sorted(settings.items()) if key != "k")
+    name = re.sub(r"[^\w.=-]+", "-", text) or "default"
+    if len(name.encode()) <= MAX_NAME_BYTES:
+        return name
+    return f"{name[:48]}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+
+
 def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
     """Converts the benchmarks passed to `TrainedRun.evaluate` into config settings.
 
@@ -254,9 +275,11 @@ def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
     from rlzoo.data.saved_rows import save_rows
 
     def is_name(suite: Any) -> bool:
-        if not isinstance(suite, str) or os.path.exists(suite):
+        if not isinstance(suite, str):
             return False
-        return suite in option_names("eval") or suite.isidentifier() or not is_data_name(suite)
+        if suite in option_names("eval"):
+            return True
+        return not os.path.exists(suite) and (suite.isidentifier() or not is_data_name(suite))
 
     chosen: dict[str, Any] = {"eval": [suite if is_name(suite) else "file" for suite in suites]}
     data = [suite for suite in suites if not is_name(suite)]

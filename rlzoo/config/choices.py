@@ -29,6 +29,15 @@ from rlzoo.utils.overriding import class_of
 if TYPE_CHECKING:
     from lightning import Callback
 
+# The settings of a weighted sum of rewards that also apply to a single function.
+SUM_SETTINGS = {
+    "correct_above",
+    "whole_text",
+    "truncated",
+    "on_verifier_trouble",
+    "max_unverifiable",
+}
+
 
 def option_names(group: str) -> list[str]:
     """Returns the options of a config group: the names of its YAML files."""
@@ -38,6 +47,12 @@ def option_names(group: str) -> list[str]:
 def algorithm_choice(algo: str | type) -> dict[str, Any]:
     if isinstance(algo, str):
         return {"algo": algo}
+    if hasattr(type(algo), "training_step"):
+        name = type(algo).__name__
+        raise UserError(
+            f"algo={name}(...) is built already. Pass algo={name} and its arguments as keywords,"
+            " or train the object with Lightning's Trainer."
+        )
     return {"algo": algorithm_file(algo), "algo._target_": local.path_of(algo)}
 
 
@@ -67,7 +82,7 @@ def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
     return {f"callbacks.custom_{i}": local.node(callback, f"callback_{i}")}
 
 
-def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) -> Any:
+def choose_reward(reward: Any, environment: Any, settings: Collection[str]) -> Any:
     """Returns the reward to use, or None for the default.
 
     Without a `reward` argument, an environment class's own reward is used if it has one. This does
@@ -76,7 +91,7 @@ def choose_reward(reward: Any, environment: Any, settings: Mapping[str, Any]) ->
     if not reward:
         return "environment" if has_reward(environment) else None
     names = {name.removeprefix("reward.") for name in settings}
-    if callable(reward) and names & {"correct_above", "whole_text", "truncated"}:
+    if callable(reward) and names & SUM_SETTINGS:
         # Only a weighted sum of rewards accepts settings such as `truncated`, so wrap the single
         # function in a list.
         return [reward]

@@ -1,7 +1,10 @@
 """What the run itself passes to a constructor is no setting, and a loaded model stays as it is."""
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
+from lightning import Callback
 from transformers import AutoModelForCausalLM
 
 import rlzoo
@@ -60,3 +63,60 @@ def test_frozen_layers_stay_frozen_in_a_run_its_resume_and_its_repeat(tmp_path):
     model.requires_grad_(False)
     with pytest.raises(UserError, match="All weights of the policy are frozen"):
         rlzoo.train(model=model, run_dir=tmp_path / "frozen")
+
+
+class Composed(Exception):
+    """Ends a call once its settings are known, and holds them."""
+
+
+@pytest.fixture
+def settings_of(monkeypatch, tmp_path):
+    def stop(cfg, *others):
+        raise Composed(cfg)
+
+    def compose(function, *overrides, **settings):
+        with pytest.raises(Composed) as raised:
+            function(*overrides, **settings)
+        return raised.value.args[0]
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("rlzoo.api.train.fit", stop)
+    monkeypatch.setattr("rlzoo.cli.evaluate.evaluate", stop)
+    return compose
+
+
+@pytest.mark.slow
+def test_overrides_reach_components_that_are_objects(settings_of):
+    overrides = "reward.truncated=drop", "reward.parts.length.weight=2", "sampler.discount=0.5"
+    objects = {"reward": length, "sampler": rlzoo.Auto, "callbacks": Callback()}
+    cfg = settings_of(rlzoo.train, *overrides, **objects)
+    assert (cfg.reward.truncated, cfg.reward.parts.length.weight) == ("drop", 2)
+    assert cfg.sampler.discount == 0.5
+    assert "custom_0" in cfg.callbacks
+    with pytest.raises(UserError, match="second sampler"):
+        rlzoo.train(sampler="uniform", callbacks=[rlzoo.GVM()])
+    with pytest.raises(UserError, match="built already"):
+        rlzoo.train(algo=rlzoo.GRPO("tiny"))
+
+
+@pytest.mark.slow
+def test_loaded_model_takes_a_tokenizer_folder_and_stays_on_the_cpu(settings_of, monkeypatch):
+    model = AutoModelForCausalLM.from_pretrained(TINY)
+    model.config._name_or_path = ""
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    cfg = settings_of(rlzoo.train, model=model, tokenizer=TINY, accelerator="cpu")
+    assert cfg.trainer.deterministic
+
+
+@pytest.mark.slow
+def test_evaluate_takes_the_values_of_the_command_and_of_train(settings_of, tmp_path):
+    (tmp_path / "config.yaml").touch()
+    (tmp_path / "gsm8k").mkdir()
+    run = rlzoo.load(tmp_path)
+    settings = {"k": np.int64(2), "reward": ["math", f"{__name__}.length"], "model": TINY}
+    cfg = settings_of(run.evaluate, "gsm8k", stop="x" * 300, **settings)
+    assert (cfg.eval.gsm8k.k, cfg.model.path) == (2, str(TINY))
+    assert [*cfg.reward.parts] == ["accuracy", "length"]
+    assert len(cfg.run_dir.rpartition("/")[2]) <= 255
+    with pytest.raises(UserError, match="one column"):
+        run.generate(pd.DataFrame({"question": ["1+1"]}))
