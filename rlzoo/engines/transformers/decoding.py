@@ -36,6 +36,7 @@ from rlzoo.models.attention import PACKED, SHARED_PROMPTS, sdpa
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, probe_ids, rlzoo_logprobs
 from rlzoo.models.cpu import LARGE_LAYER, has_avx2, is_wide, onednn_product, onednn_supports
 from rlzoo.models.images import ImageBackbone, image_pass
+from rlzoo.models.loading import longest_sequence
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import Images
 
@@ -198,6 +199,8 @@ class CachedDecoder:
         takes_any = any(p.kind == p.VAR_KEYWORD for p in parameters.values())
         self.takes_positions = takes_any or "position_ids" in parameters
         self.uses_blocks = model.config._attn_implementation == ATTENTION
+        # A model's own attention may take no more cache columns than its context has positions.
+        self.max_columns = None if self.uses_blocks else longest_sequence(model.config)
         names = [name for name in CACHE_ARGUMENTS if name in parameters]
         self.cache_argument = names[0] if names else "past_key_values"
         self.cache = self._new_cache(model.config)
@@ -269,7 +272,7 @@ class CachedDecoder:
         Args:
             active: [R] bool. Inactive rows do not grow, and their hidden states are meaningless.
         """
-        if self.cache.length == self.cache.capacity:
+        if self.cache.length in (self.cache.capacity, self.max_columns):
             self.join((self, torch.arange(len(tokens), device=self.device)))
         mask = self.mask[:, : self.cache.length + 1]
         blocks = {"row_blocks": self.blocks} if self.uses_blocks else {}

@@ -698,7 +698,8 @@ def sample_tokens(
     cdf = block_probs.cumsum(-1)
     target = share * cdf[:, -1:]
     index = first_above(cdf, target)
-    token = tokens.gather(1, index)
+    # NaN logits select the end of the last block, which is beyond the vocabulary.
+    token = tokens.gather(1, index).clamp(max=size - 1)
     step = cdf.gather(1, index)
     near_tie = (step - target < NEAR_TIE) & (token < size - 1)
     near_tie |= (target - step + block_probs.gather(1, index) < NEAR_TIE) & (token > 0)

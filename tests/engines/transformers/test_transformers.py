@@ -2,7 +2,14 @@ import types
 
 import pytest
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Phi3Config, Phi3ForCausalLM
+from transformers import (
+    GPT2Config,
+    GPT2LMHeadModel,
+    MptConfig,
+    MptForCausalLM,
+    Phi3Config,
+    Phi3ForCausalLM,
+)
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 from rlzoo.engines.base import Request, SamplingParams, truncate_logits, weights_checksum
@@ -410,3 +417,21 @@ def test_greedy_decoding_ignores_top_p_and_top_k():
     params = SamplingParams(temperature=0.0, top_p=0.5, top_k=1)
     token, logprob, _ = sample_tokens(probs.log(), torch.zeros(1, dtype=torch.float64), params)
     assert (token.item(), logprob.exp().item()) == (1, pytest.approx(0.6))
+
+
+@pytest.mark.parametrize("size", [20, 512, 600])
+@pytest.mark.parametrize("logit", [torch.nan, torch.inf])
+def test_overflowing_logits_give_a_valid_token_with_a_nan_logprob(size, logit):
+    noise = torch.tensor([0.3], dtype=torch.float64)
+    token, logprob, _ = sample_tokens(torch.full((1, size), logit), noise, PARAMS)
+    assert token < size and logprob.isnan()
+
+
+def test_finished_rows_do_not_widen_the_cache_beyond_the_context():
+    config = MptConfig(vocab_size=50, d_model=16, n_layers=1, n_heads=2, max_seq_len=48)
+    engine = TransformersEngine(lambda: MptForCausalLM(config), [99], 1, device="cpu")
+    engine.version = 0
+    wanted = [Request(tuple(range(44)), (0,), max_tokens=4), Request((3, 4), tuple(range(12)))]
+    response = engine.generate(wanted, SamplingParams(1.0, 8), 0)[1][0]
+    (expected,) = engine.score([[3, 4, *response.token_ids.tolist()]])
+    assert torch.allclose(response.logprobs, expected[1:], atol=1e-5)
