@@ -199,9 +199,7 @@ def rows_test(
 ) -> "HypothesisTest":
     """Builds a `HypothesisTest` to find why trainer and engine log-probs differ on `rows`.
 
-    The engine must have sampled these responses.
-
-    All ranks must call it.
+    The engine must have sampled these responses. All ranks must call it.
     """
     formats = NumberFormats() if probe is None else probe.formats
     return HypothesisTest(
@@ -322,9 +320,12 @@ def probe_mismatch(
     long_rows = long_probe_rows(module.policy, engine, prompts, max_tokens)
     with on_device():
         probe = compare_rows(module, engine, rows, long_rows, autocast, limit)
-    if probe.cause == OTHER_WEIGHTS and (checksum := engine.checksum()) is not None:
+    # Ranks may find different causes, but all must take part in reading sharded weights.
+    suspects_weights = bool(probe.cause) and OTHER_WEIGHTS in all_gather(probe.cause)
+    if suspects_weights and (checksum := engine.checksum()) is not None:
         held = weights_checksum(engine_weights(module, engine.dtype), getattr(torch, engine.dtype))
-        return probe._replace(cause=OTHER_FORWARD) if checksum == held else probe
+        if checksum == held and probe.cause == OTHER_WEIGHTS:
+            return probe._replace(cause=OTHER_FORWARD)
     return probe
 
 
@@ -439,7 +440,7 @@ class HypothesisTest:
             remainders[cause] = float(mean_difference(logprobs, self.engine_logprobs))
         cause = min(remainders, key=remainders.__getitem__)
         limit = min(MAX_REMAINDER * self.mismatch, self.limit(remainders[cause]))
-        return cause if remainders[cause] <= limit else None
+        return cause if self.mismatch > 0 and remainders[cause] <= limit else None
 
     def hypotheses(self) -> Iterator[tuple[str, Tensor]]:
         """Yields each possible cause of the mismatch, with the logits that it would produce."""
@@ -463,6 +464,8 @@ class HypothesisTest:
         if self.sampled:
             yield from self.truncation_hypotheses()
         bos = getattr(self.policy.config.get_text_config(), "bos_token_id", None)
+        if not isinstance(bos, int) or not 0 <= bos < self.logits.shape[1]:
+            bos = None
         prompts: dict[str, Callable[[Sequence[int]], Sequence[int]]] = {
             "without its first token": lambda ids: ids[1:],
             "without its last token": lambda ids: ids[:-1],
@@ -495,11 +498,13 @@ class HypothesisTest:
 
 
 def first_tokens(row: BatchRow, count: int) -> BatchRow:
-    """Shortens a row to the first `count` tokens of its response.
+    """Shortens a row so that it ends `count` tokens after the start of its generated text.
 
-    For an episode, only the first sequence is used.
+    For an episode, only the first sequence with generated tokens is used.
     """
-    row = row.sequences()[0]
+    row = next(part for part in row.sequences() if part.generated is None or part.generated.any())
+    if row.generated is not None:
+        count += int(row.generated.nonzero()[0, 0])
     generated = None if row.generated is None else row.generated[:count]
     engine_logprobs = torch.as_tensor(row.tokens["engine_logprobs"])[:count]
     tokens = {"engine_logprobs": engine_logprobs}

@@ -434,7 +434,10 @@ class LogprobCheck(Callback):
         if self.done:
             return
         self.done = monitor.rollouts is None or len(monitor.rollouts) > 0
-        if figures := monitor.metrics():
+        # After empty steps, these responses may come from older weights.
+        if monitor.rollouts is not None and monitor.rollouts.lag:
+            return
+        if figures := monitor.figures():
             cause = "" if monitor.mean <= OTHER_KERNELS else monitor.find_cause(module)
             limit = monitor.allowed_mean(first=True)
             print_line(describe_mismatch(figures, cause, limit, correction_note(module)))

@@ -19,11 +19,14 @@ from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Request, SamplingParams, weights_checksum
 from rlzoo.engines.diagnosis.causes import (
+    HypothesisTest,
+    NumberFormats,
     probe_mismatch,
     response_logits,
     token_logprobs,
 )
 from rlzoo.engines.diagnosis.mismatch import (
+    LogprobCheck,
     MismatchMonitor,
     correction_note,
     describe_mismatch,
@@ -33,7 +36,7 @@ from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.models.lora.adapters import add_lora, merged_weights
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.types import Prompt, Rollouts, collate
+from rlzoo.types import BatchRow, Prompt, Rollouts, collate
 
 LIMIT = 24  # tokens of a response
 SAMPLED = SamplingParams(1.0, LIMIT)
@@ -371,3 +374,35 @@ def test_checksums_compare_weights_of_two_number_formats():
     fine[0][1][3] += 1e-6
     assert weights_checksum(coarse, torch.float32) != weights_checksum(fine)
     assert weights_checksum(coarse) == weights_checksum(fine, torch.bfloat16)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "bos", "temperature"), [(40, None, 0.5), (0, 50256, 0.5), (0, None, 1.0)]
+)
+def test_cause_follows_only_from_the_sampled_tokens(prefix, bos, temperature):
+    policy = fresh()
+    policy.config.bos_token_id = bos
+    ids = 5 + torch.arange(prefix + 8) % 7
+    generated = torch.arange(len(ids)) >= prefix
+    logprobs = torch.zeros(len(ids))
+    row = BatchRow((5, 6), ids, {"engine_logprobs": logprobs}, generated=generated)
+    with torch.no_grad():
+        logits = response_logits(policy, collate([row]))
+    logprobs[generated] = token_logprobs(logits / temperature, ids[generated])
+    test = HypothesisTest(SimpleNamespace(policy=policy), [row], 1.0, NumberFormats(), nullcontext)
+    if temperature == 1:
+        assert test.find_cause() is None
+    else:
+        assert "temperature 0.5," in test.find_cause()
+
+
+def test_lag_is_not_reported_as_a_mismatch(policy):
+    rollouts = FaultyEngine(policy).sample(SamplingParams(1.0, 2))
+    monitor = MismatchMonitor(limit=0.1)
+    monitor.begin(dataclasses.replace(rollouts, lag=1))
+    monitor.add(torch.zeros(2), torch.zeros(2))
+    check = LogprobCheck()
+    check.done = False
+    lines = []
+    check.report(monitor, SimpleNamespace(), lines.append)
+    assert check.done and not lines
