@@ -155,7 +155,13 @@ def test_an_engine_in_a_process_of_its_own_draws_the_same(tmp_path):
                     parameter.mul_(1.05)
         with pytest.raises(RuntimeError, match="The engine's process failed"):
             there.generate([Request((10**9,), (1,))], SamplingParams(1.0, 8), 1)
+        there.close()  # as between `fit` and `validate`
+        there.use_float32_head(True)
+        there.wake()
+        there.load_weights(here.weights.items(), 1)
+        assert there.checksum() == here.checksum()
         there._process.kill()
+        there._process.join()
         with pytest.raises(RuntimeError, match="process has ended"):
             there.generate(requests, SamplingParams(1.0, 8), 1)
     finally:

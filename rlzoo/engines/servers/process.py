@@ -14,9 +14,11 @@ import operator
 import signal
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from ctypes import c_bool
 from functools import partial
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from typing import Any, Literal
 
 import torch
@@ -75,42 +77,42 @@ class EngineProcess(TransformersEngine):
         super().__init__(*arguments)
         for weight in self.weights.values():
             weight.share_memory_()
-        context = multiprocessing.get_context("spawn")
-        self._connection, self._other_end = context.Pipe()
-        self._interruption = context.RawValue(c_bool)
-        make_engine = partial(TransformersEngine, *arguments)
-        self._process = context.Process(
-            target=run_engine,
-            args=(
-                self._other_end,
-                self._interruption,
-                [w.data for w in self.weights.values()],
-                make_engine,
-                num_threads,
-            ),
-            name="rlzoo-engine",
-        )
+        self._context = multiprocessing.get_context("spawn")
+        self._interruption = self._context.RawValue(c_bool)
+        self._make_engine = partial(TransformersEngine, *arguments)
+        self._num_threads = num_threads
+        self._process: BaseProcess | None = None
         self._generating = False
 
     def follow(self, policy: PreTrainedModel) -> None:
         """Does nothing: the engine's process cannot share the weights of the trainer's policy."""
 
     def use_float32_head(self, enabled: bool) -> None:
-        if enabled != self.has_float32_head:
-            # The message waits in the pipe until the engine's process has started.
-            self._connection.send(enabled)
+        if self._process is not None and enabled != self.has_float32_head:
+            self._send(enabled)
         super().use_float32_head(enabled)
 
     def wake(self) -> None:
-        if self._process.pid is None:
-            self._process.start()
-            # Closes this process's copy of the child's end of the pipe. Otherwise the pipe would
-            # stay open after the child exits.
-            self._other_end.close()
-            # Kills the child process at exit. Otherwise multiprocessing's own exit handler would
-            # wait for it.
-            atexit.register(self._process.kill)
-            self._receive()  # Waits for the message that the process is ready.
+        if self._process is not None:
+            return
+        self._connection, other_end = self._context.Pipe()
+        weights = [weight.data for weight in self.weights.values()]
+        process = self._context.Process(
+            target=run_engine,
+            args=(other_end, self._interruption, weights, self._make_engine, self._num_threads),
+            name="rlzoo-engine",
+        )
+        process.start()
+        self._process = process
+        self._generating = False
+        # Closes this process's copy of the child's end of the pipe. Otherwise the pipe would stay
+        # open after the child exits.
+        other_end.close()
+        # Kills the child process at exit. Otherwise multiprocessing's own exit handler would wait
+        # for it.
+        atexit.register(process.kill)
+        self._receive()  # Waits for the message that the process is ready.
+        self._send(self.has_float32_head)
 
     def sample_responses(
         self,
@@ -123,13 +125,13 @@ class EngineProcess(TransformersEngine):
         self._interruption.value = is_interrupted(follow_ups)
         remote_class = InterruptibleFollowUps if is_interruptible(follow_ups) else RemoteFollowUps
         call = (list(requests), params, self.version, None if follow_ups is None else remote_class)
-        self._connection.send(call)
+        self._send(call)
         token_bytes = SharedTokenBytes()
         while (message := self._receive_or_interrupt(follow_ups)) is not None:
             if isinstance(message, str):
                 assert follow_ups is not None
                 new = follow_ups.take(message)  # type: ignore[arg-type]
-                self._connection.send([*map(token_bytes.remove, new)])
+                self._send([*map(token_bytes.remove, new)])
                 continue
             request, index, response = message
             add(request, index, convert_tensors(response, torch.from_numpy))
@@ -137,8 +139,13 @@ class EngineProcess(TransformersEngine):
 
     def checksum(self) -> int:
         """Returns the checksum of the weights as the engine's process sees them."""
-        self._connection.send(CHECKSUM)
+        self._send(CHECKSUM)
         return int(self._receive())
+
+    def _send(self, message: object) -> None:
+        # If the engine's process has ended, the next `_receive` reports it.
+        with suppress(ConnectionError):
+            self._connection.send(message)
 
     def _receive_or_interrupt(self, follow_ups: FollowUps | None) -> Any:
         """Waits for the next message, and meanwhile forwards any interruption to the engine."""
@@ -154,20 +161,26 @@ class EngineProcess(TransformersEngine):
             message = self._connection.recv()
         except (EOFError, ConnectionResetError) as error:
             raise RuntimeError(
-                "The engine's process has ended (killed, or out of memory?)."
+                "The engine's process has ended (killed, or out of memory?). It also ends at once"
+                ' if your script trains outside of `if __name__ == "__main__":`.'
             ) from error
         if isinstance(message, Exception):
             raise message
         return message
 
     def close(self) -> None:
-        if self._process.pid is not None:
-            if not self._generating:
-                self._connection.close()
-                self._process.join(EXIT_SECONDS)
-            self._process.kill()
-            self._process.join()
-            atexit.unregister(self._process.kill)
+        """Stops the engine's process. The next `wake` starts a new one."""
+        process = self._process
+        if process is None:
+            return
+        if not self._generating:
+            self._connection.close()
+            process.join(EXIT_SECONDS)
+        process.kill()
+        process.join()
+        atexit.unregister(process.kill)
+        self._process = None
+        self.version = -1
 
 
 class SharedTokenBytes:
