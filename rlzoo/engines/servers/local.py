@@ -75,6 +75,8 @@ class LocalServer:
             return None
         if code in (-signal.SIGKILL, 128 + signal.SIGKILL):
             return f"it was killed, perhaps for lack of host memory; see {self.log_file}"
+        if not self.log_file.exists():
+            return f"it ended with exit code {code}"
         with self.log_file.open("rb") as log:
             log.seek(max(self.log_start, self.log_file.stat().st_size - LOG_TAIL))
             cause = logged_cause(log.read().decode(errors="replace"))
@@ -199,9 +201,8 @@ def http_address(host: str, port: int) -> str:
 def logged_cause(log: str) -> str:
     """Extracts the cause of a crash from a server's log.
 
-    The cause is the last error that is not just a consequence of another error.
-
-    If the log has no such error, it returns the last line.
+    The cause is the last error that is not just a consequence of another error. If the log has no
+    such error, it returns the last line.
     """
     lines = log.strip().splitlines() or ["it wrote nothing"]
     matches = (ERROR_LINE.search(line) for line in lines if not FOLLOWING_ERROR.search(line))

@@ -8,6 +8,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.servers.http import Replicas, read_key
+from rlzoo.engines.servers.streams import restore_nans
 from rlzoo.engines.vllm.base import read_prompt_logprobs
 from rlzoo.errors import UserError
 from rlzoo.models.logprobs import scatter, sequence_inputs
@@ -35,7 +36,8 @@ class ScoringServer:
     def __init__(self, address: str, tokenizer: Any) -> None:
         key = read_key("VLLM_API_KEY")
         command = "VLLM_NO_USAGE_STATS=1 vllm serve TEACHER"
-        self.replicas = Replicas(address.split(","), 600.0, key, command, "algo.teacher")
+        addresses = address.replace(",", " ").split()
+        self.replicas = Replicas(addresses, 600.0, key, command, "algo.teacher")
         self.replicas.find_alive()
         descriptions = self.replicas.call_all(self._describe).values()
         expected = tokenizer(SAMPLE, add_special_tokens=False).input_ids
@@ -87,4 +89,5 @@ class ScoringServer:
         def read(index: int, answer: dict[str, Any]) -> Tensor:
             return read_prompt_logprobs(answer["choices"][0]["prompt_logprobs"], sequences[index])
 
-        return self.replicas.post_all("/v1/completions", bodies, CONCURRENCY, read=read)
+        scores = self.replicas.post_all("/v1/completions", bodies, CONCURRENCY, read=read)
+        return [*map(restore_nans, scores)]

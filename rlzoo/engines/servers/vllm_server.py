@@ -111,6 +111,7 @@ class VLLMServerEngine(VLLMBase):
     runs_in_own_process = True
     # The method of speculative decoding, if any replica uses one.
     speculative_method: str | None = None
+    kv_cache_dtype = "auto"  # the dtype of the KV cache, if any replica sets one
     dtype_advice = "start the servers with engine.dtype=bfloat16 or float32"
 
     def __init__(
@@ -390,6 +391,8 @@ class VLLMServerEngine(VLLMBase):
         if speculation := description.get("speculative"):
             check_server_speculation(address, speculation)
             self.speculative_method = speculation["method"]
+        if description.get("kv_cache_dtype", "auto") != "auto":
+            self.kv_cache_dtype = description["kv_cache_dtype"]
         self._warn_of_other_head(address, description)
 
     def _warn_of_other_head(self, address: str, description: dict[str, Any]) -> None:
@@ -651,9 +654,8 @@ class VLLMServerEngine(VLLMBase):
     def _generate(self, bodies: list[dict[str, Any]], **callbacks: Any) -> list[Any]:
         """Sends generation requests to the servers, and returns their answers.
 
-        An answer is accepted only if it was generated with this run's weights.
-
-        See `Replicas.post_all`.
+        An answer is accepted only if it was generated with this run's weights. See
+        `Replicas.post_all`.
         """
         self._check_weights()
         concurrency = max(1, self.concurrency // world()[1])

@@ -95,6 +95,7 @@ class SyncWorker:
             "reads_images": not config.skip_tokenizer_init and bool(config.multimodal_config),
             "dtype": str(config.dtype).removeprefix("torch."),
             "head_dtype": str(config.head_dtype).removeprefix("torch."),
+            "kv_cache_dtype": self.vllm_config.cache_config.cache_dtype,
             "largest_float32": self.rlzoo_largest_float32,
             "speculative": describe_speculation(self.vllm_config),
         }

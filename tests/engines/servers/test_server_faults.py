@@ -15,6 +15,8 @@ import pytest
 from rlzoo.engines.base import Request, Response, SamplingParams, ServerError
 from rlzoo.engines.servers import http
 from rlzoo.engines.servers.http import ReplicaError, Replicas
+from rlzoo.engines.servers.local import LocalServer
+from rlzoo.engines.servers.scoring import ScoringServer
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from tests.engines.servers.recording_server import UNAVAILABLE, Server, recorder, synced
@@ -268,3 +270,20 @@ def test_wrong_key_is_named_and_an_openai_address_is_taken():
 
     with pytest.raises(ServerError, match="VLLM_API_KEY"):
         replicas.call_all(refused)
+
+
+def test_teachers_substitute_for_infinity_is_no_logprob():
+    answer = {"choices": [{"prompt_logprobs": [None, {"4": {"logprob": -9999.0}}]}]}
+    with recorder(lambda path, body: (200, answer)) as server:
+        teacher = ScoringServer.__new__(ScoringServer)
+        teacher.name = "teacher"
+        teacher.replicas = Replicas([server.address], 5.0, None, None)
+        teacher.replicas.find_alive()
+        assert teacher.score([[3, 4]])[0].isnan()
+
+
+def test_end_of_a_server_is_reported_without_its_log(tmp_path):
+    server = LocalServer("127.0.0.1", 0, tmp_path / "removed.log")
+    server.reservation.close()
+    server.process = SimpleNamespace(poll=lambda: 1)
+    assert "exit code 1" in server.why_ended()

@@ -235,6 +235,8 @@ def test_a_server_of_another_kind_is_named_with_its_fix(policy_path, other, word
     described = GOOD | {name: getattr(engine.config, name) for name in names}
     engine._check_replica("http://localhost:1", described)
     engine._check_replica("http://localhost:1", described | {"vllm": "0.36.0"})
+    engine._check_replica("http://localhost:1", described | {"kv_cache_dtype": "fp8"})
+    assert engine.kv_cache_dtype == "fp8"
     with pytest.raises(UserError, match=words):
         engine._check_replica("http://localhost:1", described | other)
 
