@@ -26,6 +26,16 @@ def is_last_update(trainer: Trainer) -> bool:
     return trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
 
 
+def is_at_max_steps(trainer: Trainer) -> bool:
+    return trainer.max_steps > 0 and trainer.global_step >= trainer.max_steps
+
+
+def limited_length(trainer: Trainer, length: int) -> int:
+    """Returns how many of an epoch's `length` updates `limit_train_batches` leaves."""
+    limit = vars(trainer)["limit_train_batches"]
+    return min(limit, length) if isinstance(limit, int) else int(limit * length)
+
+
 def updates_left(trainer: Trainer) -> int | None:
     """Returns how many updates remain until `max_epochs` or `max_steps`; None without either."""
     counts = []

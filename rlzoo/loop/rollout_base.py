@@ -27,7 +27,7 @@ from rlzoo.loop.child_watch import ChildWatch
 from rlzoo.loop.costs import describe_costs
 from rlzoo.loop.engine_checks import EngineChecks
 from rlzoo.loop.engine_control import EngineControl
-from rlzoo.loop.epochs import updates_done
+from rlzoo.loop.epochs import limited_length, updates_done
 from rlzoo.loop.hook_checks import has_validation_hooks
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.loader import UpdateLoader
@@ -148,7 +148,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         if stage == "fit" and is_endless and not (data.replay_files or self.find(Timer)):
             log.warning(
                 "No limit ends this run: limits.* are null and trainer.max_epochs is -1. It"
-                " continues until it receives SIGTERM, and then saves a checkpoint."
+                " continues until a callback or a signal stops it."
             )
 
     def validates(self, trainer: Trainer) -> bool:
@@ -362,7 +362,11 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
         totals = [trainer.max_steps] if trainer.max_steps > 0 else []
         if length := run_length(self.run.limits, self.step_costs, trainer.max_epochs):
             totals.append(length[0] * updates)
-        return RunLength(updates, updates * self.data.steps_per_epoch, min(totals, default=None))
+        # `limit_train_batches=0` still allows a validation, whose rewards divide by this length.
+        epoch = max(limited_length(trainer, len(self.loader)), 1)
+        if trainer.max_epochs is not None and trainer.max_epochs > 0:
+            totals.append(trainer.max_epochs * epoch)
+        return RunLength(updates, epoch, min(totals, default=None))
 
     def mark_step_start(self) -> None:
         self.step_began = (self.run.ledger.seconds, self.run.ledger.idle_seconds)

@@ -8,11 +8,10 @@ from lightning import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 
 from rlzoo.callbacks.preemption import Preemption
-from rlzoo.callbacks.state import Run
+from rlzoo.callbacks.state import DataPosition, Run
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.pace import RunProgress
 from rlzoo.loop.training_phase import TrainingPhase
-from rlzoo.models.checkpoints import run_state
 from rlzoo.utils.ranks import all_gather
 
 
@@ -23,6 +22,8 @@ class Loop(Protocol):
     preemption: Preemption | None
     training_phase: TrainingPhase
 
+    @property
+    def data(self) -> DataPosition: ...
     def estimate_progress(self) -> RunProgress: ...
     def clean_up(self) -> None: ...
 
@@ -33,13 +34,14 @@ class Stops:
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
 
-    def skip_if_ended(self, trainer: Trainer, checkpoint: dict[str, Any]) -> None:
-        """Skips a fit whose checkpoint has reached a limit, as Lightning does for `max_steps`."""
+    def skip_if_ended(self, trainer: Trainer, ledger_state: dict[str, Any]) -> None:
+        """Skips a fit whose run has already ended, as Lightning does for `max_steps`."""
         # The run's own ledger also counts the seconds since the start, which differ between ranks.
         ledger = Ledger()
-        ledger.load_state_dict(run_state(checkpoint)["ledger"])
-        if trainer.state.fn == "fit" and (limit := ledger.exceeded(self.loop.run.limits)):
-            rank_zero_info(f"`Trainer.fit` stopped: the checkpoint has reached {limit}.")
+        ledger.load_state_dict(ledger_state)
+        limit = ledger.exceeded(self.loop.run.limits) or self.loop.data.exhausted()
+        if trainer.state.fn == "fit" and limit:
+            rank_zero_info(f"`Trainer.fit` stopped: the run has reached {limit}.")
             trainer.should_stop = True
 
     def postpone(self, trainer: Trainer) -> None:

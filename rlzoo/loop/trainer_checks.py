@@ -23,6 +23,7 @@ from rlzoo.callbacks.model_checkpoint import lightnings_checkpoints
 from rlzoo.config.trainer_arguments import ACCUMULATION, FIXED
 from rlzoo.engines.auto import has_bfloat16
 from rlzoo.errors import UserError
+from rlzoo.loop.epochs import limited_length
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.strategies import FSDP
 from rlzoo.utils.plain_values import described
@@ -100,8 +101,7 @@ def check_train_limit(trainer: Trainer, length: int, updates: int) -> None:
         updates: the number of updates in a rollout step.
     """
     limit = vars(trainer)["limit_train_batches"]
-    count = min(limit, length) if isinstance(limit, int) else int(limit * length)
-    if count % updates and not vars(trainer)["fast_dev_run"]:
+    if limited_length(trainer, length) % updates and not vars(trainer)["fast_dev_run"]:
         refuse(
             f"Trainer(limit_train_batches={limit})",
             f"A batch is an update, and a rollout step has {updates} of them, so each epoch would"

@@ -17,6 +17,7 @@ from rlzoo.callbacks.state import Run
 from rlzoo.callbacks.validation import Validation, generate_split, split_metrics
 from rlzoo.learning.requirements import record_requirements
 from rlzoo.loop.boundary import Boundary
+from rlzoo.loop.epochs import is_at_max_steps
 from rlzoo.loop.error_exit import ValidationStage
 from rlzoo.loop.reward_guard import refuse_spoiled_rewards
 from rlzoo.utils.ranks import all_gather
@@ -76,7 +77,8 @@ class RolloutBoundary(Boundary):
         if loop.validation is None:
             return
         pilots = loop.step_costs.pilots - loop.step_costs.reused
-        due = loop.validation.due(loop.data, loop.run.ended_by is not None, pilots)
+        has_ended = loop.run.ended_by is not None or is_at_max_steps(self.trainer)
+        due = loop.validation.due(loop.data, has_ended, pilots)
         if due and not self.has_validation:
             self.start_validation()
         if missing := [name for name in due if name not in self.validated]:

@@ -12,14 +12,23 @@ from torchmetrics import SumMetric
 
 import rlzoo
 from rlzoo import GRESO, GRPO
-from rlzoo.callbacks import Validation
+from rlzoo.callbacks import RolloutLog, StopAtLimits, Validation
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.errors import UserError
+from rlzoo.logs.limits import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.supervised import SFT, SFTDataModule
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.helpers.forked import free_port, on_ranks
-from tests.lightning_table.programs import SIZES, checksum, fit, make_algo, make_data, weights
+from tests.lightning_table.programs import (
+    SIZES,
+    Watch,
+    checksum,
+    fit,
+    make_algo,
+    make_data,
+    weights,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -150,3 +159,20 @@ def test_ranks_take_the_seed_of_rank_zero(tmp_path):
     for rank in range(2):
         seeds, trained = torch.load(tmp_path / f"1_{rank}.pt")
         assert seeds == [5, 5, 5] and torch.equal(trained, expected)
+
+
+def test_run_ends_with_a_validation_at_max_steps(tmp_path):
+    watch = Watch()
+    limits = {"max_steps": 2, "max_epochs": 3, "limit_train_batches": 2}
+    trainer = fit(tmp_path, Validation(every=0), watch, **limits)
+    assert watch.validations == [2]
+    assert trainer.lightning_module.loop.expected_run_length(trainer).epoch == 2
+
+
+def test_second_fit_of_an_ended_run_trains_no_further(tmp_path):
+    limit = StopAtLimits(Limits(max_updates=2))
+    limited = fit(tmp_path, limit, RolloutLog(tmp_path), max_epochs=-1)
+    replayed = fit(tmp_path, data=make_data(replay=str(tmp_path / "rollouts")), max_epochs=-1)
+    for trainer in (limited, replayed):
+        trainer.fit(trainer.lightning_module, datamodule=trainer.datamodule)
+        assert trainer.global_step == 2

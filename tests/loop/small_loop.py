@@ -58,6 +58,7 @@ def loop_of(told: list[str], ended_by: str | None = None) -> tuple[RolloutLoop, 
     trainer = SimpleNamespace(
         callbacks=[Own(told)],
         should_stop=False,
+        max_steps=-1,
         callback_metrics={},
         progress_bar_metrics={},
         strategy=SimpleNamespace(
