@@ -96,7 +96,10 @@ def check_no_validation_batches(trainer: Trainer, algo: LightningModule) -> None
 
 
 def has_validation_hooks(trainer: Trainer) -> bool:
-    """Returns whether the algorithm or a callback overrides a validation hook that can log."""
+    """Returns whether a hook of the user's can add metrics to those of a validation."""
+    hooks = [getattr(callback, "on_boundary", None) for callback in get_callbacks(trainer)]
+    if any(hook and not hook.__module__.startswith("rlzoo.") for hook in hooks):
+        return True
     owners = [trainer.lightning_module, *get_callbacks(trainer)]
     return any(overrides(owner, hook) for owner in owners for hook in LOGGING_VALIDATION_HOOKS)
 

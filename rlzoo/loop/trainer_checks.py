@@ -250,6 +250,7 @@ def check_monitors(trainer: Trainer) -> None:
     """
     columns = [name for name in trainer.callback_metrics if name.startswith("val/")]
     stoppers = [x for x in get_callbacks(trainer) if isinstance(x, callbacks.EarlyStopping)]
+    stoppers = [stopper for stopper in stoppers if stopper.strict]
     monitoring: list[callbacks.EarlyStopping | callbacks.ModelCheckpoint]
     monitoring = [*stoppers, *lightnings_checkpoints(get_callbacks(trainer))]
     for callback in monitoring:

@@ -1,9 +1,10 @@
 """Reads the callbacks of Lightning's Trainer, and writes metrics to it."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import torch
 from lightning import Callback, Trainer
+from lightning.pytorch.callbacks import Checkpoint
 
 from rlzoo.logs.loggers import AVG
 from rlzoo.utils.ranks import all_gather
@@ -13,6 +14,17 @@ def get_callbacks(trainer: Trainer) -> list[Callback]:
     """Returns the Trainer's callbacks, an attribute that Lightning does not declare."""
     callbacks: list[Callback] = vars(trainer)["callbacks"]
     return callbacks
+
+
+def move_added_callbacks(trainer: Trainer, known: Collection[Callback], loop: Callback) -> None:
+    """Moves the callbacks that are not `known` before the loop, except checkpoint callbacks."""
+    callbacks = get_callbacks(trainer)
+    position = callbacks.index(loop)
+    later = callbacks[position + 1 :]
+    moved = [x for x in later if x not in known and not isinstance(x, Checkpoint)]
+    staying = [x for x in later if x not in moved]
+    # The list is replaced, since Lightning may be iterating over it.
+    vars(trainer)["callbacks"] = [*callbacks[:position], *moved, loop, *staying]
 
 
 def publish(trainer: Trainer, row: Mapping[str, float]) -> None:

@@ -176,3 +176,22 @@ def test_second_fit_of_an_ended_run_trains_no_further(tmp_path):
     for trainer in (limited, replayed):
         trainer.fit(trainer.lightning_module, datamodule=trainer.datamodule)
         assert trainer.global_step == 2
+
+
+def test_callbacks_of_the_algorithm_work_like_those_of_the_trainer(tmp_path):
+    class StopsAndScores(Callback):
+        def on_train_batch_end(self, trainer, *args):
+            trainer.should_stop = True
+
+        def on_boundary(self, run, algo):
+            algo.log("val/mine", 1.0)
+
+    class WithCallbacks(GRPO):
+        def configure_callbacks(self):
+            limit = StopAtLimits(Limits(max_updates=8))
+            return [*super().configure_callbacks(), StopsAndScores(), limit]
+
+    algo = make_algo(WithCallbacks)
+    trainer = fit(tmp_path, Validation(), EarlyStopping("val/mine"), algo=algo)
+    assert trainer.global_step == algo.updates
+    assert trainer.validate(algo, datamodule=trainer.datamodule)
