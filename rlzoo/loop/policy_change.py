@@ -111,11 +111,14 @@ def teacher_kl(algo: PolicyAlgorithm, rollouts: Rollouts) -> float:
     # logged it.
     if not algo.uses_advantages:
         return algo.means.compute().get("divergence", math.inf)
+    rollouts = rollouts.with_stored or rollouts
     logprobs = rollouts.engine_logprobs
     if not algo.logprob_passes.uses_engine_logprobs:
         logprobs = rollouts.scores["old_logprobs"]
     responses = zip(rollouts.scores["teacher_logprobs"], logprobs, rollouts.masks, strict=True)
-    log_ratios = torch.cat([(teacher - policy)[mask] for teacher, policy, mask in responses])
+    # Responses that are left out of training have no scores.
+    scored = [(teacher - policy)[mask] for teacher, policy, mask in responses if len(teacher)]
+    log_ratios = torch.cat(scored)
     # This is the k3 estimator of the KL, which is never negative.
     return float((log_ratios.double().expm1() - log_ratios).mean())
 

@@ -337,7 +337,7 @@ def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:
         return "no response has a teacher, or a hint for it"
     names = ("old_logprobs", "teacher_logprobs")
     policy, teacher = (rollouts.scores.get(name, []) for name in names)
-    if any(map(len, teacher)) and all(map(torch.equal, policy, teacher)):
+    if any(map(len, teacher)) and len(policy) and all(map(torch.equal, policy, teacher)):
         return "the teacher's log-probs are those of the policy"
     is_degenerate = group_stats(rollouts.rewards, rollouts.group_ids).degenerate.all()
     # Blame equal rewards only if the advantages come from rewards alone. `credit_scores` lists

@@ -12,10 +12,11 @@ import rlzoo
 from rlzoo import GRPO, PPO
 from rlzoo.algos.distillation import OPD
 from rlzoo.learning.auto_lr import START_LR, AutoLR
-from rlzoo.loop.policy_change import is_measured, measured_indices, trained_entropy
+from rlzoo.loop.policy_change import is_measured, measured_indices, teacher_kl, trained_entropy
 from rlzoo.models.policy import load_policy
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
+from tests.helpers.zoo import build, prepared
 from tests.lightning_table.programs import fit, make_algo, make_data, weights
 from tests.loop.whole_runs import run
 
@@ -199,3 +200,11 @@ def test_student_of_a_close_teacher_does_not_move_away(divergence, tmp_path):
         return torch.distributions.kl_divergence(*pair).mean()
 
     assert distance(algo.policy) < distance(start)
+
+
+def test_distance_to_the_teacher_leaves_out_excluded_responses():
+    rollouts = recorded_rollouts((3, 2))
+    rollouts.truncated[:] = torch.arange(5) == 0
+    rollouts.drop_truncated = True
+    prepared(algo := build("opd"), rollouts)
+    assert teacher_kl(algo, rollouts) == teacher_kl(algo, rollouts.included()) > 0
