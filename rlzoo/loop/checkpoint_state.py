@@ -68,7 +68,8 @@ class CheckpointState:
                 keep_layout(loop.memory, loop.data, checkpoint)
         hook_checks.check_data_is_restored(loop.data, checkpoint)
         state = run_state(checkpoint)
-        loop.run.load_state_dict(state)
+        # A validation or test continues nothing, so it may use another engine.
+        loop.run.load_state_dict(state if is_fitting else state | {"drawn_by": None})
         loop.step_metrics.load_state_dict(state.get("epoch_values", {}))
         if loop.exact:
             loop.memory.load_state_dict(state.get("reductions", {}))

@@ -194,4 +194,8 @@ def test_callbacks_of_the_algorithm_work_like_those_of_the_trainer(tmp_path):
     algo = make_algo(WithCallbacks)
     trainer = fit(tmp_path, Validation(), EarlyStopping("val/mine"), algo=algo)
     assert trainer.global_step == algo.updates
-    assert trainer.validate(algo, datamodule=trainer.datamodule)
+    trainer.save_checkpoint(path := tmp_path / "other_engine.ckpt")
+    checkpoint = torch.load(path)
+    checkpoint["callbacks"]["Loop"]["drawn_by"] = "VLLMEngine"
+    torch.save(checkpoint, path)
+    assert trainer.validate(algo, datamodule=trainer.datamodule, ckpt_path=path)
