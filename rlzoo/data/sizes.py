@@ -77,9 +77,7 @@ def measure_prompts(
 def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
     """Returns how many rollout steps a sampler's allocation of responses to prompts covers.
 
-    None means a whole epoch.
-
-    `sampler` may be an instance or a class.
+    None means a whole epoch. `sampler` may be an instance or a class.
     """
     return 1 if getattr(sampler, "per_step", False) else refresh_every
 
@@ -118,7 +116,8 @@ def fit_lengths(
     """
     prompt = sizes.max_prompt_tokens
     response = sizes.max_response_tokens
-    if longest_prompt is None:
+    # A prompt that fills the context cannot be answered, so it must not limit the other responses.
+    if longest_prompt is None or longest_prompt >= context:
         longest_prompt = min(prompt, context // 4)
     if "max_response_tokens" in automatic:
         response = max(1, min(response, context - longest_prompt))

@@ -10,6 +10,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol
 
 import numpy as np
@@ -41,16 +42,19 @@ from rlzoo.data.messages import (
     THOUGHT_KEYS,
     Message,
     Render,
+    called_functions,
     further_keys,
     missing_part,
     parse_arguments,
     reads_key,
     text_arguments,
+    with_functions,
 )
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.images import SMALLER_IMAGES, vision
+from rlzoo.types.prompts import text_hash
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import plain_value, unescape
 from rlzoo.utils.values import AtLeast1
@@ -83,8 +87,7 @@ DEFAULT_DATE = "2024-07-26"
 PLACEHOLDER = re.compile(r"(?<![\w}^])\{ ?(\w+) ?\}")
 # A token limit so high that it never applies.
 ANY_LENGTH = 2**31
-# This many prompts from the start of a split are used to estimate how many tokens the prompt
-# template adds to a question.
+# Lazy prompts are judged by a sample: this many with a reference answer, and as many without.
 NUM_PROBED = 64
 # A safety margin for length estimates: a question may take up to this many more tokens inside the
 # template than on its own.
@@ -376,7 +379,7 @@ class PromptTemplate:
             )
         turns = list(prompt.turns or self.turns(prompt))
         if self.tool_instructions:
-            first = next(i for i, turn in enumerate(turns) if turn["role"] == "user")
+            first = next((i for i, turn in enumerate(turns) if turn["role"] == "user"), 0)
             content = self.tool_instructions + turns[first]["content"]
             turns[first] = turns[first] | {"content": content}
         if prompt.observation:
@@ -426,21 +429,29 @@ class PromptTemplate:
     def adapt_calls(self, messages: list[Message], apply: Render) -> list[Message]:
         """Parses tool call arguments from JSON strings to dicts, if the chat template needs it.
 
-        That is the case if the template would reject the strings, drop them, or quote them a second
-        time.
+        The strings stay if the template rejects dicts, or writes a dict just as it writes the
+        dict's text.
         """
-        arguments = text_arguments(messages)
-        if not arguments:
+        if not text_arguments(messages):
+            return messages
+        messages = map_arguments(messages, str, lambda text: text or "{}")
+        parsed = [*map(parse_arguments, messages)]
+        try:
+            with_dicts = apply(parsed)
+        except TEMPLATE_ERRORS:
             return messages
         with suppress(*TEMPLATE_ERRORS):
-            text = apply(messages)
-            if all(value in text and f'"{value}"' not in text for value in arguments):
+            if with_dicts == apply(map_arguments(parsed, dict, str)):
+                return messages
+            if with_dicts == apply(
+                map_arguments(parsed, dict, partial(json.dumps, ensure_ascii=False))
+            ):
                 return messages
         self.warn_once(
             "The arguments of tool_calls are JSON text, and the chat template needs objects. They"
             " are parsed for it."
         )
-        return [*map(parse_arguments, messages)]
+        return parsed
 
     def warn_of_unread_keys(
         self,
@@ -595,9 +606,31 @@ class PromptSource(Protocol):
 def has_answers(prompts: Sequence[Prompt]) -> bool:
     """Returns whether some plain-text (non-chat) question has an answer or a solution.
 
-    Only the first NUM_PROBED prompts are checked.
+    Of lazy prompts, only a sample is checked.
     """
-    return any(p.turns is None and (p.answer or p.solution) for p in prompts[:NUM_PROBED])
+    sample = (
+        prompts.create(sample_indices(prompts)) if isinstance(prompts, LazyPrompts) else prompts
+    )
+    return any(p.turns is None and (p.answer or p.solution) for p in sample)
+
+
+def sample_indices(prompts: LazyPrompts) -> Array:
+    """Chooses prompts with a reference answer and prompts without, regardless of their order."""
+    order = np.argsort(prompts.hashes.questions)
+    is_empty = prompts.hashes.answers[order] == np.uint64(text_hash(""))
+    return np.union1d(order[is_empty][:NUM_PROBED], order[~is_empty][:NUM_PROBED])
+
+
+def map_arguments(
+    messages: Sequence[Message], kind: type, convert: Callable[[Any], str]
+) -> list[Message]:
+    """Returns a copy of a chat in which the tool call arguments of type `kind` are converted."""
+
+    def converted(function: dict[str, Any]) -> dict[str, Any]:
+        value = function.get("arguments")
+        return function | {"arguments": convert(value)} if isinstance(value, kind) else function
+
+    return [with_functions(x, [*map(converted, called_functions(x))]) for x in messages]
 
 
 def with_observation(prompt: Prompt, observation: str | None) -> Prompt:
@@ -701,8 +734,11 @@ def encode_lazily(
     def create(indices: Array) -> list[Prompt]:
         return template.encode([*prompts.create(indices)], tokenizer, max_prompt_tokens, "keep")
 
-    first = create(np.arange(min(NUM_PROBED, len(prompts))))
-    added = count_added_tokens(first, tokenizer)
+    sample = create(sample_indices(prompts))
+    added = count_added_tokens(sample, tokenizer)
+    # An environment's observation can have any length.
+    if template.observe is not None and on_too_long == "error":
+        added = ANY_LENGTH
     # An upper bound on each prompt's token count. It starts from the question's size in bytes,
     # since every token has at least one byte.
     max_tokens = prompts.hashes.max_tokens + added + BOUNDARY_TOKENS
@@ -716,7 +752,7 @@ def encode_lazily(
         return {"lengths": np.array(lengths, np.int64)}
 
     if len(candidates) and on_too_long == "error":
-        token_ids = [prompt.token_ids for prompt in first]
+        token_ids = [prompt.token_ids for prompt in sample]
         key = (
             "lengths",
             token_ids,

@@ -10,8 +10,9 @@ from omegaconf import OmegaConf
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
+from rlzoo.data.lazy import as_lazy
 from rlzoo.data.prompts import FilePrompts
-from rlzoo.data.templates import PromptTemplate, template_variables
+from rlzoo.data.templates import PromptTemplate, encode_lazily, has_answers, template_variables
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import constructor_arguments
@@ -340,3 +341,48 @@ def test_placeholder_in_a_text_of_the_template_is_named(setting, tokenizer, capl
     PromptTemplate(**{setting: text}).encode(prompts, tokenizer, 999)
     named = re.findall(rf"data.template.{setting} has {{(\w+)}}", caplog.text)
     assert named == ["question", "topic"]
+
+
+@pytest.mark.parametrize("arguments", ['{"city": "Tromsø"}', "{}", ""])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        "{{ a }}",
+        "{{ '' + a }}",
+        "{{ a | tojson }}",
+        "{{ a if a is string else a | tojson }}",
+        "{{ '{' + (a if a is string else (a | tojson)[1:-1]) + '}' }}",
+    ],
+)
+def test_arguments_as_text_get_the_form_that_the_template_needs(tokenizer, rule, arguments):
+    tokenizer.chat_template = (
+        "{% for m in messages %}{{ m.content }}{% for c in m.tool_calls or [] %}"
+        "{% set a = c.function.arguments %}|{{ c.function.name }}|" + rule + "|{% endfor %}"
+        "{% endfor %}"
+    )
+    call = {"function": {"name": "weather", "arguments": arguments}}
+    user = {"role": "user", "content": f"Use {arguments}."}
+    turns = (user, {"role": "assistant", "content": "", "tool_calls": [call]}, user)
+    text = PromptTemplate().render(Prompt("p", "Use", "", turns=turns), tokenizer, {})
+    assert text.split("|")[2] == (arguments or "{}")
+
+
+def test_tools_are_described_in_a_chat_without_a_user():
+    template = PromptTemplate()
+    template.add_tools([], "Tools. ")
+    prompt = Prompt("p", "Add.", "", turns=({"role": "system", "content": "Add."},))
+    assert template.messages(prompt) == [{"role": "system", "content": "Tools. Add."}]
+
+
+@pytest.mark.parametrize("cause", ["answer", "observation"])
+def test_text_that_only_a_late_row_gets_counts_for_the_limit(tokenizer, cause):
+    rows = [Prompt(f"p{i}", f"Say {i}.", "") for i in range(150)]
+    text = "Think first. " * 20
+    template = PromptTemplate(system=text, only_with_answer=True)
+    if cause == "answer":
+        rows[100] = dataclasses.replace(rows[100], answer="100")
+    else:
+        template.add_tools([], observe=lambda prompt: text * (prompt.id == "p100"))
+    with pytest.raises(UserError, match="'p100' .* over datamodule.max_prompt_tokens=64"):
+        encode_lazily(as_lazy(rows), template, tokenizer, 64, "error")
+    assert has_answers(rows) == has_answers(as_lazy(rows)) == (cause == "answer")
