@@ -6,6 +6,7 @@ reach or will drop as too long. So the count depends neither on the model nor on
 run.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +23,8 @@ from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import reserve
 
 QUESTION_KEYS = "question_keys.npy"
+# Matches a chat's system message at the start of `Prompt.question`.
+SYSTEM_MESSAGE = re.compile(r"(?:system|developer): .*?\n\n(?=user: |assistant: )", re.DOTALL)
 
 
 def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> PromptIndex:
@@ -61,6 +64,11 @@ def read_row_keys(path: Path) -> set[int]:
         columns = [name for name in ("question", MEDIA) if name in file.schema_arrow.names]
         rows = file.read(columns).to_pylist()
     questions = {(row["question"], row.get(MEDIA) or "") for row in rows}
+    # `Prompt.text_key` leaves out the system message, and the role of a single remaining message.
+    for question, media_hash in [*questions]:
+        if system := SYSTEM_MESSAGE.match(question):
+            rest = question[system.end() :]
+            questions |= {(rest, media_hash), (rest.removeprefix("user: "), media_hash)}
     return {row_key(question, media_hash=media_hash) for question, media_hash in questions}
 
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow
 import pyarrow.parquet
 import torch
@@ -203,9 +204,9 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
     prompts = rollouts.prompts
     texts: dict[str, Sequence[str | None]] = {
         "prompt_id": [prompt.id for prompt in prompts],
-        "question": [prompt.question + (prompt.observation or "") for prompt in prompts],
+        "question": [prompt.full_question for prompt in prompts],
         "answer": [prompt.answer for prompt in prompts],
-        ROW: [json.dumps(dict(prompt.row), default=str) for prompt in prompts],
+        ROW: [json.dumps(for_json(prompt.row), default=str) for prompt in prompts],
     }
     if any(prompt.source for prompt in prompts):
         texts[SOURCE] = [prompt.source for prompt in prompts]
@@ -220,6 +221,16 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
     columns["prompt_ids"] = pyarrow.array(token_ids, pyarrow.list_(pyarrow.int32()))
     groups = pyarrow.array(rollouts.group_ids.numpy())
     return {name: column.take(groups) for name, column in columns.items()}
+
+
+def for_json(cell: Any) -> Any:
+    """Converts NumPy's values to Python's, and the keys that JSON rejects to text."""
+    if isinstance(cell, Mapping):
+        keys = (key if isinstance(key, int | None) else str(key) for key in cell)
+        return dict(zip(keys, map(for_json, cell.values()), strict=True))
+    if isinstance(cell, list | tuple):
+        return [*map(for_json, cell)]
+    return cell.tolist() if isinstance(cell, np.generic | np.ndarray) else cell
 
 
 def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
@@ -268,7 +279,7 @@ def readable(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str
     advantages = rollouts.advantages
     verdicts = verdict_names(rollouts)
     return {
-        "question": [prompt.question for prompt in prompts],
+        "question": [prompt.full_question for prompt in prompts],
         "gold answer": [prompt.answer for prompt in prompts],
         "response": [tokenizer.decode(rollouts.responses[i]) for i in indices],
         "answer read": [rollouts.answers[i] for i in indices],
@@ -302,7 +313,10 @@ def read_rollouts(
         UserError: the file is damaged, or was written with another tokenizer.
     """
     names = column_names(path)
-    table = pyarrow.parquet.read_table(path, columns=[name for name in names if name != GAP])
+    try:
+        table = pyarrow.parquet.read_table(path, columns=[name for name in names if name != GAP])
+    except (pyarrow.ArrowInvalid, OSError) as error:
+        raise invalid_file(path, error) from error
     try:
         return table_rollouts(path, table, rollout_step, tokenizer, model)
     except RecursionError:
@@ -430,15 +444,17 @@ def column_names(path: Path) -> list[str]:
     try:
         names: list[str] = pyarrow.parquet.read_schema(path).names
     except (pyarrow.ArrowException, OSError) as error:
-        raise UserError(
-            f"{path} cannot be replayed: it is not a valid parquet file ({error})."
-        ) from error
+        raise invalid_file(path, error) from error
     if missing := [name for name in REQUIRED if name not in names]:
         raise UserError(
             f"{path} cannot be replayed: it has no column {', '.join(missing)}. Use a file that"
             " this version wrote to a run's rollouts/."
         )
     return names
+
+
+def invalid_file(path: Path, error: Exception) -> UserError:
+    return UserError(f"{path} cannot be replayed: it is not a valid parquet file ({error}).")
 
 
 def check_nesting(path: Path, table: pyarrow.Table) -> None:

@@ -5,6 +5,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow
 import pyarrow.parquet
 import pytest
@@ -14,6 +15,8 @@ from transformers import PreTrainedTokenizerFast
 
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.data import rollout_files as rollout_files_module
+from rlzoo.data.chats import read_question
+from rlzoo.data.question_keys import is_trained_on, keys_of_rollouts
 from rlzoo.data.rollout_files import (
     RolloutWriter,
     read_rollouts,
@@ -285,3 +288,21 @@ def test_ignored_clean_up_of_spaces_keeps_batched_decoding(kind, is_forced):
     text = tokenizer.decode([0, 1])
     assert decode_all(tokenizer, [torch.tensor([0, 1])]) == [text]
     assert decodes_in_backend(tokenizer) == (text == "a ,")
+
+
+def test_row_with_numpy_values_and_any_keys_is_saved(tmp_path: Path) -> None:
+    rollouts = recorded()
+    row = {"weight": np.float32(0.5), "board": {(0, 1): np.int64(2)}}
+    rollouts.prompts = [dataclasses.replace(prompt, row=row) for prompt in rollouts.prompts]
+    write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
+    saved = read_rollouts(tmp_path / "a.parquet", 0).prompts[0].row
+    assert saved == {"weight": 0.5, "board": {"(0, 1)": 2}}
+
+
+def test_system_message_hides_no_question_of_a_file(tmp_path: Path) -> None:
+    rollouts = recorded()
+    plain = rollouts.prompts[0]
+    _, question = read_question([{"role": "user", "content": plain.question}], "Be\n\nbrief.")
+    rollouts.prompts = [dataclasses.replace(x, question=question) for x in rollouts.prompts]
+    write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
+    assert is_trained_on([plain], keys_of_rollouts([tmp_path / "a.parquet"])).all()
