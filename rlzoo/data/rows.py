@@ -110,7 +110,7 @@ class RowReader:
             answers = accepted_answers(get_cell(row, columns.answer or ""))
             source |= {ACCEPTED: answers} if len(answers) > 1 else {}
         name = columns.tolerance
-        if name is not None and get_cell(row, name) not in (None, ""):
+        if name is not None and is_filled(get_cell(row, name)):
             source[TOLERANCE] = convert_cell(row, name, "tolerance_column", read_tolerance)
         return Prompt(
             prompt_id,
@@ -145,9 +145,8 @@ class RowReader:
     def solution(self, row: Row, columns: Columns) -> tuple[str | None, Turns | None]:
         """Returns a row's worked solution as (text, chat messages).
 
-        The messages are None if plain text can express the solution.
-
-        The two values become `Prompt.solution` and `Prompt.completion`.
+        The messages are None if plain text can express the solution. The two values become
+        `Prompt.solution` and `Prompt.completion`.
         """
         name = columns.solution
         if name is None or not has_messages(get_cell(row, name)):
@@ -280,7 +279,8 @@ def read_answer(row: Row, columns: Columns, is_required: bool) -> str:
     if name is None:
         return ""
     cell = get_cell(row, name)
-    if not is_required and not is_filled(cell) and not isinstance(cell, list | dict):
+    is_object = answer_format == ANY and isinstance(cell, list | dict)
+    if not is_required and not is_filled(cell) and not is_object:
         return ""
     if answer_format not in CHOICE_FORMATS:
         parser = answer_parser(answer_format, columns.parser_version)
@@ -351,7 +351,7 @@ def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> 
 
 def read_tolerance(value: Any) -> str:
     text = to_text(value)
-    with suppress(ValueError):
+    with suppress(ValueError, ZeroDivisionError):
         if Fraction(text) >= 0:
             return text
     raise InvalidRow(f"is {value!r}, not a number of at least 0")

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow
 import pyarrow.parquet
 
@@ -50,7 +51,8 @@ def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
     numbers = pyarrow.array(range(len(table)))
     if may_repeat:
         if len({*map(str, table.to_pylist())}) < len(table):
-            table = table.append_column("episode", numbers)
+            name = REPEAT if "episode" in table.column_names else "episode"
+            table = table.append_column(name, numbers)
     elif is_repeated(table):
         log.warning(
             "data= repeats a few rows, so each repeat counts as a prompt. Validation has questions"
@@ -128,11 +130,15 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     for i in deep:
         if excess := find_excess([cells[i]], ROW):
             raise UserError(f"data=: column {name!r} of row {i} {excess.description}. Remove it.")
-    if nested and has_text_keys(cells):
+    # pandas writes NaN for a missing text, list or dict.
+    if nested or any(isinstance(cell, str) for cell in cells):
+        cells = [None if isinstance(cell, float) and np.isnan(cell) else cell for cell in cells]
+    has_huge_integer = any(isinstance(cell, int) and abs(cell) > 2**53 for cell in cells)
+    if (nested or has_huge_integer) and has_text_keys(cells):
         # JSON cannot hold dates, bytes or arrays. A column with such cells is stored with Arrow's
         # own types instead.
         with suppress(TypeError):
-            texts = [None if cell is None else json.dumps(cell) for cell in cells]
+            texts = [None if cell is None else to_json(cell) for cell in cells]
             if deep or not survives_arrow(name, cells, texts):
                 return pyarrow.array(texts, pyarrow.json_(pyarrow.large_string()))
     try:
@@ -143,6 +149,11 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
         raise UserError(
             f"data=: column {name!r} has values of different types ({error}). Convert them to text."
         ) from error
+
+
+def to_json(cell: Any) -> str:
+    """Writes a cell as JSON, including NumPy's scalars; raises a TypeError for other objects."""
+    return json.dumps(cell, default=np.generic.item)
 
 
 def has_image_objects(value: Any) -> bool:
@@ -171,7 +182,7 @@ def survives_arrow(name: str, cells: list[Any], texts: list[str | None]) -> bool
     if "struct<>" in str(table[name].type):
         return False
     rows = (row for batch in table.to_batches(4096) for row in parse(batch))
-    restored = (json.dumps(row[name]) if isinstance(row, dict) else None for row in rows)
+    restored = (to_json(row[name]) if isinstance(row, dict) else None for row in rows)
     return all(a == b for a, b in zip(restored, texts, strict=True))
 
 

@@ -30,7 +30,7 @@ def without_markup(text: str) -> str:
 
 
 def with_hashes(solution: str) -> str:
-    """Rewrites the `\boxed{}` last line of a solution as `#### ANSWER`, as in GSM8K.
+    r"""Rewrites the `\boxed{}` last line of a solution as `#### ANSWER`, as in GSM8K.
 
     This undoes the box that `rlzoo.data.rows` puts into the solutions of GSM8K.
     """

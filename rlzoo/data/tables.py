@@ -20,6 +20,7 @@ import pyarrow.compute
 import pyarrow.csv
 import pyarrow.feather
 import pyarrow.parquet
+from numpy.typing import NDArray
 
 from rlzoo.data.files import cache_file, find_files, path_text
 from rlzoo.data.formats import JSON, PARSER_VERSION, Content, detect_content, read_batches
@@ -134,12 +135,7 @@ class Table:
         for number in np.unique(numbers):
             in_batch = chosen[numbers == number]
             positions = in_batch - self.starts[number]
-            # `pyarrow.array` would import pandas, which takes a second.
-            buffers = [None, pyarrow.py_buffer(positions.astype(np.int64))]
-            part = self.batches[number].take(
-                pyarrow.Array.from_buffers(pyarrow.int64(), len(positions), buffers)
-            )
-            rows |= zip(in_batch.tolist(), parse(part), strict=True)
+            rows |= zip(in_batch.tolist(), parse_at(self.batches[number], positions), strict=True)
             self.free_memory()
         return [rows[index] for index in indices]
 
@@ -201,12 +197,23 @@ def parse(batch: pyarrow.RecordBatch) -> list[RawRow]:
     return [row if any(cell is not None for cell in row.values()) else None for row in rows]
 
 
+def parse_at(batch: pyarrow.RecordBatch, positions: NDArray[Any]) -> list[RawRow]:
+    # `pyarrow.array` would import pandas, which takes a second.
+    buffers = [None, pyarrow.py_buffer(positions.astype(np.int64))]
+    indices = pyarrow.Array.from_buffers(pyarrow.int64(), len(positions), buffers)
+    try:
+        return parse(batch.take(indices))
+    except pyarrow.ArrowNotImplementedError:
+        # `take` does not support string views, which Polars writes.
+        return [parse(batch.slice(position, 1))[0] for position in positions]
+
+
 def is_converted(field: pyarrow.Field) -> bool:
     """Returns whether a column's cells may need `restore_cell` after being read from Arrow.
 
     Nested values count too.
     """
-    has_type = any(word in str(field.type) for word in ("float", "arrow.json", *SPARSE))
+    has_type = any(word in str(field.type) for word in ("float", "arrow.json", "map<", *SPARSE))
     return has_type or field.name in SPARSE
 
 

@@ -1,6 +1,9 @@
 """Every part of a row that belongs to its prompt is used, or named in a warning."""
 
+import numpy as np
 import pandas as pd
+import pyarrow
+import pyarrow.feather
 import pytest
 
 from rlzoo.data.lazy import hash_prompts, index_prompts, prompt_changes
@@ -256,3 +259,48 @@ def test_options_without_answers_are_named(tmp_path, question_column, answer_col
 def test_options_that_need_no_setting_get_no_warning(tmp_path, row, options, caplog):
     load(tmp_path, [row], answer_column="optional", **options)
     assert "options_column" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        ([1, 10**30], [1, 10**30]),
+        (["a", np.nan], ["a", None]),
+        ([{"a": np.int64(1)}, {"b": np.bool_(True)}], [{"a": 1}, {"b": True}]),
+    ],
+)
+def test_huge_missing_and_numpy_values_of_a_program_are_kept(tmp_path, cells, expected):
+    rows = [{"question": f"{i}+1", "info": cell} for i, cell in enumerate(cells)]
+    assert [p.row["info"] for p in saved(tmp_path, rows, val_fraction=0.0)] == expected
+
+
+def test_repeated_episodes_keep_a_column_of_that_name(tmp_path):
+    path = save_rows([{"question": "Play.", "episode": 7}] * 2, tmp_path, may_repeat=True)
+    prompts = FilePrompts(str(path), answer_column=None, val_fraction=0.0).load("train")
+    assert [prompt.row["episode"] for prompt in prompts] == [7, 7]
+
+
+@pytest.mark.parametrize(
+    ("cells", "settings"),
+    [
+        ({"answer": ["2", "4"], "margin": [0.5, np.nan]}, {"tolerance_column": "margin"}),
+        ({"answer": [["2"], []]}, {"answer_format": "any_of"}),
+    ],
+)
+def test_optional_cell_may_be_empty_in_any_way(tmp_path, cells, settings):
+    rows = pd.DataFrame({"question": ["1+1", "2+2"]} | cells).to_dict("records")
+    assert len(saved(tmp_path, rows, val_fraction=0.0, **settings)) == 2
+
+
+@pytest.mark.parametrize(
+    ("cell", "kind"),
+    [
+        ({"a": "b"}, pyarrow.map_(pyarrow.string(), pyarrow.string())),
+        ("a", pyarrow.string_view()),
+    ],
+)
+def test_arrow_types_are_read_as_plain_values(tmp_path, cell, kind):
+    table = pyarrow.table({"question": ["1+1"], "answer": [2], "info": pyarrow.array([cell], kind)})
+    pyarrow.feather.write_feather(table, tmp_path / "rows.arrow")
+    (prompt,) = FilePrompts(str(tmp_path / "rows.arrow"), val_fraction=0.0).load("train")
+    assert prompt.row["info"] == cell
