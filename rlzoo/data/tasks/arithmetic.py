@@ -352,6 +352,9 @@ class ArithmeticCorpus:
     def __len__(self) -> int:
         return self.num_examples
 
+    def __iter__(self) -> Iterator[tuple[str, str]]:
+        return (self[index] for index in range(len(self)))
+
     def __getitem__(self, index: int) -> tuple[str, str]:
         """Generates the (question, solution) training pair that `index` determines."""
         rng = random.Random(f"{self.seed}/corpus/{index}")

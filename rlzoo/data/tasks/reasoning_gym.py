@@ -80,7 +80,7 @@ class ReasoningGymPrompts:
             raise UserError("data.tasks is empty. Name tasks: data.tasks=[chain_sum,leg_counting].")
         self.counts = {"train": num_train, "val": num_val, "test": num_test}
         self.seed = seed
-        self.levels = [None] if levels is None else list(levels)
+        self.levels: list[int | None] = [*dict.fromkeys(levels)] if levels else [None]
         self.template = template or PromptTemplate()
         self._prompts: dict[str, list[Prompt]] = {}
 

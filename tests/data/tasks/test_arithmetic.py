@@ -169,3 +169,8 @@ def test_habits_come_as_often_as_asked() -> None:
 
 def parts(step: str) -> list[str]:
     return step.split("=")
+
+
+def test_loop_over_the_corpus_ends():
+    corpus = ArithmeticCorpus(num_examples=2)
+    assert [pair for pair, _ in zip(corpus, range(3), strict=False)] == [corpus[0], corpus[1]]

@@ -167,3 +167,7 @@ def test_missing_package_is_an_error_with_the_install_command(monkeypatch):
     message = grading.start()
     assert "data=reasoning_gym needs reasoning_gym, which is not installed" in message
     assert "pip install" in message
+
+
+def test_level_that_is_listed_twice_counts_once():
+    assert source(["chain_sum"], levels=[1, 0, 1]).levels == [1, 0]
