@@ -1,6 +1,7 @@
 """Reads the source column, which names each row's data set in a mixture of data sets."""
 
 import logging
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -11,6 +12,7 @@ import pyarrow.json
 
 from rlzoo.data.cell_text import is_filled
 from rlzoo.data.columns import AUTO, missing_column
+from rlzoo.data.detection import rows_with
 from rlzoo.data.files import cached_arrays
 from rlzoo.data.formats import JSON, json_buffer
 from rlzoo.data.lazy import Array, SourceIndex
@@ -59,7 +61,7 @@ def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex |
     """
     rows = first_rows(table)
     column = default_column(rows) if setting == AUTO else setting
-    if not any(has_column(row, column) for row in rows):
+    if not any(has_column(row, column) for row in rows) and not has_late_value(table, column):
         if setting != AUTO and is_required:
             raise UserError(f"{table.name} {missing_column(column, 'source_column', rows)}")
         return None
@@ -72,6 +74,21 @@ def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex |
         raise UserError(f"{problem}. Set data.source_column to another column, or to null.")
     log.info(f"{problem}. The data counts as one.")
     return None
+
+
+def has_late_value(table: Table, column: str) -> bool:
+    """Searches all rows for a column, since the first lines of a JSON file may lack it."""
+    pattern = re.escape(column.partition(".")[0].lower())
+
+    def is_in(batch: pyarrow.RecordBatch) -> bool:
+        table.free_memory()
+        rows = (row for _, row in rows_with(batch, pattern) if isinstance(row, dict))
+        return any(is_filled(get_cell(row, column)) for row in rows)
+
+    def search() -> dict[str, Array]:
+        return {"exists": np.array(any(map(is_in, table.batches)))}
+
+    return bool(cached_arrays(("late_value", table.stamp, column), len(table), search)["exists"])
 
 
 def default_column(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -90,7 +107,6 @@ def scan_column(table: Table, column: str) -> dict[str, Array]:
     """Reads the column that names each row's data set.
 
     Returns the distinct `names`, and each row's index into them (`codes`), as in a `SourceIndex`.
-
     Stops early if there are too many names.
     """
     numbers: dict[str, int] = {}
