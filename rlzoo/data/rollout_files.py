@@ -84,6 +84,10 @@ IMAGES = "images"
 # (`Prompt.grader`). It is written only if some prompt has a grader. Reading a file never imports
 # that class.
 GRADER = "grader"
+# This column holds, as JSON, further fields of the prompt that rewards read under `rescore=`. It is
+# written only if some prompt has one of them.
+DETAILS = "prompt_details"
+DETAIL_FIELDS = ("turns", "is_text", "opens_think", "ground_truth")
 # A rollout file stores `Rollouts.training_record` as JSON under this metadata key. `replay=` needs
 # that data to repeat the training step.
 TRAINING_RECORD = b"training_record"
@@ -216,11 +220,26 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
         texts[MEDIA] = [prompt.media_hash for prompt in prompts]
     if any(prompt.images for prompt in prompts):
         texts[IMAGES] = [prompt.images and prompt.images.to_json() for prompt in prompts]
+    if any(details := [*map(write_details, prompts)]):
+        texts[DETAILS] = details
     columns = {name: pyarrow.array(values, pyarrow.string()) for name, values in texts.items()}
     token_ids = [prompt.token_ids for prompt in prompts]
     columns["prompt_ids"] = pyarrow.array(token_ids, pyarrow.list_(pyarrow.int32()))
     groups = pyarrow.array(rollouts.group_ids.numpy())
     return {name: column.take(groups) for name, column in columns.items()}
+
+
+def write_details(prompt: Prompt) -> str | None:
+    values = {name: getattr(prompt, name) for name in DETAIL_FIELDS}
+    details = {name: x for name, x in values.items() if x is not None and x is not False}
+    return json.dumps(for_json(details), default=str) if details else None
+
+
+def read_details(text: str | None) -> dict[str, Any]:
+    values = json.loads(text or "{}")
+    if "turns" in values:
+        values["turns"] = tuple(values["turns"])
+    return {name: values[name] for name in DETAIL_FIELDS if name in values}
 
 
 def for_json(cell: Any) -> Any:
@@ -334,7 +353,8 @@ def table_rollouts(
     """Builds `Rollouts` from the table of a rollout file; see `read_rollouts`."""
     names = table.column_names
     texts = ("prompt_id", "question", "answer", ROW, SOURCE, MEDIA, IMAGES, "verdict", "reward")
-    rows: list[dict[str, Any]] = table.select([x for x in texts if x in names]).to_pylist()
+    columns = [name for name in (*texts, DETAILS) if name in names]
+    rows: list[dict[str, Any]] = table.select(columns).to_pylist()
     if tokenizer is not None:
         model = model or limits_of(tokenizer).path
     prompts: dict[str, Prompt] = {}
@@ -349,6 +369,7 @@ def table_rollouts(
                 source=row.get(SOURCE),
                 media_hash=row.get(MEDIA) or "",
                 images=Images.from_json(row[IMAGES], model) if row.get(IMAGES) else None,
+                **read_details(row.get(DETAILS)),
             )
     without_verdicts = frozenset(row.get(SOURCE) for row in rows if not row["verdict"])
     is_judged = (row.get(SOURCE) not in without_verdicts for row in rows)
@@ -459,7 +480,7 @@ def invalid_file(path: Path, error: Exception) -> UserError:
 
 def check_nesting(path: Path, table: pyarrow.Table) -> None:
     """Raises a UserError that names the first cell whose JSON is nested too deeply."""
-    for name in (name for name in (ROW, IMAGES, "turns") if name in table.column_names):
+    for name in (name for name in (ROW, IMAGES, DETAILS, "turns") if name in table.column_names):
         for number, text in enumerate(table[name].to_pylist(), 1):
             if text and (excess := json_excess(text.encode())) and excess.is_nesting:
                 raise UserError(

@@ -306,3 +306,15 @@ def test_system_message_hides_no_question_of_a_file(tmp_path: Path) -> None:
     rollouts.prompts = [dataclasses.replace(x, question=question) for x in rollouts.prompts]
     write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
     assert is_trained_on([plain], keys_of_rollouts([tmp_path / "a.parquet"])).all()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"turns": ({"role": "user", "content": "q"},)}, {"ground_truth": []}, {"opens_think": True}],
+)
+def test_prompt_keeps_what_rewards_read(tmp_path: Path, fields: dict[str, Any]) -> None:
+    rollouts = recorded()
+    first, *others = rollouts.prompts
+    rollouts.prompts = [dataclasses.replace(first, **fields), *others]
+    write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
+    assert read_rollouts(tmp_path / "a.parquet", 0).prompts == rollouts.prompts
