@@ -57,7 +57,7 @@ class Mixture:
         templates = {name: source.template for name, source in self.sources.items()}
         self.template: PromptTemplate = TemplateBySource(template or templates[names[0]], templates)
 
-    def require(self, solution: bool = False, row: bool = False) -> None:
+    def require(self, solution: bool | None = None, row: bool = False) -> None:
         """Tells the data sets that the run needs worked solutions, or all columns of each row.
 
         Data sets without a `require` method are skipped. See `FilePrompts.require`.

@@ -43,6 +43,7 @@ from rlzoo.data.tables import (
 from rlzoo.types import ACCEPTED, TOLERANCE, Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import TEXT, find_excess
 
 log = logging.getLogger(__name__)
@@ -110,7 +111,7 @@ class RowReader:
             answers = accepted_answers(get_cell(row, columns.answer or ""))
             source |= {ACCEPTED: answers} if len(answers) > 1 else {}
         name = columns.tolerance
-        if name is not None and is_filled(get_cell(row, name)):
+        if name is not None and has_tolerance(get_cell(row, name)):
             source[TOLERANCE] = convert_cell(row, name, "tolerance_column", read_tolerance)
         return Prompt(
             prompt_id,
@@ -347,6 +348,10 @@ def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> 
         return convert(value)
     except InvalidRow as problem:
         raise InvalidRow(f"column {name!r} (data.{key}) {problem}") from None
+
+
+def has_tolerance(cell: Any) -> bool:
+    return cell not in (None, "") if began_before(0, 9) else is_filled(cell)
 
 
 def read_tolerance(value: Any) -> str:

@@ -19,6 +19,7 @@ from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.types.images import vision
 from rlzoo.utils.atomic_files import write_shared_file
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
@@ -130,8 +131,8 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     for i in deep:
         if excess := find_excess([cells[i]], ROW):
             raise UserError(f"data=: column {name!r} of row {i} {excess.description}. Remove it.")
-    # pandas writes NaN for a missing text, list or dict.
-    if nested or any(isinstance(cell, str) for cell in cells):
+    # pandas writes NaN for a missing text.
+    if not nested and any(isinstance(cell, str) for cell in cells):
         cells = [None if isinstance(cell, float) and np.isnan(cell) else cell for cell in cells]
     has_huge_integer = any(isinstance(cell, int) and abs(cell) > 2**53 for cell in cells)
     if (nested or has_huge_integer) and has_text_keys(cells):
@@ -153,7 +154,7 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
 
 def to_json(cell: Any) -> str:
     """Writes a cell as JSON, including NumPy's scalars; raises a TypeError for other objects."""
-    return json.dumps(cell, default=np.generic.item)
+    return json.dumps(cell, default=None if began_before(0, 9) else np.generic.item)
 
 
 def has_image_objects(value: Any) -> bool:

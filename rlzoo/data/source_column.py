@@ -20,6 +20,7 @@ from rlzoo.data.tables import Table, first_rows, has_column, parse
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 from rlzoo.types.sources import SOURCE_COLUMN, checked_weights
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.plain_values import leaves
 
 log = logging.getLogger(__name__)
@@ -78,6 +79,8 @@ def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex |
 
 def has_late_value(table: Table, column: str) -> bool:
     """Searches all rows for a column, since the first lines of a JSON file may lack it."""
+    if began_before(0, 9):
+        return False
     pattern = re.escape(column.partition(".")[0].lower())
 
     def is_in(batch: pyarrow.RecordBatch) -> bool:

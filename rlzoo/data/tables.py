@@ -28,6 +28,7 @@ from rlzoo.data.oversized import read_excess, screen, to_metadata
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
@@ -213,8 +214,9 @@ def is_converted(field: pyarrow.Field) -> bool:
 
     Nested values count too.
     """
-    has_type = any(word in str(field.type) for word in ("float", "arrow.json", "map<", *SPARSE))
-    return has_type or field.name in SPARSE
+    has_type = any(word in str(field.type) for word in ("float", "arrow.json", *SPARSE))
+    has_map = "map<" in str(field.type) and not began_before(0, 9)
+    return has_type or has_map or field.name in SPARSE
 
 
 def restore_cell(value: Any, type_: pyarrow.DataType, is_sparse: bool) -> Any:

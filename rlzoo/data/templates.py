@@ -55,6 +55,7 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.images import SMALLER_IMAGES, vision
 from rlzoo.types.prompts import text_hash
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import plain_value, unescape
 from rlzoo.utils.values import AtLeast1
@@ -427,31 +428,18 @@ class PromptTemplate:
         return text if image_prompt is None else str(image_prompt.expand(text, messages))
 
     def adapt_calls(self, messages: list[Message], apply: Render) -> list[Message]:
-        """Parses tool call arguments from JSON strings to dicts, if the chat template needs it.
-
-        The strings stay if the template rejects dicts, or writes a dict just as it writes the
-        dict's text.
-        """
+        """Parses tool call arguments from JSON strings to dicts, if the chat template needs it."""
         if not text_arguments(messages):
             return messages
-        messages = map_arguments(messages, str, lambda text: text or "{}")
-        parsed = [*map(parse_arguments, messages)]
-        try:
-            with_dicts = apply(parsed)
-        except TEMPLATE_ERRORS:
+        if not began_before(0, 9):
+            messages = map_arguments(messages, str, lambda text: text or "{}")
+        if takes_text_arguments(messages, apply):
             return messages
-        with suppress(*TEMPLATE_ERRORS):
-            if with_dicts == apply(map_arguments(parsed, dict, str)):
-                return messages
-            if with_dicts == apply(
-                map_arguments(parsed, dict, partial(json.dumps, ensure_ascii=False))
-            ):
-                return messages
         self.warn_once(
             "The arguments of tool_calls are JSON text, and the chat template needs objects. They"
             " are parsed for it."
         )
-        return parsed
+        return [*map(parse_arguments, messages)]
 
     def warn_of_unread_keys(
         self,
@@ -608,17 +596,42 @@ def has_answers(prompts: Sequence[Prompt]) -> bool:
 
     Of lazy prompts, only a sample is checked.
     """
-    sample = (
-        prompts.create(sample_indices(prompts)) if isinstance(prompts, LazyPrompts) else prompts
-    )
-    return any(p.turns is None and (p.answer or p.solution) for p in sample)
+    if isinstance(prompts, LazyPrompts):
+        prompts = [*prompts.create(sample_indices(prompts))]
+    elif began_before(0, 9):
+        prompts = prompts[:NUM_PROBED]
+    return any(p.turns is None and (p.answer or p.solution) for p in prompts)
 
 
 def sample_indices(prompts: LazyPrompts) -> Array:
     """Chooses prompts with a reference answer and prompts without, regardless of their order."""
+    if began_before(0, 9):
+        return np.arange(min(NUM_PROBED, len(prompts)))
     order = np.argsort(prompts.hashes.questions)
     is_empty = prompts.hashes.answers[order] == np.uint64(text_hash(""))
     return np.union1d(order[is_empty][:NUM_PROBED], order[~is_empty][:NUM_PROBED])
+
+
+def takes_text_arguments(messages: list[Message], apply: Render) -> bool:
+    """Returns whether a chat template should get the arguments of tool calls as JSON strings.
+
+    It should if it rejects dicts, or writes a dict just as it writes the dict's text.
+    """
+
+    def render(chat: list[Message]) -> str:
+        with suppress(*TEMPLATE_ERRORS):
+            return apply(chat)
+        return ""
+
+    if began_before(0, 9):
+        text = render(messages)
+        return bool(text) and all(
+            x in text and f'"{x}"' not in text for x in text_arguments(messages)
+        )
+    parsed = [*map(parse_arguments, messages)]
+    text = render(parsed)
+    writers: list[Callable[[Any], str]] = [partial(json.dumps, ensure_ascii=False), str]
+    return not text or any(text == render(map_arguments(parsed, dict, x)) for x in writers)
 
 
 def map_arguments(
@@ -695,6 +708,9 @@ def encode_split(
     A large training split is tokenized lazily, and may still contain prompts over the length limit.
     """
     apply_on_too_long(source, on_too_long)
+    # Supervised training, which reads no answers, may have used the same object.
+    if hasattr(source, "require"):
+        source.require(solution=False)
     prompts = source.load(split)
     template = source.template
     with naming_row(source):
@@ -737,7 +753,7 @@ def encode_lazily(
     sample = create(sample_indices(prompts))
     added = count_added_tokens(sample, tokenizer)
     # An environment's observation can have any length.
-    if template.observe is not None and on_too_long == "error":
+    if template.observe is not None and on_too_long == "error" and not began_before(0, 9):
         added = ANY_LENGTH
     # An upper bound on each prompt's token count. It starts from the question's size in bytes,
     # since every token has at least one byte.

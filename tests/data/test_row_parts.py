@@ -9,7 +9,7 @@ import pytest
 from rlzoo.data.lazy import hash_prompts, index_prompts, prompt_changes
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows
-from rlzoo.data.templates import PromptTemplate
+from rlzoo.data.templates import PromptTemplate, encode_split
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.data.loaded_rows import load
@@ -304,3 +304,13 @@ def test_arrow_types_are_read_as_plain_values(tmp_path, cell, kind):
     pyarrow.feather.write_feather(table, tmp_path / "rows.arrow")
     (prompt,) = FilePrompts(str(tmp_path / "rows.arrow"), val_fraction=0.0).load("train")
     assert prompt.row["info"] == cell
+
+
+def test_one_source_serves_supervised_training_and_rl_in_turn(tmp_path):
+    rows = [{"question": "1+1", "answer": "2", "solution": way} for way in ("Add.", "Count.")]
+    source = FilePrompts(str(save_rows(rows, tmp_path)), val_fraction=0.0)
+    for _ in range(2):
+        source.require(solution=True)
+        assert len(source.load("train")) == 2
+        prompts = encode_split(source, "train", load_tokenizer("tiny"), 99, "error")
+        assert [prompt.answer for prompt in prompts] == ["2"]

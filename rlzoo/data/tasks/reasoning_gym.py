@@ -13,6 +13,7 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.rewards.pool import workers_for
 from rlzoo.types import Prompt
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.values import AtLeast0, Text
@@ -80,7 +81,9 @@ class ReasoningGymPrompts:
             raise UserError("data.tasks is empty. Name tasks: data.tasks=[chain_sum,leg_counting].")
         self.counts = {"train": num_train, "val": num_val, "test": num_test}
         self.seed = seed
-        self.levels: list[int | None] = [*dict.fromkeys(levels)] if levels else [None]
+        if levels and not began_before(0, 9):
+            levels = [*dict.fromkeys(levels)]
+        self.levels: list[int | None] = [*levels] if levels else [None]
         self.template = template or PromptTemplate()
         self._prompts: dict[str, list[Prompt]] = {}
 

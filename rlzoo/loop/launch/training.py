@@ -50,7 +50,7 @@ from rlzoo.config.records import Record, texts_in
 from rlzoo.config.schema import check_settings
 from rlzoo.config.stored import resumed_settings
 from rlzoo.data.question_keys import write_keys
-from rlzoo.data.templates import PromptSource, has_answers
+from rlzoo.data.templates import has_answers
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError, refuse_remote_run_dir
 from rlzoo.export import write as write_policy
@@ -339,7 +339,7 @@ class RunDirectory(Callback):
         save_warnings(self.run_dir, read_warnings(self.run_dir) if self.is_resumed else ())
         if trainer.is_global_zero:
             data = vars(trainer)["datamodule"]
-            final = final_config(self.config, data.source)
+            final = final_config(self.config, data)
             fork = {"checkpoint": str(self.fork), "rollout_step": data.rollout_step}
             obstacle = None if is_supervised(self.cfg) else staleness_obstacle(pl_module, data)
             describe(
@@ -376,7 +376,7 @@ class RunDirectory(Callback):
             run.ledger.peaks = None
 
 
-def final_config(config: dict[str, Any], source: PromptSource) -> DictConfig:
+def final_config(config: dict[str, Any], data: Any) -> DictConfig:
     """Returns the configuration to write to `config.yaml`.
 
     A template with `only_with_answer` is replaced by the template that was actually applied to this
@@ -387,7 +387,8 @@ def final_config(config: dict[str, Any], source: PromptSource) -> DictConfig:
     if not template or not template.get("only_with_answer"):
         return final
     template.only_with_answer = False
-    if not has_answers(source.load("val")):
+    prompts = data.train_prompts if hasattr(data, "train_prompts") else data.source.load("val")
+    if not has_answers(prompts):
         template.update(NO_TEXTS)
     return final
 

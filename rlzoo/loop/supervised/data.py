@@ -215,6 +215,9 @@ class SFTDataModule(lightning.LightningDataModule):
         share_seed(self)
         self._set_seed(self.seed)
         apply_on_too_long(self.source, self.on_too_long)
+        # A `RolloutDataModule` may have used the same source in the meantime.
+        if hasattr(self.source, "require"):
+            self.source.require(solution=self.uses_train_split)
         train = self.source.load("train") if self.uses_train_split else None
         # Load the validation split after the training split, since the file that is opened first
         # must have all the columns that the settings name.
