@@ -22,6 +22,7 @@ from rlzoo.data.templates import PromptSource as PromptSource
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.rng import derive_seed
 from rlzoo.utils.values import AtLeast0, AtLeast1, PathText, Seed, ShareBelow1, Text
@@ -193,18 +194,26 @@ class FilePrompts:
         # An environment reads the whole row, so rows that differ in any column are different
         # prompts.
         self.needs_row = environment is not None
-        self._tables: dict[Any, tuple[Table, RowReader]] = {}  # keyed by (path, split name)
+        self._tables: dict[Any, tuple[Table, RowReader]] = {}  # keyed by path and split
         self._scans: dict[Table, TableScan] = {}
         # Maps each table that has been read to the source data set of each valid row.
         self._sources: dict[Table, SourceIndex | None] = {}
 
-    def require(self, solution: bool = False, row: bool = False) -> None:
+    def require(self, solution: bool | None = None, row: bool = False) -> None:
         """Declares that the run needs worked solutions, or all columns of each row.
 
-        Call it before the files are opened.
+        `solution=None` keeps the earlier choice. After a change, the files are read again.
         """
-        self.needs_solution |= solution
+        before = self.needs_solution, self.needs_row
+        if solution is not None:
+            self.needs_solution = solution
         self.needs_row |= row
+        if before != (self.needs_solution, self.needs_row):
+            self.forget_tables()
+
+    def forget_tables(self) -> None:
+        for cache in (self._tables, self._scans, self._sources):
+            cache.clear()
 
     def drop_long_rows(self, drop: bool = True) -> None:
         """Sets whether a row over the size limits is dropped instead of raising an error."""
@@ -227,8 +236,7 @@ class FilePrompts:
         """
         if self.columns.image == AUTO:
             self.columns = self.columns._replace(image=ANY)
-            for cache in (self._tables, self._scans, self._sources):
-                cache.clear()
+            self.forget_tables()
 
     def load(self, split: str) -> Sequence[Prompt]:
         """Returns the prompts of `train`, `val` or `test`, in file order.
@@ -238,9 +246,12 @@ class FilePrompts:
                 `on_bad_row=error`, or the split has no prompts.
         """
         table, reader = self.open_split(split if self.is_separate(split) else "train")
-        if table not in self._scans:
+        if table not in self._sources:
             self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
-            self._sources[table] = self.find_sources(table, is_first=len(self._scans) == 1)
+            is_main = split == "train" or self.paths[split] is None or self.paths["train"] is None
+            self._sources[table] = self.find_sources(
+                table, is_main and not any(self._sources.values())
+            )
         rows = self._scans[table]
         indices = self.split_indices(rows, split)
         if not len(indices):
@@ -263,20 +274,19 @@ class FilePrompts:
         prompts = LazyPrompts(rows.prompts.at(indices), create, sources, rows.has_images)
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
-    def find_sources(self, table: Table, is_first: bool) -> SourceIndex | None:
+    def find_sources(self, table: Table, is_required: bool) -> SourceIndex | None:
         """Returns each valid row's source data set; None if the table is not a mixture.
 
         A table with only one data set still gets a result if `weights` is set, or if an earlier
         table has several.
 
         Args:
-            is_first: whether this is the first table that is read, normally that of the training
-                prompts.
+            is_required: whether the table must have the column that the settings ask for.
         """
         column = self.source_column
-        sources = None if column is None else read_sources(table, column, is_required=is_first)
+        sources = None if column is None else read_sources(table, column, is_required)
         if sources is None:
-            if self.source_weights and is_first:
+            if self.source_weights and is_required:
                 raise UserError(
                     f"data.weights={self.source_weights}: {table.name} has no column that names"
                     " sources. Set data.source_column, or list several data sets: data=[A,B]."
@@ -351,7 +361,10 @@ class FilePrompts:
                 )
         elif self.paths["train"] != path:
             options = {}
-        if (path, name) not in self._tables:
+        # Without a split name, a folder or hub data set has other files for each purpose.
+        has_own_files = name is None and has_splits(path) and not began_before(0, 9)
+        origin = path, name, split if has_own_files else None
+        if origin not in self._tables:
             options |= {"purpose": split, "split": name, "file_format": self.file_format}
             options |= {"parser_version": self.parser_version, "skip_totals": self.skip_totals}
             table = open_table(path, key, **options)
@@ -379,5 +392,5 @@ class FilePrompts:
                 self.fetch_images,
                 searches_answers=settings.answer_format != ANY,
             )
-            self._tables[path, name] = table, reader
-        return self._tables[path, name]
+            self._tables[origin] = table, reader
+        return self._tables[origin]
