@@ -7,7 +7,7 @@ import unicodedata
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import islice, repeat
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -29,7 +29,7 @@ from rlzoo.cli.curate.shared_text import (
     shared_sentences,
     split_question,
 )
-from rlzoo.cli.curate.stage import cells, short
+from rlzoo.cli.curate.stage import cells, optional_cells, short
 from rlzoo.data.lazy import first_occurrences
 from rlzoo.rewards.math.spelling import normalise, number
 from rlzoo.types.prompts import text_hash
@@ -42,6 +42,8 @@ Array = NDArray[Any]
 
 # The length of a MinHash sketch. It estimates the Jaccard index with an error of about 0.04.
 NUM_PERMUTATIONS = 128
+# Above this Jaccard index, datasketch would choose a single LSH band, which it refuses.
+MAX_LSH_THRESHOLD = 0.98
 PAIRS_AT_ONCE = 1 << 16
 # Two questions are near duplicates only if they have the same numbers and the same operators.
 OPERATORS = {"+", "*", "<", ">", "le", "ge", "ne", "not"}
@@ -65,9 +67,14 @@ _ZEROS = re.compile(r"(?<=\d)\.0+(?!\d)")
 _SHORT_FRACTION = re.compile(r"(frac)\s*(\d)\s*(\d)(?!\d)")
 # Thai, Japanese and Chinese are written without spaces, so each character counts as a word.
 _UNSPACED = r"\u0e01-\u0e4e\u3040-\u30ff\u3400-\u9fff"
-_TOKEN = re.compile(rf"\d+(?:\.\d+)?|[^\W\d_{_UNSPACED}]+|[-+*/=<>^!|,;{_UNSPACED}]")
+_LETTER = rf"[^\W\d_{_UNSPACED}]"
+# Indic scripts write vowels as combining marks, which `\w` does not match.
+_MARKS = "".join(x for x in map(chr, range(0x900, 0xE00)) if unicodedata.category(x)[0] == "M")
+_WORD = rf"{_LETTER}+(?:[{_MARKS}]{_LETTER}*)*"
+_TOKEN = re.compile(rf"\d+(?:\.\d+)?|{_WORD}|[-+*/=<>^!|,;×·≤≥≠{_UNSPACED}]")
 _SPELLINGS = {"dfrac": "frac", "tfrac": "frac", "cfrac": "frac", "times": "*", "cdot": "*"}
 _SPELLINGS |= {"leq": "le", "leqslant": "le", "geq": "ge", "geqslant": "ge", "neq": "ne"}
+_SPELLINGS |= {"×": "*", "·": "*", "≤": "le", "≥": "ge", "≠": "ne"}
 # The list omits "one", which may be a pronoun and not a number.
 _UP_TO_19 = (
     "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen"
@@ -145,11 +152,6 @@ def answer_key(answer: str) -> str:
     text = normalise(answer)
     value = number(text)
     return text if value is None else str(value)
-
-
-def optional_cells(rows: Dataset, name: str) -> Iterator[Any]:
-    """Iterates over the cells of a column, or yields None for each row if the column is missing."""
-    return cells(rows, name) if name in rows.column_names else repeat(None, len(rows))
 
 
 def split_questions(rows: Dataset, task: str) -> Iterator[Question]:
@@ -236,7 +238,7 @@ def near_duplicates(
         context = [x for x in question.context if sentence_hash(x) not in shared]
         counted = words("".join([*context, *question.rest]))
         exact[i] = text_hash(" ".join([*numbers_and_operators(counted), answers[i]]))
-    bands = datasketch.MinHashLSH(likeness, NUM_PERMUTATIONS).hashranges
+    bands = datasketch.MinHashLSH(min(likeness, MAX_LSH_THRESHOLD), NUM_PERMUTATIONS).hashranges
     exact ^= row_hashes(rows)
     first = first_of_group(sketches, exact, bands, likeness)
     differ = partial(differ_in_rest, together=together, likeness=likeness)
@@ -256,10 +258,8 @@ def warn_of_possible_copies(
 ) -> None:
     """Warns about questions that were kept but may be duplicates.
 
-    They may have been missed because their common text was ignored as boilerplate.
-
-    Such questions have equal numbers and answers, and most of their text is in
-    `SharedParts.ambiguous`.
+    They may have been missed because their common text was ignored as boilerplate. Such
+    questions have equal numbers and answers, and most of their text is in `SharedParts.ambiguous`.
 
     Args:
         rows: the R rows that `near_duplicates` keeps.

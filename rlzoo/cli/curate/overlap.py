@@ -143,9 +143,8 @@ class EvaluationIndex:
     def matrices(self, questions: Sequence[Features]) -> list[Any]:
         """Returns three 0/1 matrices that mark each question's n-grams, numbers and words.
 
-        Each has the shape [questions, features].
-
-        A matrix has a column only for the features that occur in an evaluation question.
+        Each has the shape [questions, features], with a column only for the features that occur
+        in an evaluation question.
         """
         return [
             incidence([question[kind] for question in questions], vocabulary)
@@ -236,6 +235,11 @@ class Overlap:
     """
 
     def __init__(self, suites: Mapping[str, Any], *, reworded: bool = True) -> None:
+        if not suites:
+            raise UserError(
+                "curate.overlap.suites names no evaluation set. Add one, or remove the stage:"
+                " ~curate.overlap."
+            )
         self.suites = suites
         self.reworded = reworded
 
@@ -292,12 +296,8 @@ def confirm_matches(
 ) -> list[Match | None]:
     """Discards train/test matches that are caused only by boilerplate.
 
-    A discarded match is replaced by None.
-
-    Boilerplate is text that many training questions share.
-
-    An example is an instruction that many training questions have, but only a few evaluation
-    questions.
+    A discarded match is replaced by None. Boilerplate is text that many training questions share,
+    such as an instruction that only a few evaluation questions have.
 
     Args:
         prompts: the evaluation questions.

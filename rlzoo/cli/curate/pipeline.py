@@ -11,7 +11,8 @@ import logging
 import random
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -99,6 +100,7 @@ def run_stages(
             started = time.perf_counter()
             returned = stages[name](rows.select(indices))
             result = returned if isinstance(returned, Sifted) else Sifted(returned)
+            result = result._replace(why=read_reasons(name, result.why, len(indices)))
             if None not in result.why:
                 reasons = Counter(str(why).partition(":")[0] for why in result.why).most_common(3)
                 counts = ", ".join(f"{count:,} {reason!r}" for reason, count in reasons)
@@ -119,6 +121,18 @@ def run_stages(
             inputs.update(ascii((column, table[column].to_pylist())).encode())
         indices = indices[table[WHY].is_null().to_numpy()]
     return rows.select(indices), results
+
+
+def read_reasons(stage: str, why: Iterable[object], num_rows: int) -> list[str | None]:
+    """Checks the reasons that a stage has returned. A missing value of pandas counts as None."""
+    values = list(why) if isinstance(why, Iterable) else []
+    if len(values) == num_rows:
+        with suppress(pyarrow.ArrowException):
+            return list(pyarrow.array(values, pyarrow.string(), from_pandas=True).to_pylist())
+    raise UserError(
+        f"The stage {stage!r} must return a value for each of its {num_rows:,} rows: the reason to"
+        f" remove it as text, or None to keep it. It returned {short(repr(why))}."
+    )
 
 
 def is_result_of(path: Path, indices: NDArray[np.int64], inputs: str) -> bool:

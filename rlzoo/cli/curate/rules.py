@@ -14,11 +14,16 @@ from pathlib import Path
 from typing import Any
 
 from datasets import Dataset
+from omegaconf import DictConfig
 
 from rlzoo.cli.curate.source_rows import SourceRows
-from rlzoo.cli.curate.stage import Sifted, cells, short
+from rlzoo.cli.curate.stage import Sifted, cells, optional_cells, short
+from rlzoo.config import texts
+from rlzoo.config.names import to_container
+from rlzoo.data.messages import message_text
 from rlzoo.errors import UserError
 from rlzoo.evaluation.responses import pass_rates
+from rlzoo.evaluation.scores import read_columns, suite_folder
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.extraction import boxed_answer
@@ -84,12 +89,19 @@ def unverifiable(rows: Dataset) -> list[str | None]:
 def multi_part(rows: Dataset) -> list[str | None]:
     """Removes questions with several tasks, (a), (b) and so on, which have no single answer."""
     why: list[str | None] = []
-    for question in cells(rows, "question", "questions of several parts"):
-        texts = parts(question)
-        is_shared = texts and _SHARED_TASK.search(question.partition(texts[0])[0])
-        tasks = [text for text in texts if is_shared or _TASK.search(text)]
+    questions = cells(rows, "question", "questions of several parts")
+    for question in map(last_request, questions, optional_cells(rows, "turns")):
+        subquestions = [text for text in parts(question) if text.strip()]
+        is_shared = subquestions and _SHARED_TASK.search(question.partition(subquestions[0])[0])
+        tasks = [text for text in subquestions if is_shared or _TASK.search(text)]
         why.append(f"several parts: {short(tasks[1])}" if len(tasks) > 1 else None)
     return why
+
+
+def last_request(question: str, turns: str | None) -> str:
+    """Returns the user's last message in the chat `turns` (JSON), or `question` without one."""
+    requests = [turn for turn in json.loads(turns or "[]") if turn["role"] == "user"]
+    return message_text(requests[-1]) if requests else question
 
 
 def parts(question: str) -> list[str]:
@@ -111,12 +123,13 @@ def parts(question: str) -> list[str]:
 
 
 def numeric_cells(rows: Dataset, column: str) -> Iterator[float | None]:
-    """Yields the cells of a column as numbers, or None for an empty cell.
+    """Yields the cells of a column as numbers, or None for an empty cell or NaN.
 
     Text, as in a CSV file, is parsed.
     """
     for cell in cells(rows, column):
-        yield parse_number(cell, column) if isinstance(cell, str) else cell
+        value = parse_number(cell, column) if isinstance(cell, str) else cell
+        yield None if value is None or math.isnan(value) else value
 
 
 def parse_number(text: str, column: str) -> float | None:
@@ -206,6 +219,8 @@ def mix(
     columns = (cells(rows, column) for column in by)
     groups = ["/".join(map(str, values)) for values in zip(*columns, strict=True)]
     sizes = Counter(groups)
+    # YAML and Hydra read a name such as 1 as a number.
+    counts = {str(name): count for name, count in counts.items()}
     for name, count in counts.items():
         if not sizes[name]:
             largest = ", ".join(f"{group} ({size:,})" for group, size in sizes.most_common(12))
@@ -271,6 +286,8 @@ class PassRate:
             raise UserError("Pass rates need a model. Set curate.NAME.model=DIR.")
         if at_least > at_most:
             raise UserError(f"at_least={at_least} is above at_most={at_most}: no question is kept.")
+        if isinstance(evaluate, DictConfig):
+            evaluate = to_container(evaluate, resolve=True)
         self.folder = Path(folder)
         self.column = column
         self.at_least = at_least
@@ -315,7 +332,7 @@ class PassRate:
                 f"curate.NAME.evaluate has {taken[0]}, which the stage sets itself. Remove it."
             )
         settings = self.settings | fixed
-        overrides = [f"{key}={json.dumps(value, default=str)}" for key, value in settings.items()]
+        overrides = [f"{key}={texts.text(value)}" for key, value in settings.items()]
         process = subprocess.run([sys.executable, "-m", "rlzoo.cli.evaluate", *overrides])
         if process.returncode:
             raise UserError(
@@ -323,7 +340,11 @@ class PassRate:
                 f" {process.returncode}. Its output above gives the reason. Its responses are in"
                 f" {folder}."
             )
-        rates = pass_rates(
-            folder / "responses" / "suite=file", settings.get("eval.file.k", settings["k"])
-        )
+        responses = suite_folder(folder, "file")
+        if not all(read_columns(responses, "verdict")["verdict"].to_pylist()):
+            raise UserError(
+                f"{self.column!r} could not be measured: the reward does not say which responses"
+                " are correct. Set one that does in curate.NAME.evaluate, and another folder."
+            )
+        rates = pass_rates(responses, settings.get("eval.file.k", settings["k"]))
         return {name.partition("/")[2]: rate for name, rate in rates.items()}

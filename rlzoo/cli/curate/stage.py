@@ -4,7 +4,7 @@ import difflib
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import islice, repeat
 from numbers import Real
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -82,6 +82,11 @@ def cells(rows: Dataset, name: str, task: str = "") -> Iterator[Any]:
         for batch in rows.select_columns([name]).with_format("arrow").iter(BATCH):
             yield from batch[name].to_pylist()
             advance(len(batch))
+
+
+def optional_cells(rows: Dataset, name: str) -> Iterator[Any]:
+    """Iterates over the cells of a column, or yields None for each row if the column is missing."""
+    return cells(rows, name) if name in rows.column_names else repeat(None, len(rows))
 
 
 def short(text: str, max_chars: int = 80) -> str:
@@ -227,8 +232,9 @@ def typed(values: list[Any]) -> pyarrow.Array:
     """Converts values to an Arrow array. Values of mixed types are converted to text."""
     try:
         return pyarrow.array(values)
-    except (pyarrow.ArrowInvalid, pyarrow.ArrowTypeError, OverflowError):
-        return pyarrow.array([None if value is None else str(value) for value in values])
+    except (pyarrow.ArrowInvalid, pyarrow.ArrowTypeError, OverflowError, UnicodeEncodeError):
+        texts = [None if x is None else str(x).encode(errors="replace") for x in values]
+        return pyarrow.array(texts, pyarrow.string())
 
 
 def readable(rows: Dataset) -> list[str | None]:

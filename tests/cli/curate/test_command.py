@@ -3,10 +3,13 @@
 import json
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import pyarrow.parquet
 import pytest
+from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.utils import instantiate
+from omegaconf import OmegaConf
 
 import rlzoo.cli.curate.rules
 from rlzoo.cli.curate.__main__ import configuration
@@ -211,3 +214,20 @@ def test_a_limit_of_prompts_is_named_as_having_no_effect(data, caplog):
 def test_pass_rate_needs_no_further_settings(evaluate):
     stage = rlzoo.cli.curate.rules.PassRate("tiny", k=1, folder="responses", evaluate=evaluate)
     assert all(stage.settings), "an empty key is no override of rlzoo evaluate"
+
+
+def test_pass_rate_passes_its_settings_unchanged_and_needs_verdicts(tmp_path):
+    settings = {"stop": ["\nQ:", "\\end", "it's"], "model": "modèle", "top_k": None}
+    evaluate = OmegaConf.create(settings)
+    stage = rlzoo.cli.curate.rules.PassRate("tiny", k=1, folder="responses", evaluate=evaluate)
+    stage.source_rows = mock.Mock()
+    file = tmp_path / "responses/suite=file/part_0.parquet"
+    file.parent.mkdir(parents=True)
+    pyarrow.parquet.write_table(pyarrow.table({"prompt_id": ["a"], "verdict": [None]}), file)
+    with (
+        mock.patch("subprocess.run", return_value=mock.Mock(returncode=0)) as run,
+        pytest.raises(UserError, match="which responses are correct"),
+    ):
+        stage.evaluate(None, tmp_path)
+    overrides = OverridesParser.create().parse_overrides(run.call_args.args[0][3:])
+    assert settings.items() <= {x.key_or_group: x.value() for x in overrides}.items()

@@ -1,5 +1,7 @@
 """Stages in order: remaining rows, continuing after a kill, and errors."""
 
+import numpy as np
+import pandas as pd
 import pytest
 from datasets import Dataset
 
@@ -119,3 +121,15 @@ def test_later_stages_run_again_on_other_input(changed, tmp_path):
         run_stages(rows, stages, tmp_path / x, source=source)[0] for x in ("used", "new")
     )
     assert used.to_dict() == fresh.to_dict()
+
+
+@pytest.mark.parametrize("container", [pd.Series, np.array, iter])
+def test_reasons_may_come_in_any_container(container, tmp_path):
+    rows, _ = run_stages(ROWS, {"even": lambda rows: container(even(rows))}, tmp_path)
+    assert rows["prompt_id"][:] == ROWS["prompt_id"][::2]
+
+
+@pytest.mark.parametrize("returned", [None, [None], [True] * len(ROWS), ROWS])
+def test_stage_must_return_a_reason_or_none_for_each_row(returned, tmp_path):
+    with pytest.raises(UserError, match="'mine' must return"):
+        run_stages(ROWS, {"mine": lambda _: returned}, tmp_path)

@@ -10,6 +10,7 @@ from datasets import Dataset
 from rlzoo.cli.curate.duplicates import exact_duplicates, first_of_group, near_duplicates, words
 from rlzoo.cli.curate.overlap import Overlap
 from rlzoo.cli.curate.stage import to_row
+from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 
 SNAILS = (
@@ -229,8 +230,21 @@ def test_the_first_of_a_chain_of_similar_questions_stays():
         (r"Add \frac12 and 5.00", "add frac 1 2 and 5"),
         ("Two hundred five, ninety-three and ten", "205 93 and 10"),
         ("two, three; three hundred. One of them", "2 3 300 one of them"),
+        ("2×3 ≤ x ≠ 4·5 ≥ y", "2 * 3 le x ne 4 * 5 ge y"),
+        ("कितनी किताबें हैं?", "कितनी किताबें हैं"),
         ("[asy] draw((0,0)); [/asy]How far?", "how far"),
     ],
 )
 def test_words_do_not_depend_on_layout(text, expected):
     assert " ".join(words(text)) == expected
+
+
+def test_likeness_of_one_removes_only_equal_words():
+    questions = (SNAILS, SNAILS.replace("wet", "dry"), SNAILS.upper())
+    why = near_duplicates(rows(*((x, "2") for x in questions)), likeness=1.0)
+    assert [*map(bool, why)] == [False, False, True]
+
+
+def test_overlap_needs_an_evaluation_set():
+    with pytest.raises(UserError, match="names no evaluation set"):
+        Overlap({})

@@ -1,5 +1,8 @@
 """Stages that look at single rows, and stages that select by columns."""
 
+import json
+import math
+
 import pytest
 from datasets import Dataset
 
@@ -44,6 +47,7 @@ def test_a_question_with_several_tasks_is_removed(question):
         "Find all $n$ such that (i) $n$ is even and (ii) $n$ divides 12.",  # conditions
         "Which is the largest? (a) 3 (b) 5 (c) 7",  # choices
         "If (1) $x=2$ and (2) $y=3$, find $x+y$.",
+        "Which of (a) (b) (c) holds?",
         "How many people came? How many of them stayed?",
         "Find $f(1)$ if (1) $f(2)=3$ and (2) $f(x+1)=f(x)$. What is $f(5)$?",
     ],
@@ -127,3 +131,25 @@ def test_a_missing_column_is_an_error_that_lists_the_columns():
 
 def test_numbers_that_no_column_type_holds_become_text():
     assert typed([2**127, None, 1]).to_pylist() == [str(2**127), None, "1"]
+
+
+def test_numbered_instructions_of_a_system_prompt_are_no_parts():
+    system = {"role": "system", "content": "1. Explain your steps. 2. Give the answer."}
+    questions = ["What is 2+3?", "Compute a) 2+3, b) 4+5."]
+    chats = [json.dumps([system, {"role": "user", "content": x}]) for x in questions]
+    rows = of("question", *(f"{system['content']} {x}" for x in questions))
+    assert multi_part(rows.add_column("turns", chats)) == multi_part(of("question", *questions))
+
+
+def test_nan_is_an_empty_cell():
+    rows = of("rate", math.nan, None)
+    assert between(rows, column="rate", low=0.5) == ["no rate"] * 2
+    assert graded(rows, column="rate", levels=["all"], highest=[1]).columns["level"] == [None] * 2
+
+
+def test_groups_of_a_mix_may_be_numbers():
+    assert mix(of("level", 1, 2), by=["level"], counts={1: 1}) == [None, "not sampled: 2"]
+
+
+def test_half_of_a_surrogate_pair_is_replaced_for_the_stages():
+    assert typed(["é\ud83d", None]).to_pylist() == ["é?", None]
