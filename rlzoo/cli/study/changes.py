@@ -12,6 +12,7 @@ from rlzoo.cli.study.variants import Job, Variant
 from rlzoo.compatibility.defaults import idle_arguments
 from rlzoo.compatibility.records import upgrade_fingerprint
 from rlzoo.config.comparison import Difference, compare, summary, with_action
+from rlzoo.config.digests import short_digest
 from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.records import Record, keys_of_outputs, make_record
 from rlzoo.declarations import Effect
@@ -21,6 +22,7 @@ from rlzoo.logs.run_settings import START_KEYS, latest_settings, read_settings, 
 from rlzoo.logs.status import has_ended, read_json
 from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.loop.launch.run_dir import locate_checkpoint
+from rlzoo.models.weight_digests import weight_digests
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.plain_values import leaves
 
@@ -34,29 +36,49 @@ OVERRIDES = ".overrides"
 REPLACED = "replaced"
 # This key of a fingerprint counts the run's resumes, up to the last start by the study.
 NUM_RESUMES = "num_resumes"
+# This key of a fingerprint holds the result of `input_digests`.
+INPUTS = "inputs"
 # The kind of the warning about a row of results.csv whose variant has changed.
 OUTDATED_ROW = "outdated row"
 
 
-def variant_record(variant: Variant) -> Record:
-    """Returns a snapshot of a variant's current settings, data and code, without the seed.
+def variant_record(variant: Variant, seed: int = 0) -> Record:
+    """Returns a snapshot of a variant's current settings, data and code.
 
     Raises:
         UserError: the variant's overrides are invalid.
     """
-    settings = {"environment": None} | variant_settings(variant)
+    settings = {"environment": None} | variant_settings(variant, seed=seed)
     return make_record(settings, Caller.STORED_RESULT, run_dir=RUN_DIR)
+
+
+def input_digests(job: Job, common: Record, run_dir: Path) -> dict[str, Any]:
+    """Hashes the files that a run names with `${seed}`, and the weights that it branches from.
+
+    Args:
+        common: the variant's record, which is that of seed 0.
+    """
+    record = variant_record(job.variant, job.seed) if job.seed else common
+    digests = {name: x for name, x in record.digests.items() if name not in common.digests}
+    if is_branch(record.settings):
+        name = str(record.settings["ckpt_path"])
+        checkpoint = locate_checkpoint(name, run_dir)
+        if checkpoint.exists() and (weights := weight_digests(str(checkpoint))):
+            digests[name] = short_digest(json.dumps(weights, sort_keys=True).encode())
+    return digests
 
 
 def record_start(job: Job, run_dir: Path) -> None:
     """Saves a snapshot of a run's settings, data and code before it starts or resumes."""
     try:
         record = variant_record(job.variant)
+        inputs = input_digests(job, record, run_dir)
     except UserError:
         # The run itself will fail on these settings and report the error.
         return
     num_resumes = len(resume_files(run_dir)) + locate_checkpoint("last", run_dir).exists()
-    write_json(Path(f"{run_dir}{FINGERPRINT}"), record.to_dict() | {NUM_RESUMES: num_resumes})
+    fingerprint = record.to_dict() | {NUM_RESUMES: num_resumes, INPUTS: inputs}
+    write_json(Path(f"{run_dir}{FINGERPRINT}"), fingerprint)
 
 
 def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
@@ -82,6 +104,9 @@ def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
                 current[job.variant] = variant_record(job.variant)
             changes[job] = refused_changes(stored, current[job.variant], run_dir)
             changes[job] += departures(stored, run_dir)
+            if before := stored.get(INPUTS):
+                now = input_digests(job, current[job.variant], run_dir)
+                changes[job] += [f"{x} has changed" for x in now if before.get(x, now[x]) != now[x]]
     return {job: texts for job, texts in changes.items() if texts}
 
 

@@ -23,8 +23,8 @@ RUN_DIR = "RUN_DIR"
 composing = Lock()
 
 
-def variant_settings(variant: Variant, resolve: bool = True) -> dict[str, Any]:
-    """Returns a variant's current settings, with seed 0 and the placeholder directory `RUN_DIR`.
+def variant_settings(variant: Variant, resolve: bool = True, seed: int = 0) -> dict[str, Any]:
+    """Returns a variant's current settings, with the placeholder directory `RUN_DIR`.
 
     Args:
         resolve: whether to resolve `${...}` interpolations; False keeps them as written.
@@ -33,14 +33,14 @@ def variant_settings(variant: Variant, resolve: bool = True) -> dict[str, Any]:
         UserError: the variant's overrides are invalid.
     """
     try:
-        return to_container(compose_variant(variant), resolve=resolve)
+        return to_container(compose_variant(variant, seed), resolve=resolve)
     except OmegaConfBaseException as error:
         raise UserError(first_line(error)) from error
 
 
-def compose_variant(variant: Variant) -> DictConfig:
+def compose_variant(variant: Variant, seed: int = 0) -> DictConfig:
     with composing:
-        arguments = expand_arguments([*variant.overrides, f"run_dir={RUN_DIR}", "seed=0"])
+        arguments = expand_arguments([*variant.overrides, f"run_dir={RUN_DIR}", f"seed={seed}"])
         return compose_in_program(arguments, "train")
 
 

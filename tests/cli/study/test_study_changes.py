@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from rlzoo.cli.study import changes
 from rlzoo.cli.study import command as study
@@ -296,3 +297,20 @@ def test_row_of_a_deleted_run_says_that_its_variant_changed():
         variant = only_job(f"algo.updates={updates}").variant
         changes.label_outdated_rows({job.key: result}, [variant], Path("runs"))
         assert ("algo.updates: 2 -> 3" in str(result.warnings)) == (updates == 3)
+
+
+@pytest.mark.slow
+def test_run_is_outdated_if_an_input_of_its_seed_changes():
+    def write_inputs(size):
+        torch.save({"state_dict": {"policy.weight": torch.ones(size)}}, "trunk_1.ckpt")
+        Path("fold_1.jsonl").write_text(size * FILES["questions.jsonl"])
+
+    job = only_job("ckpt_path=trunk_${seed}.ckpt", "data=file", "data.path=fold_${seed}.jsonl")
+    job = job._replace(seed=1)
+    write_inputs(1)
+    changes.record_start(job, Path("runs/A_1"))
+    Path("runs/A_1/checkpoints/last.ckpt").mkdir(parents=True)
+    assert not changes.changed_jobs([job], Path("runs"))
+    write_inputs(99)
+    expected = ["fold_1.jsonl has changed", "trunk_1.ckpt has changed"]
+    assert changes.changed_jobs([job], Path("runs")) == {job: expected}
