@@ -71,7 +71,9 @@ def parse_seeds(text: str) -> list[int]:
         if "," in text:
             return [int(part) for part in text.split(",") if part]
         first, dash, last = text.rpartition("-")
-        return list(range(int(first or 0), int(last) + 1) if dash else range(int(last)))
+        if dash and int(first) > int(last):
+            raise ValueError(text)
+        return list(range(int(first), int(last) + 1) if dash else range(int(last)))
     except ValueError:
         message = f"--seeds must be like 5 (seeds 0 to 4), 100-104 or 0,3,7; got {text!r}."
         raise UserError(message) from None

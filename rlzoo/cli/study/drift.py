@@ -86,7 +86,7 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     rows = validation_rows(run_dir, config)
     load = partial(load_policy, trust_remote_code=trust, images=config.model.get("images", "auto"))
     new = score_rows(load(str(run_dir / "policy")), rows, config)
-    initial = load(config.model.path, init_from=config.init_from)
+    initial = load(config.model.path, init_from=config.model.get("init_from", config.init_from))
     kl = new.logprobs - score_rows(initial, rows, config).logprobs
     final = {"entropy": float(new.entropy.mean()), "kl_to_start": float(kl.mean())}
     along = {}
@@ -112,7 +112,8 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     """
     path = config.model.path
     sizes = config.datamodule
-    tokenizer = load_tokenizer(path, tokenizer_path=OmegaConf.select(config, "tokenizer"))
+    trust = config.model.trust_remote_code
+    tokenizer = load_tokenizer(path, trust, OmegaConf.select(config, "tokenizer"))
     source = build(config.data)
     # Requests the same data columns as `SFTDataModule` does, so that the files are read exactly as
     # they were in training.
@@ -124,7 +125,6 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
         questions, tokenizer, sizes.max_prompt_tokens, sizes.on_too_long
     )
     prompts = encoded[:NUM_PROMPTS]
-    trust = config.model.trust_remote_code
     images = config.model.get("images", "auto")
     engine = TransformersEngine(
         lambda: load_frozen(str(run_dir / "policy"), trust_remote_code=trust, images=images),

@@ -59,6 +59,8 @@ def why_not_validated(column: str, cfg: DictConfig) -> str | None:
     if is_supervised(cfg):
         is_possible = column == "val/loss" or has_other_code(cfg)
         return None if is_possible else "algo=sft validates only val/loss."
+    if column == "val/loss" and not has_other_code(cfg):
+        return "only algo=sft validates with a loss."
     _, suite, *rest = column.split("/")
     is_of_suite = bool(rest) and (bool(SCORE.fullmatch(rest[-1])) or not has_other_code(cfg))
     if is_of_suite and suite not in (*NO_SUITES, *(cfg.get("eval") or ())):
@@ -67,6 +69,14 @@ def why_not_validated(column: str, cfg: DictConfig) -> str | None:
             " for a curve, add eval=SUITE to `common`."
         )
     k = OmegaConf.select(cfg, "datamodule.val_responses")
+    setting = "val_responses"
+    if suite in (cfg.get("eval") or ()):
+        column = "/".join(["val", *rest])
+        setting = f"eval.{suite}.k"
+        k = OmegaConf.select(cfg, setting) or k
+        # A suite with greedy sampling has one response to each question, whatever its k.
+        if column == "val/avg_at_1":
+            return None
     match = re.fullmatch(r"val/(avg|pass)_at_(\d+)", column)
     if match is None or not isinstance(k, int):
         return None
@@ -74,4 +84,4 @@ def why_not_validated(column: str, cfg: DictConfig) -> str | None:
     if int(match[2]) in ks:
         return None
     names = ", ".join(f"{match[1]}@{x}" for x in ks)
-    return f"with val_responses={k}, the runs have {names}. Choose one, or change val_responses."
+    return f"with {setting}={k}, the runs have {names}. Choose one, or change {setting}."

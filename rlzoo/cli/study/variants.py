@@ -1,8 +1,9 @@
 """Reads `variants.yaml`, which defines the runs of a study."""
 
+import glob
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, NamedTuple, Self
@@ -59,6 +60,8 @@ class Study(NamedTuple):
 
     def only(self, patterns: Sequence[str]) -> Self:
         """Keeps the variants whose name matches a pattern, such as `wide*gvm`."""
+        exact = {variant.name for variant in self.variants}
+        patterns = [glob.escape(x) if x in exact else x for x in patterns]
         for pattern in patterns:
             if not any(fnmatch(variant.name, pattern) for variant in self.variants):
                 names = "; ".join(variant.name for variant in self.variants[:8])
@@ -83,13 +86,31 @@ class Job(NamedTuple):
         return self.variant.values, self.seed
 
 
+class UniqueKeyLoader(yaml.SafeLoader):
+    """Refuses equal keys in a mapping, of which PyYAML would keep only the last."""
+
+    def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Hashable, Any]:
+        # A key may replace one that `<<` has merged into the mapping.
+        keys = [key for key, _ in node.value if key.tag != "tag:yaml.org,2002:merge"]
+        mapping = super().construct_mapping(node, deep)
+        names = set()
+        for key in keys:
+            if (name := self.constructed_objects[key]) in names:
+                raise yaml.YAMLError(
+                    f"{key.value!r} in line {key.start_mark.line + 1} equals an earlier name."
+                    " Rename or remove one of them."
+                )
+            names.add(name)
+        return mapping
+
+
 def read_study(folder: Path) -> Study:
     """Reads and checks `variants.yaml`."""
     path = folder / "variants.yaml"
     try:
         content = read_yaml_bytes(path)
         check_yaml(content, path)
-        node = yaml.safe_load(content)
+        node = yaml.load(content, UniqueKeyLoader)
     except (OSError, yaml.YAMLError) as error:
         raise UserError(f"{path} cannot be read: {error}") from error
     keys = {*node} if isinstance(node, dict) else set()

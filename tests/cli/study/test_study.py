@@ -361,6 +361,9 @@ def test_study_and_evaluation_count_the_same_overlap(tmp_path, calls, monkeypatc
         ("entropi", [], "no metric of rlzoo. Did you mean entropy"),
         ("pass@3", ["val_responses=6"], "have pass@1, pass@2, pass@4, pass@6"),
         ("val/heldout/avg_at_4", [], "do not validate on heldout"),
+        ("val/math500/avg_at_16", ["eval=math500", "eval.math500.k=4"], "have avg@4"),
+        ("val/math500/avg_at_16", ["eval=math500", "eval.math500.k=16"], None),
+        ("val/loss", [], "only algo=sft"),
         ("kl", [], "needs `drift: true`"),
         ("pass@k", [], None),
         ("mine", ["reward=tests.helpers.toy_runs.varied"], None),
@@ -380,8 +383,21 @@ def test_impossible_metric_is_refused_before_training(metric, overrides, message
 def test_seeds_are_a_number_a_range_or_a_list():
     assert parse_seeds("3") == [0, 1, 2] and parse_seeds("100-102") == [100, 101, 102]
     assert parse_seeds("0,7") == [0, 7] and parse_seeds("5,") == [5]
-    with pytest.raises(UserError, match="got 'a'"):
-        parse_seeds("a")
+    for text in ("a", "5-3", "-1"):
+        with pytest.raises(UserError, match=f"got '{text}'"):
+            parse_seeds(text)
+
+
+@pytest.mark.parametrize("names", [("A", "A"), ("1.1", "1.10"), ("0", "off")])
+def test_variants_with_equal_names_are_refused(names, tmp_path):
+    (tmp_path / "variants.yaml").write_text("variants:\n  {}: []\n  {}: []".format(*names))
+    with pytest.raises(UserError, match="line 3"):
+        read_study(tmp_path)
+
+
+def test_every_variant_can_be_chosen_by_its_name(tmp_path):
+    (tmp_path / "variants.yaml").write_text("variants: {<<: {A 1: []}, A 1: [], 'A [1]': []}")
+    assert [x.name for x in read_study(tmp_path).only(["A [1]"]).variants] == ["A [1]"]
 
 
 def test_a_pattern_that_no_variant_fits_is_told(tmp_path):
