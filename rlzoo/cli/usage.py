@@ -139,7 +139,10 @@ def describe_settings(names: Sequence[str], overrides: Sequence[str]) -> Iterato
     with hydra_config(overrides) as cfg:
         keys = [full_name(cfg, x) or complete_keys([f"{x}=?"], "train")[0] for x in names]
         loader = GlobalHydra.instance().config_loader()
-        defaults = loader.compute_defaults_list("train", [*overrides], RunMode.RUN).defaults
+        # These are the overrides as Hydra got them, with `data=FILE` and short names expanded.
+        expanded = to_container(cfg.hydra.overrides, resolve=False)
+        arguments = [*expanded["hydra"], *expanded["task"]]
+        defaults = loader.compute_defaults_list("train", arguments, RunMode.RUN).defaults
     folders = [x.path for x in cfg.hydra.runtime.config_sources if x.schema == "file"]
     files = [(Path(y, f"{x.config_path}.yaml"), str(x.package)) for x in defaults for y in folders]
     return describe_keys(cfg, keys, files)

@@ -160,3 +160,9 @@ def test_a_command_ends_quietly_if_its_output_is_closed(arguments):
     done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, text=True)
     os.close(writer)
     assert (done.returncode, done.stderr) == (128 + signal.SIGPIPE, "")
+
+
+@pytest.mark.slow
+def test_setting_is_explained_beside_a_file_and_a_short_name():
+    text = usage.help_text(["data=mine.jsonl", "template=plain", "kl_coef=0.1", "data.path=?"])
+    assert text.startswith("data.path=mine.jsonl\n")
