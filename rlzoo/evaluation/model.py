@@ -21,7 +21,7 @@ from rlzoo.errors import UserError
 from rlzoo.export.settings import run_of
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.logs.status import read_status
+from rlzoo.logs.status import has_ended, has_final_policy, read_status
 from rlzoo.models.checkpoints import best_weights, is_checkpoint, last_checkpoint
 from rlzoo.models.images import reads_images
 from rlzoo.models.loading import model_directory
@@ -38,8 +38,8 @@ LAST = "checkpoints/last.ckpt"
 # The places in a run directory that may hold the policy's weights, in order of preference.
 RUN_WEIGHTS = {
     "policy": "the final policy",
-    "checkpoints/best.ckpt": "the best checkpoint, since the run has not ended",
-    LAST: "the last checkpoint, since the run has not ended",
+    "checkpoints/best.ckpt": "the best checkpoint, since the run has no policy/",
+    LAST: "the last checkpoint, since the run has no policy/",
 }
 
 log = logging.getLogger(__name__)
@@ -85,12 +85,16 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
                         f"model={name} stands for {description}, which was continued and has not"
                         f" ended again. For its newest weights, set model={path / LAST}."
                     )
+                elif part == "policy" and has_ended(path) and not has_final_policy(path):
+                    description = "which the run did not export at its last end"
                 description = f"{weights}, {description}"
                 return source._replace(description=description, run=run)
-        raise UserError(
-            f"model={name} is a run directory without policy/ and checkpoints/: the run has saved"
-            " no weights yet."
-        )
+        # Other trainers leave their config.yaml in a model's directory.
+        if not any((path / file).is_file() for file in ("config.json", "adapter_config.json")):
+            raise UserError(
+                f"model={name} is a run directory without policy/ and checkpoints/: the run has"
+                " saved no weights yet."
+            )
     if is_checkpoint(path):
         run = run_of(path.resolve(), untrusted)
         model = run.text("model.path")

@@ -40,7 +40,7 @@ from rlzoo.data.tasks.grading import ENTRY, TaskPool
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS as CONDITIONS
-from rlzoo.evaluation.conditions import REWARD, changed_conditions
+from rlzoo.evaluation.conditions import GENERATION, REWARD, changed_conditions
 from rlzoo.evaluation.scores import (
     CURRENT,
     Ungraded,
@@ -60,6 +60,7 @@ from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt
 from rlzoo.types.images import IMAGE
 from rlzoo.types.prompts import to_bytes
 from rlzoo.utils.atomic_files import atomic_write, write_json
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.ranks import all_gather, world
 
 log = logging.getLogger(__name__)
@@ -295,11 +296,10 @@ def replace_ungraded(
 ) -> None:
     """Regenerates a file's ungraded responses with their original sampling seeds.
 
-    If the reward scores a group of responses together, the whole group is regenerated.
+    If the reward scores a group of responses together, the whole group is regenerated. Scoring the
+    stored text again is not enough: an environment's episode is gone, or has failed.
 
     All ranks must call this function.
-
-    Scoring the stored text again is not enough: an environment's episode is gone, or has failed.
 
     Args:
         prompts: maps ids to prompts.
@@ -379,13 +379,15 @@ def rescore(
     warn_of_guess(reward)
     reward.connect(tokenizer)
     target.mkdir(parents=True, exist_ok=True)
-    stop = json.loads((source / CONDITIONS).read_text()).get("stop") or ()
+    conditions = json.loads((source / CONDITIONS).read_text())
+    stop = conditions.get("stop") or ()
+    stored_end_ids = value_at(conditions, f"{GENERATION}.settings.end_tokens")
     for path in response_files(source):
         rollouts = replace(read_rollouts(path, 0), episodes=read_episodes(path))
         # With tools, a response consists of several turns of the policy. Only the last turn is
         # passed to the reward as the answer.
         answers = [
-            response[slice(*answer_spans(mask)[-1])]
+            response[slice(*(answer_spans(mask) or [(0, 0)])[-1])]
             for response, mask in zip(rollouts.responses, rollouts.masks, strict=True)
         ]
         ended = [
@@ -393,7 +395,8 @@ def rescore(
             for answer, truncated in zip(answers, rollouts.truncated.tolist(), strict=True)
             if not truncated and not any(string in tokenizer.decode(answer) for string in stop)
         ]
-        end_ids = {int(answer[-1]) for answer in ended}
+        # Evaluations of earlier rlzoo versions do not record their end tokens.
+        end_ids = stored_end_ids or {int(answer[-1]) for answer in ended if len(answer)}
         texts = [without_stop(response_text(tokenizer, x, end_ids), stop) for x in answers]
         rollouts.prompts = with_graders(rollouts.prompts, path, only_tasks)
         if untrusted and any(prompt.grader is TaskPool for prompt in rollouts.prompts):
@@ -414,8 +417,7 @@ def rescore(
         write_rollouts(target / path.name, rescored, tokenizer)
     if (source / CURRENT).exists():
         (target / CURRENT).write_bytes((source / CURRENT).read_bytes())
-    conditions = json.loads((source / CONDITIONS).read_text()) | dict(about)
-    write_json(target / CONDITIONS, conditions)
+    write_json(target / CONDITIONS, conditions | dict(about))
 
 
 def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:

@@ -36,3 +36,17 @@ def test_run_warns_if_it_leaves_an_earlier_policy(
     with suppress(UserError):
         training.finish(cfg, None, 5, OSError("full") if export == "failed" else None)
     assert ("an earlier end" in caplog.text) == (has_policy and export != "written")
+
+
+def test_policy_is_not_final_if_the_last_end_exported_none(tmp_path):
+    (tmp_path / "policy").symlink_to(TINY)
+    (tmp_path / "config.yaml").write_text("callbacks: {export: null}\n")
+    (tmp_path / "summary.json").write_text("{}")
+    assert "the final policy" not in find_model(str(tmp_path)).description
+
+
+def test_model_with_a_yaml_file_of_another_trainer_is_no_run(tmp_path):
+    for file in TINY.iterdir():
+        (tmp_path / file.name).symlink_to(file)
+    (tmp_path / "config.yaml").write_text("base_model: tiny\n")
+    assert find_model(str(tmp_path)).path == str(tmp_path)

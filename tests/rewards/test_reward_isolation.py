@@ -98,6 +98,17 @@ def test_episodes_are_not_rescored_by_a_reader_of_conversations(function, is_ref
     assert (tmp_path / "again").exists() != is_refused
 
 
+def test_rescoring_cuts_off_only_end_tokens(tmp_path):
+    seen = []
+    reward = to_weighted(lambda solution_str: seen.append(solution_str) or 1.0)
+    rollouts = score(zero, ["2", f"42{TOKENIZER.eos_token}"])
+    write_rollouts(tmp_path / "part_0.parquet", rollouts, TOKENIZER)
+    record = {"settings": {"end_tokens": [TOKENIZER.eos_token_id]}}
+    (tmp_path / CONDITIONS).write_text(json.dumps({"generation_record": record}))
+    rescore(tmp_path, tmp_path / "again", reward, TOKENIZER, {})
+    assert sorted(seen) == ["2", "42"]
+
+
 def test_rescoring_passes_the_same_whole_text(tmp_path):
     seen = []
     part = Part(lambda solution_str: seen.append(solution_str) or 1.0)
