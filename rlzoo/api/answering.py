@@ -16,6 +16,7 @@ from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
 from rlzoo.engines.base import Request, Response, SamplingParams, cut_at_stop
 from rlzoo.engines.stop_strings import StopStrings, make_stop_strings
 from rlzoo.errors import UserError
+from rlzoo.models.loading import longest_sequence
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, response_text
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.types import Prompt
@@ -43,9 +44,17 @@ def answer_questions(
     Raises:
         UserError: the environment failed.
     """
+    if not questions:
+        return []
+    check_one_text(options)
     template = run_template(run)
     stop_ids = eos_token_ids(path, tokenizer)
     options = dict(options)
+    if (end_ids := options.pop("eos_token_id", None)) is not None:
+        stop_ids = torch.as_tensor(end_ids).flatten().tolist()
+    # Padding is cut off, so the choice of its token changes no response.
+    options["pad_token_id"] = tokenizer.pad_token_id
+    context = longest_sequence(model.config)
     strings = options.pop("stop_strings", run.value("datamodule.stop"))
     stop = make_stop_strings(options.pop("stop", strings), tokenizer, path)
     stop_strings = () if stop is None else stop.strings
@@ -58,7 +67,7 @@ def answer_questions(
     if any(prompt.images for prompt in prompts):
         # Reload the tokenizer with `load_tokenizer`, which records the model's path. That path is
         # needed to find the model's processor for images.
-        tokenizer = load_tokenizer(path)
+        tokenizer = load_tokenizer(path, run.trust_remote_code)
     prompts = template.encode(prompts, tokenizer, ANY_LENGTH)
     requests = [
         Request(p.token_ids, (0,), media_hash=p.media_hash, images=p.images) for p in prompts
@@ -71,18 +80,22 @@ def answer_questions(
             return_tensors="pt",
         ).to(model.device)
         width = batch["input_ids"].shape[1]
+        limits = [request.max_tokens for request in requests if request.max_tokens is not None]
+        limit = max(limits) if len(limits) == len(requests) else options.get("max_new_tokens")
+        if context and limit and width + limit > context:
+            if len(requests) > 1:
+                # In a batch, the longest prompt would shorten the responses to the others.
+                return [respond([request])[0] for request in requests]
+            limit = room_after(width, context)
         if any(request.images for request in requests):
             batch.update(vision("engines").generate_arguments(model, requests, batch["input_ids"]))
         at_stop = [] if stop is None else [StopAtString(stop, width)]
-        limits = [request.max_tokens for request in requests if request.max_tokens is not None]
-        limit = {"max_new_tokens": max(limits)} if len(limits) == len(requests) else {}
         with plain_sampling(model):
             ids = model.generate(
                 **batch,
                 eos_token_id=stop_ids,
-                pad_token_id=tokenizer.pad_token_id,
                 stopping_criteria=[*criteria, *at_stop],
-                **(options | limit),
+                **(options | {"max_new_tokens": limit}),
             )
         new = ids[:, width:].cpu()
         return [
@@ -101,6 +114,25 @@ def answer_questions(
     finally:
         environment.close()
     return [without_stop(answer, stop_strings) for answer in answers]
+
+
+def check_one_text(options: Mapping[str, Any]) -> None:
+    """Raises a UserError if `generate` would return more than one sequence for a question."""
+    if (options.get("num_return_sequences") or 1) > 1 or options.get("return_dict_in_generate"):
+        raise UserError(
+            "generate returns one text for each question, so it takes neither num_return_sequences"
+            " nor return_dict_in_generate. Repeat the question, or call run.model.generate."
+        )
+
+
+def room_after(prompt_tokens: int, context: int) -> int:
+    """Returns how many tokens fit after a prompt. Raises a UserError if none does."""
+    if prompt_tokens >= context:
+        raise UserError(
+            f"generate: a prompt of {prompt_tokens:,} tokens leaves no room in the model's context"
+            f" of {context:,}. Shorten the question."
+        )
+    return context - prompt_tokens
 
 
 def run_episodes(
@@ -135,7 +167,9 @@ def run_episodes(
         # contrast, an aborted episode of a step-by-step environment (`sequences` is None) still has
         # its last answer.
         if episode.is_aborted and episode.sequences is not None:
-            reason = episode.error or f"it has reached environment.{episode.limit}"
+            is_full = episode.limit == "context"
+            limit = "the context length" if is_full else f"environment.{episode.limit}"
+            reason = episode.error or f"it has reached {limit}"
             raise UserError(f"The agent has no answer: {reason}")
     return [record.messages[-1]["content"] or "" for record in records]
 
