@@ -63,8 +63,10 @@ class Ledger:
         self._start = self._mark = time.perf_counter()
 
     def start(self) -> None:
-        """Starts the clock when the run begins."""
-        self._start = self._mark = time.perf_counter()
+        """Starts the clock for a fit. The wait since the ledger was last used does not count."""
+        now = time.perf_counter()
+        self._start += now - self._mark
+        self._mark = now
 
     def record_responses(self, stream: str, lengths: list[int], read: int = 0) -> None:
         """Counts generated responses.
@@ -237,7 +239,7 @@ class Ledger:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # If this ledger has already timed a fit, the saved seconds replace that time.
         if self.counts:
-            self.start()
+            self._start = self._mark = time.perf_counter()
         self.counts = Counter(state["counts"])
         self.phases = dict(state["phases"])
         self._earlier = state["seconds"]

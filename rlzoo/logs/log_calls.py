@@ -1,10 +1,12 @@
 """Represents a call of `self.log`, and reduces several calls to one value."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from numbers import Real
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from rlzoo.errors import UserError
@@ -24,7 +26,7 @@ class Logged:
     on_epoch: bool
     reduce_fx: str
     sync_dist: bool
-    batch_size: int
+    batch_size: float
 
 
 def reduction_name(name: str, reduce_fx: Any) -> str:
@@ -39,6 +41,8 @@ def reduction_name(name: str, reduce_fx: Any) -> str:
 def as_scalar(name: str, value: Any) -> Tensor | float:
     if isinstance(value, Tensor) and value.numel() == 1:
         return value.detach().clone()
+    if isinstance(value, np.ndarray | np.generic) and value.size == 1:
+        value = value.item()
     if isinstance(value, Real):
         return float(value)
     found = f"has shape {[*value.shape]}" if hasattr(value, "shape") else f"is {value!r}"
@@ -48,17 +52,25 @@ def as_scalar(name: str, value: Any) -> Tensor | float:
     )
 
 
+def as_batch_size(batch_size: Any) -> float:
+    """Returns the weight of a call, by default 1, as a number that a checkpoint can store."""
+    size: float = 1 if batch_size is None else batch_size
+    return size.item() if hasattr(size, "item") else size
+
+
 def reduce_calls(calls: Sequence[Logged]) -> Logged:
     """Reduces several `self.log` calls to one. A mean is weighted by `batch_size`."""
     values = [float(call.value) for call in calls]
     size = sum(call.batch_size for call in calls)
     reduction = calls[0].reduce_fx
     if reduction == "mean":
-        value = sum(float(call.value) * call.batch_size for call in calls) / size
+        # Empty batches are skipped, since their mean is NaN.
+        total = sum(float(call.value) * call.batch_size for call in calls if call.batch_size)
+        value = total / size if size else math.nan
     elif reduction == "sum":
         value = sum(values)
     else:
-        value = min(values) if reduction == "min" else max(values)
+        value = float(np.min(values) if reduction == "min" else np.max(values))
     return replace(calls[0], value=value, batch_size=size)
 
 

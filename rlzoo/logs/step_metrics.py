@@ -14,7 +14,14 @@ from lightning import LightningModule
 from torchmetrics import Metric
 
 from rlzoo.logs.hook_values import HookValues
-from rlzoo.logs.log_calls import Logged, as_scalar, reduce_calls, reduce_ranks, reduction_name
+from rlzoo.logs.log_calls import (
+    Logged,
+    as_batch_size,
+    as_scalar,
+    reduce_calls,
+    reduce_ranks,
+    reduction_name,
+)
 from rlzoo.logs.metric_states import (
     MetricState,
     PartState,
@@ -135,7 +142,7 @@ class StepMetrics:
             on_epoch=bool(on_epoch) or on_step is False,
             reduce_fx=reduction_name(name, reduce_fx),
             sync_dist=sync_dist,
-            batch_size=batch_size or 1,
+            batch_size=as_batch_size(batch_size),
         )
         if isinstance(value, Metric):
             call.sync_dist = sync_dist or (self.is_in_microbatch and value.sync_on_compute)

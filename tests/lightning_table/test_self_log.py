@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from lightning import Callback
@@ -133,3 +134,12 @@ def test_calls_of_a_step_are_reduced(reduce_fx, expected):
 def test_value_that_is_no_number_is_explained(value):
     with pytest.raises(UserError, match="self.log.'x', .... takes one number"):
         StepMetrics().record("x", value)
+
+
+@pytest.mark.parametrize("number", [int, np.int64, np.array, torch.tensor])
+def test_mean_ignores_empty_batches_and_the_type_of_numbers(number):
+    metrics = StepMetrics()
+    for value, size in [(torch.zeros(0).mean(), 0), (np.True_, 1), (number(5), 3)]:
+        metrics.record("x", value, on_epoch=True, batch_size=number(size))
+    assert metrics.take()["x"].value == 4
+    assert type(metrics.state_dict()["calls"]["x"]["batch_size"]) is int

@@ -140,3 +140,13 @@ def test_ledger_that_resumes_itself_counts_its_time_once(monkeypatch):
     ledger.load_state_dict(ledger.state_dict())
     now[0] = 57.0
     assert ledger.seconds == 57.0
+
+
+def test_waits_before_and_between_fits_do_not_count(clock):
+    ledger = Ledger()
+    for _ in range(2):
+        clock.sleep(1000)
+        ledger.start()
+        with ledger.phase("training"):
+            clock.sleep(2)
+    assert ledger.spent() == pytest.approx({"training": 4, "other": 0})

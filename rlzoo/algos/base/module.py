@@ -42,6 +42,7 @@ from rlzoo.learning.optimization import (
 from rlzoo.learning.traits import Traits
 from rlzoo.logs.hook_values import OPTIONS
 from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.log_calls import as_batch_size
 from rlzoo.models.checkpoints import QUANTIZATION, is_sharded
 from rlzoo.models.cpu import is_wide, limit_kernel_caches
 from rlzoo.models.freeing import return_memory_when_freed
@@ -335,6 +336,7 @@ class PolicyModule(lightning.LightningModule):
         loop: TrainingLoop = found or pkgutil.resolve_name(data.loop_class)()
         self.loop = loop
         loop.attach(self.trainer)
+        self.ledger.start()
         return [] if found else [cast(Callback, loop)]
 
     def train_dataloader(self) -> NoReturn:
@@ -440,9 +442,8 @@ class PolicyModule(lightning.LightningModule):
         default their mean; see docs/extending.md.
         """
         settings |= dict(zip(OPTIONS, args, strict=False))
-        # Lightning cannot infer a batch size from rlzoo's batch type, `Update`, so `batch_size`
-        # defaults to 1.
-        settings["batch_size"] = settings.get("batch_size") or 1
+        # Lightning cannot infer a batch size from rlzoo's batch type, `Update`.
+        settings["batch_size"] = as_batch_size(settings.get("batch_size"))
         metrics = None if self.loop is None else self.loop.step_metrics
         has_logger = settings.get("logger") is not False
         if metrics is not None and metrics.is_active:
