@@ -137,13 +137,22 @@ def shard(
         # There is nothing to shard, or an earlier run of the same Trainer has already sharded the
         # model.
         return
+    if (
+        isinstance(model, nn.ModuleList | nn.ModuleDict)
+        and type(model).forward is nn.Module.forward
+    ):
+        # FSDP gathers a module's weights when it is called, and a container is never called.
+        for child in model.children():
+            shard(child, mesh, policy, device)
+        return
     lists = (x._no_split_modules for x in model.modules() if isinstance(x, PreTrainedModel))
     # `_no_split_modules` lists the class names of a transformers model's blocks.
     names = {name for names in lists for name in names or ()}
     blocks = [module for module in model.modules() if type(module).__name__ in names]
     weights = take_weights(model)
     move_buffers(model, device)
-    for module in [*blocks, model]:
+    # A block within another block must be sharded first.
+    for module in [*reversed(blocks), model]:
         fully_shard(module, mesh=mesh, mp_policy=policy, reshard_after_forward=True)
     load_shards(model, weights, mesh, device)
 

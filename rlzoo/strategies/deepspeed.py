@@ -154,8 +154,10 @@ class DeepSpeed(DeepSpeedStrategy):
             # The variable keeps the config alive, since transformers holds only a weak reference to
             # it.
             config = HfDeepSpeedConfig(self.config)
-        yield
-        del config
+        try:
+            yield
+        finally:
+            del config
 
     def _initialize_deepspeed_train(self, model: nn.Module) -> None:
         super()._initialize_deepspeed_train(model)
