@@ -147,3 +147,9 @@ def test_validation_names_what_it_leaves_out_and_has_no_score_beyond_the_limit(c
     row = validate("1LLL", "1LLL")
     assert row["val/avg_at_4"] == 0.25 and math.isnan(row["val/reward"])
     assert math.isnan(validate("EEEE", "EEEE")["val/stderr"])
+
+
+def test_interval_and_tasks_are_withheld_with_their_accuracy():
+    scores = dict.fromkeys(["val/avg_at_4", "val/low", "val/high", "val/task/a", "val/reward"], 1.0)
+    row = scores | {"val/ungraded": 0.9, "val/unverifiable": 0.9, "val/length": 3.0}
+    assert Validation().check_unscored(row, "val/", 0.5).keys() == scores.keys()
