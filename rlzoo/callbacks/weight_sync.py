@@ -121,6 +121,7 @@ class WeightSync(Callback):
     def begin(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
         """Starts the engine and copies the weights."""
         refuse_broken(algo.policy)
+        self.restart_checks()
         if follow := capabilities(run.engine).follow:
             # Some engines need the policy object. For example, engine=transformers shares a 4-bit
             # policy's weights instead of copying them.
@@ -134,7 +135,7 @@ class WeightSync(Callback):
     def restart_checks(self) -> None:
         """Resets the sync counter, so that `check="first"` verifies the next weight syncs.
 
-        It is called when the engine is put to sleep before the first update.
+        It is called when the engine starts, and when it is put to sleep before the first update.
         """
         self.num_syncs = 0
 
