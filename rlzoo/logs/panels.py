@@ -45,7 +45,7 @@ def phase_group(phase: str) -> str:
         return "waiting for other ranks"
     if stream == "val" or name == "validating":
         return "validation"
-    if name in ("sampling", "verifying"):
+    if name in ("sampling", "verifying", "waiting"):
         return "generation"
     return "training" if name in ("training", "scoring", "teacher") else "other"
 
@@ -53,7 +53,9 @@ def phase_group(phase: str) -> str:
 def tensorboard_layout() -> dict[str, dict[str, list[object]]]:
     """Returns the charts in the layout format of TensorBoard's custom scalars."""
     panels = metric_table().panels
-    return {"rlzoo": {panel.title: ["Multiline", [*panel.columns]] for panel in panels}}
+    # TensorBoard matches a pattern against the start of a name, so each must mark its end.
+    charts = {panel.title: [f"{pattern}$" for pattern in panel.columns] for panel in panels}
+    return {"rlzoo": {title: ["Multiline", patterns] for title, patterns in charts.items()}}
 
 
 def filled_panels(runs: Sequence[Metrics]) -> list[Panel]:

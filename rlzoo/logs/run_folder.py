@@ -146,6 +146,9 @@ def set_run_aside(
         move_into(path, folder / earlier)
     for name in names:
         move_own(run_dir, name, run_dir / earlier)
+    # A run with fewer ranks would not replace the warnings of the others.
+    for path in [*run_dir.glob("warnings.*rank*.jsonl")]:
+        move_into(path, run_dir / earlier)
     log.warning(
         f"This start does not continue the run in {run_dir}, so its files were moved to"
         f" {describe_earlier(run_dir, earlier)}."

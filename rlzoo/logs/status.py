@@ -55,7 +55,8 @@ class RunStatus:
         if self.state == "running":
             return f"Running: {position}."
         reason = f" ({self.reason})" if self.reason else ""
-        return f"{self.state.title()} after {position}{reason}. Resume it with ckpt_path=last."
+        advice = "Resume it with ckpt_path=last, if it has a checkpoint."
+        return f"{self.state.title()} after {position}{reason}. {advice}"
 
 
 def write_status(run_dir: Path, status: RunStatus) -> None:

@@ -253,10 +253,13 @@ class WandB(Tracker):
         self.mode = mode or os.environ.get("WANDB_MODE") or "offline"
         self.owns_run = True  # False if the user's program called `wandb.init`
         self.columns = set[str]()  # the metrics whose x-axis has been defined in wandb
+        self.axis = "responses"
 
     def start_run(self, run_id: str | None) -> tuple[Any, str]:
         import wandb
 
+        self.columns.clear()
+        self.axis = "responses"
         self.owns_run = wandb.run is None
         if not self.owns_run:
             return wandb.run, wandb.run.id
@@ -282,8 +285,12 @@ class WandB(Tracker):
         wandb's own step counter is not set. The user's program may log too, and wandb drops a row
         whose step it has already passed.
         """
-        for name in sorted(row.keys() - self.columns - {"responses"}):
-            run.define_metric(name, step_metric="responses")
+        if row.get("rollout_step") and row.get("responses") == 0 and self.axis == "responses":
+            # Supervised and replayed runs generate no responses for training.
+            self.axis = "rollout_step"
+            self.columns.clear()
+        for name in sorted(row.keys() - self.columns - {"responses", self.axis}):
+            run.define_metric(name, step_metric=self.axis)
         self.columns |= row.keys()
         run.log(row)
 
@@ -305,6 +312,13 @@ def turn_off_mlflow_telemetry() -> None:
     """
     if not os.environ.get("MLFLOW_DISABLE_TELEMETRY"):
         os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"
+
+
+def mlflow_name(name: str) -> str:
+    """Replaces the characters that MLflow refuses in the name of a metric or tag."""
+    # Replace slashes with dots, because MLflow names files after metrics. Otherwise the metrics
+    # `responses` and `responses/train` would need a file and a folder of the same name.
+    return re.sub(r"[^\w. :-]", "_", name.replace("/", "."))
 
 
 @checked
@@ -386,16 +400,13 @@ class MLflow(Tracker):
     def send_settings(self, run: Any, settings: dict[str, Any]) -> None:
         # The settings are sent as tags and not as parameters, since a resume may change them.
         for key, value in leaves(settings):
-            run.set_tag(self.run_id, key, str(value)[:5000])
+            run.set_tag(self.run_id, mlflow_name(key), str(value)[:5000])
 
     def send_metrics(self, run: Any, row: dict[str, float], step: int) -> None:
         from mlflow.entities import Metric
 
         now = int(1000 * time.time())
-        # Replace slashes with dots, because MLflow names files after metrics. Otherwise the metrics
-        # `responses` and `responses/train` would need a file and a folder of the same name.
-        names = [re.sub(r"[^\w. :-]", "_", name.replace("/", ".")) for name in row]
-        values = zip(names, row.values(), strict=True)
+        values = zip(map(mlflow_name, row), row.values(), strict=True)
         run.log_batch(self.run_id, metrics=[Metric(n, value, now, step) for n, value in values])
 
     def send_table(self, run: Any, table: Table, step: int) -> None:

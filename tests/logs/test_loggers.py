@@ -1,3 +1,4 @@
+import re
 from pathlib import Path
 
 import numpy as np
@@ -9,7 +10,8 @@ from lightning.pytorch.loggers import TensorBoardLogger
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from rlzoo.errors import UserError
-from rlzoo.logs.loggers import CSVLogger
+from rlzoo.logs.loggers import CSVLogger, read_metrics
+from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo_bench.helpers._equal import equal_but_time
 
@@ -241,3 +243,14 @@ def test_resume_keeps_the_later_cells_of_its_last_row(tmp_path):
     CSVLogger(tmp_path).load_state_dict(state)
     assert logger.path.read_text() == "rollout_step,a,b\n1,1,\n2,20,3\n"
     assert [*tmp_path.glob("*.csv")] == [logger.path]
+
+
+def test_metrics_saved_by_a_spreadsheet_are_read(tmp_path: Path):
+    (tmp_path / "metrics.csv").write_text("rollout_step,note\r\n1,good\r\n\r\n", "utf-8-sig")
+    np.testing.assert_equal(read_metrics(tmp_path), {"rollout_step": [1], "note": [np.nan]})
+
+
+def test_chart_in_tensorboard_has_only_its_own_columns():
+    _, patterns = tensorboard_layout()["rlzoo"]["Reward"]
+    names = ["reward", "reward/failed", "val/reward_restarted"]
+    assert [name for name in names if re.match("|".join(patterns), name)] == ["reward"]

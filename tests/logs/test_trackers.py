@@ -277,3 +277,14 @@ def test_mlflow_uses_a_database_by_default(tmp_path, monkeypatch):
     monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", "name")
     client, _ = MLflow(tmp_path).start_run(None)
     assert (client.tracking_uri, client.experiment) == ("http://localhost:5000", ("name", None))
+
+
+def test_each_wandb_run_gets_an_axis_that_grows(tmp_path, wandb):
+    sys.modules["wandb"].init = lambda **arguments: FakeRun()
+    tracker = WandB(tmp_path)
+    for responses, axis in [(0, "rollout_step"), (8, "responses")]:
+        for step in range(2):
+            row = {"rollout_step": step, "responses": step * responses, "loss": 1}
+            tracker.log_metrics(row, step)
+        assert tracker.experiment.axes["loss"] == axis
+        tracker.start_anew()

@@ -5,6 +5,7 @@ import logging
 
 import pytest
 
+from rlzoo.logs.run_folder import set_run_aside
 from rlzoo.logs.warning_files import (
     MAX_PER_LINE,
     WARNINGS,
@@ -12,7 +13,10 @@ from rlzoo.logs.warning_files import (
     read_warnings,
     recording_warnings,
     save_warnings,
+    to_lines,
+    write_warnings,
 )
+from rlzoo.utils.own_files import reserve
 from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger("rlzoo.example")
@@ -79,3 +83,13 @@ def test_log_is_read_only_without_a_record(has_record, tmp_path):
     if has_record:
         (tmp_path / WARNINGS).touch()
     assert messages(tmp_path) == ([] if has_record else ["Two lines."])
+
+
+def test_warnings_of_all_ranks_move_aside_with_their_run(tmp_path):
+    reserve(tmp_path, "metrics.csv").touch()
+    write_warnings(tmp_path, [])
+    (tmp_path / "warnings.rank1.jsonl").write_text(to_lines([LoggedWarning("Old.")]))
+    set_run_aside(tmp_path)
+    write_warnings(tmp_path, [])
+    assert messages(tmp_path) == []
+    assert messages(tmp_path / "earlier_1") == ["Old."]
