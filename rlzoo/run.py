@@ -296,6 +296,8 @@ def last_checkpoint(cfg: DictConfig) -> Path:
 
 
 def saved_state(cfg: DictConfig) -> str:
+    if cfg.get("trial"):
+        return "A trial saves no checkpoint."
     checkpoint = last_checkpoint(cfg)
     if checkpoint.exists():
         return f"The last checkpoint is {checkpoint}."
@@ -303,6 +305,8 @@ def saved_state(cfg: DictConfig) -> str:
 
 
 def go_on(cfg: DictConfig) -> str:
+    if cfg.get("trial"):
+        return "Run the same command again."
     if OmegaConf.select(cfg, "callbacks.checkpoint", default=True) is None:
         return "With callbacks.checkpoint=null, a run saves nothing to resume from."
     return f"Go on with run_dir={cfg.run_dir} ckpt_path=last added to the same command."

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from omegaconf import DictConfig
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cli.staleness_trial import StalenessCheck, read_outlook
 from rlzoo.cli.trial_advice import FOLDER, Syntax, advice_lines
@@ -25,7 +26,8 @@ from rlzoo.config.assembly.memory import fit_memory
 from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.resolve import resolve_data
 from rlzoo.config.assembly.sizes import count_prompts, find_sampler, limit_own_responses
-from rlzoo.config.placeholders import has_automatic_limit, is_supervised
+from rlzoo.config.placeholders import has_automatic_limit, is_supervised, written_values
+from rlzoo.config.source_nodes import data_nodes
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.loop.launch.training import train
@@ -35,6 +37,8 @@ from rlzoo.models.loading import longest_sequence
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.plain_values import leaves
+from rlzoo.utils.targets import is_kind, target_of
 
 # A `trial=true` run keeps starting rollout steps for this many seconds, because the time of the
 # first step includes start-up costs.
@@ -47,6 +51,7 @@ MIN_PROMPTS = 4
 MAX_PROMPTS = 8
 RESPONSES = 32
 MAX_TOKENS = 256
+OMITTED_CALLBACKS = ("validation", "checkpoint", "preemption", "export")
 
 
 def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
@@ -148,15 +153,28 @@ def one_step(cfg: DictConfig, whole: DictConfig, is_reduced: bool) -> DictConfig
     data.refresh_every = None
     data.partial_rollout_tokens = None
     data.max_staleness = 0
+    # Settings that refer to a limit, such as the length of a schedule, keep the run's value.
+    for key, value in leaves(written_values(cfg)):
+        if isinstance(value, str) and "${limits." in value:
+            OmegaConf.update(step, key, OmegaConf.select(whole, key))
     step.limits = {"max_seconds": MIN_SECONDS}
-    for name in ("validation", "checkpoint", "preemption", "export"):
-        step.callbacks[name] = None
+    for name, node in cfg.callbacks.items():
+        if name in OMITTED_CALLBACKS or (node and saves_or_stops(node)):
+            step.callbacks[name] = None
     # The trial copies the full run's number of validation prompts. Otherwise the trial's short time
     # limit would shrink the validation split, which would log a message.
-    for name in {"num_val", "val_prompts"} & {*step.data}:
-        step.data[name] = whole.data[name]
+    for source, node in data_nodes(step).items():
+        for key in {"num_val", "val_prompts"} & {*node}:
+            node[key] = data_nodes(whole)[source][key]
     step.logger = {name: node for name, node in step.logger.items() if name == "csv"}
     step.pipeline = "none"
     step.trial = False
     step.run_dir = str(Path(cfg.run_dir) / FOLDER)
     return step
+
+
+def saves_or_stops(node: DictConfig) -> bool:
+    """Returns whether a callback is Lightning's `ModelCheckpoint` or `EarlyStopping`."""
+    target = target_of(node)
+    kind = type(target.instance) if hasattr(target, "instance") else target
+    return is_kind(kind, ModelCheckpoint) or is_kind(kind, EarlyStopping)

@@ -8,14 +8,17 @@ from typing import NamedTuple
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.cli.partial_gain import trial_advice
+from rlzoo.cli.partial_gain import is_set, trial_advice
 from rlzoo.cli.staleness_trial import staleness_advice
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import SMALL_IMAGE, YOURS, Basis, Signal
+from rlzoo.compatibility.defaults import is_given
 from rlzoo.config.answers import has_verifier
+from rlzoo.config.program import names_given
 from rlzoo.data.prompt_log import MANY_IMAGE_TOKENS
 from rlzoo.logs.progress import format_count
 from rlzoo.memory.workload import on_gpu
+from rlzoo.models.trained_template import NO_TEXTS
 from rlzoo.rewards.incentives.watch import describe_harm
 
 # `trial=true` writes to this subfolder of the run directory.
@@ -108,7 +111,10 @@ def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) ->
     if against_waiting := waiting_advice(cfg, trial):
         yield Advice(*against_waiting)
     if hours > 1 and not on_gpu(cfg):
-        yield short_run_advice(cfg, 0 if longer else best.longest_correct)
+        # A run is refused if its length limit is no higher than `partial_rollout_tokens`.
+        is_cut_advised = against_waiting and against_waiting[0].get("partial_rollout_tokens")
+        keeps_limit = longer or is_set(cfg) or is_cut_advised
+        yield short_run_advice(cfg, 0 if keeps_limit else best.longest_correct)
 
 
 def best_template(signals: Mapping[str, Signal], basis: Basis, counts_tokens: bool) -> str:
@@ -141,7 +147,10 @@ def template_advice(name: str, signal: Signal, syntax: Syntax) -> Advice:
     else:
         result = f"{signal.teaching} of {format_count(signal.prompts, 'prompt')} teach"
     length = f"responses have {signal.tokens:.0f} tokens"
-    return Advice(values, f"With {syntax.write(values)}, {result}, and {length}.")
+    reason = f"With {syntax.write(values)}, {result}, and {length}."
+    if keys := [key for key in NO_TEXTS if is_given(f"data.template.{key}", names_given())]:
+        reason += f" Leave out your {' and '.join(keys)}, which would override it."
+    return Advice(values, reason)
 
 
 def length_advice(cfg: DictConfig, trial: TrialResult, signal: Signal) -> Advice | None:

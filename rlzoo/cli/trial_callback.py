@@ -28,6 +28,7 @@ from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import LOGPROB_PHASE, Ledger
 from rlzoo.logs.progress import format_count
 from rlzoo.logs.prompt_counts import PromptCounts
+from rlzoo.models.trained_template import NO_TEXTS
 from rlzoo.rewards.incentives.watch import IncentiveWatch
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.rollouts.datamodule import RolloutDataModule
@@ -329,7 +330,7 @@ def reword(prompts: Sequence[Prompt], data: RolloutDataModule) -> dict[str, Sequ
     bare = [replace(prompt, token_ids=()) for prompt in prompts]
     reworded: dict[str, Sequence[Prompt]] = {}
     for name in TEMPLATES:
-        template = load_template(name)
+        template = load_template(name, data.source.template)
         if texts(template) != texts(data.source.template):
             # A template is skipped if it makes the prompts too long, or if the model allows no
             # system prompt.
@@ -342,9 +343,12 @@ def texts(template: PromptTemplate) -> tuple[str | None, ...]:
     return template.system, template.user_prefix, template.user_suffix
 
 
-def load_template(name: str) -> PromptTemplate:
-    """Loads a plain-text prompt template from conf/data/template by its name."""
+def load_template(name: str, own: PromptTemplate) -> PromptTemplate:
+    """Returns a template of conf/data/template, with the rendering options of the run's `own`."""
     settings = yaml.safe_load((conf_dir() / "data" / "template" / f"{name}.yaml").read_text())
     return PromptTemplate(
-        **{k: v for k, v in settings.items() if k not in ("defaults", "_target_")}
+        arguments=own.arguments,
+        date=own.date,
+        max_image_pixels=own.max_image_pixels,
+        **{k: v for k, v in settings.items() if k in NO_TEXTS},
     )

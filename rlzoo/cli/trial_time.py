@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from omegaconf import DictConfig
 
 from rlzoo.cli.partial_gain import is_set, trial_note
-from rlzoo.cli.plan_work import Work, count_work
+from rlzoo.cli.plan_work import Work, count_work, uncounted_validations
 from rlzoo.cli.staleness_trial import speedup_of_setting, staleness_note
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import YOURS
@@ -154,6 +154,8 @@ def lower_bound_notes(cfg: DictConfig, trial: TrialResult, ended_by: str) -> Ite
                 f"This is a lower bound: responses of validation reach the trial's limit of {cut}"
                 f" tokens, and the run allows {val_limit:,}."
             )
+    if names := uncounted_validations(cfg, trial.num_validated):
+        yield f"This leaves out validation on {', '.join(names)}."
     skipped = sum(n for name, n in trial.counts.items() if name.startswith("skipped/"))
     if skipped and ended_by.startswith("limits.max_updates"):
         share = skipped / (skipped + trial.counts["updates"])

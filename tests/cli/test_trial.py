@@ -9,10 +9,13 @@ import pytest
 
 import rlzoo
 import rlzoo.cli.trial
+from rlzoo.cli.trial_callback import load_template
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import Signal
 from rlzoo.cli.trial_time import duration, run_hours, run_work, time_lines
 from rlzoo.config.choices import option_names
+from rlzoo.config.schema import check_settings
+from rlzoo.data.templates import PromptTemplate
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.loop.launch.run_dir import check_run_dir
@@ -318,3 +321,26 @@ def test_time_is_a_lower_bound_if_the_trial_truncates(tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.cli.trial.MAX_TOKENS", 2)
     output = warm.passed(tmp_path, "trial=true", "max_response_tokens=3")
     assert "This is a lower bound: 100% of the responses" in output
+
+
+def test_valid_run_gives_a_valid_trial():
+    cfg = compose(
+        "algo.scheduler._target_=transformers.get_cosine_schedule_with_warmup",
+        "+algo.scheduler.num_training_steps=${limits.max_updates}",
+        "limits.max_updates=100",
+        "~callbacks.export",
+        "+callbacks.stop._target_=lightning.pytorch.callbacks.EarlyStopping",
+        "+callbacks.stop.monitor=val/accuracy",
+    )
+    check_settings(cfg)
+    step = rlzoo.cli.trial.one_step(cfg, cfg, is_reduced=False)
+    check_settings(step)
+    assert step.algo.scheduler.num_training_steps == 100
+    assert step.callbacks.stop is None
+
+
+def test_tried_template_changes_only_the_texts():
+    options = {"arguments": {"enable_thinking": False}, "date": "2025-01-01", "max_image_pixels": 9}
+    tried = load_template("number", PromptTemplate(user_prefix="Q: ", **options))
+    assert {name: getattr(tried, name) for name in options} == options
+    assert tried.system and not tried.user_prefix

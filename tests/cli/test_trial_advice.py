@@ -73,6 +73,13 @@ def test_advised_template_leads_in_the_explained_column():
             assert column[name] == max(column.values()) > 0
 
 
+def test_advice_respects_the_other_settings():
+    (values,) = advised(WELL, 30, settings(partial_rollout_tokens=100))
+    assert "max_response_tokens" not in values
+    with configured_by([], {"system": "Be brief."}):
+        assert "Leave out your system" in text(POOR, others={"number": WELL})
+
+
 def test_template_that_makes_answers_wrong_is_not_advised():
     always_correct = Signal(4, 1, 0, 1.0, 1.0, 3.0, 3)
     misled = always_correct._replace(teaching=1, correct=0.75)
