@@ -29,6 +29,7 @@ from rlzoo.cli.plan_tables import format_hours, memory_rows, table, work_rows
 from rlzoo.cli.plan_work import Work, count_work, uncounted_validations
 from rlzoo.cli.server_plan import plan_servers, server_notes
 from rlzoo.config.assembly.given import Assumptions, Given
+from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.memory import estimate_layouts
 from rlzoo.config.assembly.resolve import Resolved, resolve
 from rlzoo.config.assembly.sizes import count_prompts, measure_data
@@ -58,6 +59,7 @@ from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import GenerationWork, responses_at_once
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models import gpu_specs
+from rlzoo.models.images import takes_images
 from rlzoo.models.loading import longest_sequence, model_directory
 from rlzoo.samplers.base import Sampler
 
@@ -118,10 +120,16 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
     Raises:
         UserError: the model's configuration is missing, or a GPU is named for a run on a CPU.
     """
-    assumed = assume_machine(cfg)
     trust = cfg.model.trust_remote_code
+    config = read_config(cfg.model.path, trust)
+    if has_local_data(cfg):
+        resolve_image_columns(cfg, config)
+        # `PlanChecks` reports files that cannot be read.
+        with suppress(UserError):
+            resolve_images(cfg, Given(), config)
+    assumed = assume_machine(cfg)
     passes = 0 if assumed.data_size else automatic_passes(cfg)
-    model = empty_model(read_config(cfg.model.path, trust), trust)
+    model = empty_model(config, trust)
     automatic = automatic_sizes(cfg)
     refusals = []
     try:
@@ -132,6 +140,8 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
         resolved = resolve(cfg, assumptions=assumed)
     checks = PlanChecks(resolved, model, assumed.has_vllm, automatic)
     checks.run()
+    if takes_images(config) and cfg.model.get("images") == "auto" and not has_local_data(cfg):
+        checks.unchecked.append("whether the data has images (model.images=true counts them)")
     refusals += checks.refusals
     can_cut = not (refusals or exceeding_phase(resolved.forecast) or resolved.algo.extends_rollouts)
     segment_tokens = segment_tokens_of(cfg, resolved.sampler) if can_cut else None
@@ -173,7 +183,6 @@ def estimate(
     """Estimates a run's steps, responses and hours.
 
     It also estimates the hours of other GPU layouts, and the speedup from partial rollouts.
-
     `tokens` is the value of `partial_rollout_tokens` for which the speedup is estimated.
     """
     cfg = resolved.settings
@@ -181,7 +190,7 @@ def estimate(
     forecast = resolved.forecast
     gpu = assumed.gpu
     algo = cast(PolicyAlgorithm, resolved.algo)
-    shares = () if is_supervised(cfg) else mean_lengths
+    shares = () if is_supervised(cfg) or cfg.replay else mean_lengths
     longest = cfg.datamodule.get("max_response_tokens")
     validated = size and size.validated
     added = algo.estimate_added()

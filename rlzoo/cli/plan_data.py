@@ -1,5 +1,6 @@
 """Finds the number of prompts for `plan=`, without downloading or generating any."""
 
+import glob
 from contextlib import suppress
 from pathlib import Path
 
@@ -64,11 +65,11 @@ def num_questions(name: str, suite: DictConfig) -> int | None:
 
     A local copy of a benchmark is assumed to be as large as the original.
     """
-    count = declared_size(suite.data, "test")
+    count = declared_size(suite.data, suite.split)
     preset = conf_dir() / "data" / f"{name}.yaml"
     if count is None and preset.is_file():
         original = DictConfig(OmegaConf.load(preset))
-        count = within_limits(hub_size(original, "test"), suite.data, "test")
+        count = within_limits(hub_size(original, suite.split), suite.data, suite.split)
     return count
 
 
@@ -85,7 +86,8 @@ def is_local(data: DictConfig) -> bool:
     """Returns whether a data set consists of files that exist on this machine."""
     value = data.get("path") or ()
     paths = [value] if isinstance(value, str) else value
-    return bool(paths) and all(Path(file).expanduser().exists() for file in paths)
+    files = [Path(path).expanduser() for path in paths]
+    return bool(files) and all(x.exists() or glob.glob(str(x), recursive=True) for x in files)
 
 
 def has_local_data(cfg: DictConfig) -> bool:

@@ -117,9 +117,8 @@ def validations(
 ) -> tuple[int, Counter[int]]:
     """Counts a run's validations and the responses that they generate.
 
-    The validations at the start and end of the run are included.
-
-    The responses are counted separately for each limit on the response length.
+    The validations at the start and end of the run are included. The responses are counted
+    separately for each limit on the response length.
 
     Args:
         per_step: the number of responses per rollout step, pilots included.
@@ -138,7 +137,7 @@ def validations(
     for name, suite in suites(cfg).items():
         responses = (num_questions(name, suite) or 0) * (suite.k or k)
         costs.append((suite.every, responses, suite.max_response_tokens or limit))
-    interval = cfg.val_every
+    interval = cfg.callbacks.validation.get("every", cfg.val_every)
     if interval == "auto":
         cost = sum(cost for every, cost, _ in costs if every is None)
         interval = math.ceil(cost * (1 - VALIDATION_SHARE) / VALIDATION_SHARE / per_step)

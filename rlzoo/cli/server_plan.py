@@ -45,10 +45,10 @@ def plan_servers(cfg: DictConfig, inputs: MemoryInputs, gpu: Gpu | None) -> Serv
     options = cfg.engine.get("options") or {}
     size = 4 if cfg.engine.get("dtype") == "float32" else 2
     weights = size * inputs.shape.parameters
-    share = options.get("gpu_memory_utilization", SERVER_SHARE)
+    share = options.get("gpu_memory_utilization") or SERVER_SHARE
     cache = split.tensor_parallel * (share * gpu.memory - ENGINE_WORK) - weights
     fits = cache >= paged_response(inputs.shape, inputs.longest_generated, size)
-    max_num_seqs = options.get("max_num_seqs", cfg.engine.concurrency)
+    max_num_seqs = options.get("max_num_seqs") or cfg.engine.concurrency
     return ServerPlan(split, inputs.shape, weights, cache, fits, max_num_seqs)
 
 

@@ -7,6 +7,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from rlzoo.cli import plan_data
+from rlzoo.cli.plan_work import count_work
 from rlzoo.config.folder import conf_dir
 from rlzoo.utils.targets import build
 from tests.config.composed import compose
@@ -51,3 +52,17 @@ def test_declared_splits_are_near_the_loaded_ones(tmp_path, monkeypatch):
         for split in ("train", "val"):
             loaded = len(source.load(split))
             assert plan_data.declared_size(data, split) == pytest.approx(loaded, rel=0.15), values
+
+
+def test_pattern_is_local_if_it_matches(tmp_path):
+    data = OmegaConf.create({"path": str(tmp_path / "*.jsonl")})
+    assert not plan_data.is_local(data)
+    (tmp_path / "rows.jsonl").touch()
+    assert plan_data.is_local(data)
+
+
+def test_validation_is_counted_as_the_callback_is_set():
+    cfg = compose("callbacks.validation.every=1", "eval=gsm8k", "eval.gsm8k.split=val")
+    work = count_work(cfg, 10)
+    assert work.validations == work.steps + 1
+    assert plan_data.num_questions("gsm8k", cfg.eval.gsm8k) == 374
