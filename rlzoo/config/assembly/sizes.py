@@ -127,8 +127,11 @@ def resolve_sizes(
     if passes := automatic_passes(cfg):
         is_default = written_passes(cfg.limits) is None
         limit = None
-        if resumed and is_default:
-            limits = resumed.get("limits") or {}
+        limits = (resumed or {}).get("limits") or {}
+        # A resume that leaves out the run's only limit, such as `max_seconds`, gets the default.
+        counts_responses = limits.get("max_responses") or limits.get("max_own_responses")
+        has_lost_limit = any(limits.values()) and not counts_responses
+        if resumed and is_default and not has_lost_limit:
             limit = limits.get("max_responses")
             if own_limit := limits.get("max_own_responses"):
                 cfg.limits.max_own_responses = own_limit
