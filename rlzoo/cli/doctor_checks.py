@@ -3,6 +3,7 @@
 import os
 import platform
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -86,16 +87,17 @@ def packages(required: Sequence[str]) -> Finding:
     Args:
         required: the requirements in rlzoo's package metadata. Those of extras are skipped.
     """
-    missing = []
+    missing = {}
     for requirement in map(Requirement, required):
         if requirement.marker is not None and not requirement.marker.evaluate({"extra": ""}):
             continue
         version = installed(requirement.name)
         if version is None or not requirement.specifier.contains(version, prereleases=True):
             text = f"{requirement.name}{requirement.specifier}"
-            missing.append(f"{text} (installed: {version or 'none'})")
+            missing[text] = f"{text} (installed: {version or 'none'})"
     if missing:
-        return Finding("FIX", "packages", f"pip install {', '.join(missing)}")
+        command = f"pip install {shlex.join(missing)}"
+        return Finding("FIX", "packages", f"{', '.join(missing.values())}. Run: {command}")
     python = sys.version.partition(" ")[0]
     return Finding("ok", "packages", f"Python {python}, torch {torch.__version__}, and the rest")
 
@@ -112,7 +114,7 @@ def gpus() -> Finding:
 
 def enough(name: str, size: float, minimum: float, description: str) -> Finding:
     mark: Literal["ok", "FIX"] = "ok" if size >= minimum else "FIX"
-    text = f"{size / 1e9:.0f} GB {description}; at least {minimum / 1e9:.0f} are needed"
+    text = f"{size // 1e9:.0f} GB {description}; at least {minimum / 1e9:.0f} are needed"
     return Finding(mark, name, text)
 
 

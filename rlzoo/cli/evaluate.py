@@ -120,7 +120,7 @@ def main() -> None:
         sys.exit(128 + signal.SIGINT)
     except Exception as error:
         message = user_message(error, run_dir)
-        if message is None or "debug=true" in arguments:
+        if message is None or "debug=true" in map(str.lower, arguments):
             traceback.print_exc()
         # Only the first process on each machine prints the error.
         if os.environ.get("LOCAL_RANK", "0") == "0":
@@ -172,7 +172,7 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
             if cfg[key] is not None and not is_set_by_name:
                 suite[key] = cfg[key]
         if cfg.copies is not None and suite.path is None and suite.files:
-            suite.path = find_copy(name, cfg.copies, suite.files)
+            suite.path = find_copy(name, str(cfg.copies), suite.files)
     check_evaluation(cfg)
     check_unused(cfg, overrides)
     return cfg
@@ -207,9 +207,15 @@ def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
         files: possible file names without suffix, such as `gsm8k/test`. If none exists, a file with
             the suite's name is used.
     """
+    # Imported lazily, since it loads NumPy.
+    from rlzoo.data.files import file_format
+
     root = Path(folder).expanduser()
-    copies = sorted({str(path) for file in files for path in root.rglob(f"{file}.*")})
-    copies = copies or sorted(map(str, root.rglob(f"{name}.*")))
+
+    def data_files(stems: Sequence[str]) -> list[str]:
+        return sorted({str(x) for stem in stems for x in root.rglob(f"{stem}.*") if file_format(x)})
+
+    copies = data_files(files) or data_files([name])
     if len(copies) != 1:
         problem = "has several copies" if copies else "has no copy"
         raise UserError(

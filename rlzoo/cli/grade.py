@@ -4,6 +4,7 @@ Prints correct, wrong or unverifiable, and then the answers that the verifier ex
 """
 
 import argparse
+import re
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -41,7 +42,7 @@ def texts_last(argv: Sequence[str]) -> list[str]:
             texts += arguments
         elif argument == "--question":
             options.append(f"--question={next(arguments, '')}")
-        elif argument.startswith("--question=") or argument == "--rounded-references":
+        elif argument.startswith("--question=") or re.fullmatch("--[a-z][-_a-z]{2,}", argument):
             options.append(argument)
         else:
             texts.append(argument)

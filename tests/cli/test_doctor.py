@@ -34,6 +34,8 @@ def test_missing_and_old_packages_are_named():
     finding = doctor_checks.packages(required)
     assert finding.mark == "FIX" and "torch>=99 (installed: 2" in finding.text
     assert "not-a-package (installed: none)" in finding.text and "wandb" not in finding.text
+    assert finding.text.endswith("pip install 'torch>=99' not-a-package")
+    assert doctor_checks.enough("disk", 4.9e9, 5e9, "free").text.startswith("4 GB")
     assert doctor_checks.enough("disk", 1e9, 5e9, "free").mark == "FIX"
 
 

@@ -97,7 +97,8 @@ def test_a_local_copy_is_found_by_name_and_never_guessed(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
     assert find_copy("gsm8k", str(tmp_path), ["gsm8k/test"]).endswith("a/gsm8k/test.jsonl")
-    (tmp_path / "b" / "svamp.jsonl").touch()
+    for name in ("svamp.jsonl", "svamp.md", "svamp.py", "svamp.jsonl.metadata"):
+        (tmp_path / "b" / name).touch()
     assert find_copy("svamp", str(tmp_path), ["SVAMP/test"]).endswith("b/svamp.jsonl")
     (tmp_path / "a" / "math500.jsonl").touch()
     with pytest.raises(UserError, match="several copies of math500"):

@@ -222,6 +222,11 @@ def test_the_command_prints_the_result_and_both_answers(arguments, lines, capsys
     assert capsys.readouterr().out.splitlines() == lines
 
 
+def test_misspelled_flag_is_not_the_question():
+    with pytest.raises(SystemExit, match="2"):
+        main(["0.192", "0.1919", "--rounded_references"])
+
+
 def test_expressions_are_graded_by_a_worker():
     assert grade("x^2+1", boxed("1+x^2")) == ("correct", "x^2+1", "1+x^2")
 
