@@ -16,15 +16,12 @@ teacher. So its target is also at most a fraction of its KL from the teacher.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 # Imported only for type checking, so that importing this module does not load torch.
 if TYPE_CHECKING:
-    from torch.optim import Optimizer
-
     from rlzoo.types import OptimizerFactory
 
 START_LR = 1e-6
@@ -157,39 +154,3 @@ def at_start_lr(optimizer: Any) -> Any:
     if not has_auto_lr(optimizer):
         return optimizer
     return partial(optimizer.func, *optimizer.args, **optimizer.keywords | {"lr": START_LR})
-
-
-def peak_lr(group: dict[str, Any]) -> float:
-    """Returns a parameter group's learning rate before the schedule's factor is applied."""
-    return float(group.get("max_lr", group.get("initial_lr", group["lr"])))
-
-
-def set_peak_lr(optimizer: Optimizer, schedules: Iterable[Any], lr: float) -> None:
-    """Sets the peak learning rate of the first parameter group.
-
-    Other groups keep their ratio to it, except for a critic, which keeps its rate.
-    """
-    groups = optimizer.param_groups
-    factor = lr / peak_lr(groups[0])
-    for index, group in enumerate(groups):
-        if group.get("name") == "critic":
-            continue
-        group.setdefault("initial_lr", group["lr"])
-        for key in group.keys() & {"lr", "initial_lr", "max_lr", "min_lr"}:
-            group[key] = group[key] * factor
-        for schedule in schedules:
-            set_base_lr(schedule, index, group["initial_lr"])
-
-
-def set_base_lr(schedule: Any, index: int, lr: float) -> None:
-    from torch.optim.lr_scheduler import ChainedScheduler, SequentialLR
-
-    from rlzoo.learning.group_schedules import GroupSchedules
-
-    if isinstance(schedule, GroupSchedules):
-        schedule = schedule.schedules[index]
-    if hasattr(schedule, "base_lrs"):
-        schedule.base_lrs[index] = lr
-    if isinstance(schedule, SequentialLR | ChainedScheduler):
-        for part in schedule._schedulers:
-            set_base_lr(part, index, lr)

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, SequentialLR
 
-from rlzoo.learning.optimization import advance_schedule, build_schedule
+from rlzoo.learning.optimization import advance_schedule, build_schedule, peak_lr
 from rlzoo.types import SchedulerFactory
 
 # Checkpoints and `GroupSchedules.state_dict` use this key. Its value is the number of updates that
@@ -101,3 +101,30 @@ def count_frozen_updates(schedules: Iterable[Any]) -> dict[str, int] | None:
     """
     counts = (x.frozen_updates for x in schedules if isinstance(x, GroupSchedules))
     return copy.copy(next(counts, {}))
+
+
+def set_peak_lr(optimizer: Optimizer, schedules: Iterable[Any], lr: float) -> None:
+    """Sets the peak learning rate of the first parameter group.
+
+    Other groups keep their ratio to it, except for a critic, which keeps its rate.
+    """
+    groups = optimizer.param_groups
+    factor = lr / peak_lr(groups[0])
+    for index, group in enumerate(groups):
+        if group.get("name") == "critic":
+            continue
+        group.setdefault("initial_lr", group["lr"])
+        for key in group.keys() & {"lr", "initial_lr", "max_lr", "min_lr"}:
+            group[key] = group[key] * factor
+        for schedule in schedules:
+            set_base_lr(schedule, index, group["initial_lr"])
+
+
+def set_base_lr(schedule: Any, index: int, lr: float) -> None:
+    if isinstance(schedule, GroupSchedules):
+        schedule = schedule.schedules[index]
+    if hasattr(schedule, "base_lrs"):
+        schedule.base_lrs[index] = lr
+    if isinstance(schedule, SequentialLR | ChainedScheduler):
+        for part in schedule._schedulers:
+            set_base_lr(part, index, lr)

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from rlzoo.errors import UserError
-from rlzoo.learning.auto_lr import peak_lr
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.gather import HALF, full_tensor, lost_update_fraction
 from rlzoo.types import OptimizerFactory, SchedulerFactory
@@ -87,6 +86,11 @@ def with_lr(optimizer: OptimizerFactory, lr: LearningRate) -> OptimizerFactory:
             " learning rate in that function, or pass a class such as optimizer=torch.optim.AdamW."
         ) from None
     return partial(cast(Callable[..., Optimizer], optimizer), lr=lr)
+
+
+def peak_lr(group: dict[str, Any]) -> float:
+    """Returns a parameter group's learning rate before the schedule's factor is applied."""
+    return float(group.get("max_lr", group.get("initial_lr", group["lr"])))
 
 
 def build_schedule(factory: Callable[[Optimizer], Any], optimizer: Optimizer) -> Any:

@@ -17,10 +17,10 @@ from rlzoo.learning.auto_lr import (
     AutoLR,
     PolicyChange,
     is_nearly_deterministic,
-    peak_lr,
-    set_peak_lr,
     target_share,
 )
+from rlzoo.learning.group_schedules import set_peak_lr
+from rlzoo.learning.optimization import peak_lr
 from rlzoo.learning.pieces import Entry, entry_rows
 from rlzoo.learning.scoring import count_tokens, scoring_batches
 from rlzoo.learning.traits import updates_per_step

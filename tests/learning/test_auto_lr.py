@@ -11,7 +11,8 @@ from torch.optim import lr_scheduler
 from rlzoo import GRPO
 from rlzoo.config.assembly.run_record import algorithm_node
 from rlzoo.errors import UserError
-from rlzoo.learning.auto_lr import START_LR, AutoLR, PolicyChange, set_peak_lr, target_share
+from rlzoo.learning.auto_lr import START_LR, AutoLR, PolicyChange, target_share
+from rlzoo.learning.group_schedules import set_peak_lr
 from rlzoo.learning.optimization import learning_rates
 from rlzoo.loop.supervised import SFT
 

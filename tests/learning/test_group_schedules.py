@@ -8,8 +8,7 @@ import torch
 import transformers
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR, SequentialLR, StepLR
 
-from rlzoo.learning.auto_lr import set_peak_lr
-from rlzoo.learning.group_schedules import GroupSchedules
+from rlzoo.learning.group_schedules import GroupSchedules, set_peak_lr
 from rlzoo.learning.optimization import advance_schedule, build_schedule, learning_rates
 from tests.helpers.toy_runs import LAST, train
 
