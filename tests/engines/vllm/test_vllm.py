@@ -110,6 +110,14 @@ def test_it_serves_with_the_threads_that_it_was_compiled_with(engine, monkeypatc
     assert seen == {before + 2} and torch.get_num_threads() == before
 
 
+def test_failed_call_leaves_no_request_behind(engine):
+    with pytest.raises(ZeroDivisionError):
+        engine.sample_responses(requests(40, 40), PARAMS, lambda *_: 1 / 0)
+    assert not engine._llm.llm_engine.has_unfinished_requests()
+    engine.load_weights(make_policy(3).named_parameters(), version=6)
+    assert [len(group) for group in engine.generate(requests(1, 2), PARAMS, 6)] == [1, 2]
+
+
 def test_media_hash_is_the_salt_of_the_prefix_cache(engine, monkeypatch):
     scheduler = engine._llm.llm_engine.engine_core.engine_core.scheduler
     add, salts = scheduler.add_request, []

@@ -110,6 +110,10 @@ def test_engine_refuses_wrong_speculative_options(options, words, monkeypatch):
         make(options=options)
 
 
+def test_options_may_be_spelled_like_flags():
+    assert make(options={"block-size": 64}).options == {"block_size": 64}
+
+
 def test_a_program_can_nest_mappings_in_the_options():
     options = {"speculative_config": NGRAM, "compilation_config": {"mode": 0}}
     cfg = compose({"engine": "vllm", "engine.options": options}, "components")
