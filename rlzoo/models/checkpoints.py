@@ -4,13 +4,16 @@ Reading a checkpoint runs no code from it: all of it is read with `load_safely`,
 unpickler that only allows the classes below.
 """
 
+import glob
 import io
 import pathlib
 import pickle
 import re
 import sys
+import tempfile
 import zipfile
-from contextlib import redirect_stdout
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -217,12 +220,19 @@ def check_shards(path: Path) -> None:
     Raises:
         UserError: the checkpoint contains code, or a shard is missing.
     """
-    for file in path.glob("*.metadata"):
+    files = list(path.glob("*.metadata"))
+    if (path / FSDP_META).is_file() and not files:
+        raise missing_shards(path, "the hidden file .metadata")
+    for file in files:
         with file.open("rb") as stream:
             metadata = MetadataUnpickler(stream).load()
-        for name in sorted({storage.relative_path for storage in metadata.storage_data.values()}):
+        by_offset = sorted(metadata.storage_data.values(), key=lambda storage: storage.offset)
+        sizes = {storage.relative_path: storage.offset + storage.length for storage in by_offset}
+        for name, size in sorted(sizes.items()):
             if not (path / name).exists():
                 raise missing_shards(path, f"the shard {name}")
+            if (path / name).stat().st_size < size:
+                raise missing_shards(path, f"the end of the shard {name}")
         for index, storage in metadata.storage_data.items():
             if isinstance(metadata.state_dict_metadata[index.fqn], BytesStorageMetadata):
                 with (path / storage.relative_path).open("rb") as shard:
@@ -242,6 +252,21 @@ def check_deepspeed_tag(path: Path) -> None:
             f"{latest} names the folder {tag!r}, but the shards of a checkpoint are in"
             f" {DEEPSPEED_TAG!r}. Write that name into the file."
         )
+
+
+@contextmanager
+def without_wildcards(path: str | Path) -> Iterator[str | Path]:
+    """Yields `path`, or a temporary link to it if it has characters such as `[`.
+
+    DeepSpeed makes a checkpoint's path part of the glob pattern that finds its shards.
+    """
+    if glob.escape(str(path)) == str(path):
+        yield path
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        link = Path(folder) / "shards"
+        link.symlink_to(Path(path).absolute())
+        yield link
 
 
 def data_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -298,8 +323,12 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
         zero = import_optional("deepspeed.utils.zero_to_fp32", "deepspeed", str(path))
         read_state(path)  # Raises if shards are missing.
         # Redirects stdout, because DeepSpeed prints its progress.
-        with libraries_load_safely(path, is_strict=True), redirect_stdout(io.StringIO()):
-            full = zero.get_fp32_state_dict_from_zero_checkpoint(str(path), tag=DEEPSPEED_TAG)
+        with (
+            libraries_load_safely(path, is_strict=True),
+            redirect_stdout(io.StringIO()),
+            without_wildcards(path) as folder,
+        ):
+            full = zero.get_fp32_state_dict_from_zero_checkpoint(str(folder), tag=DEEPSPEED_TAG)
         return {name: tensor.clone() for name, tensor in full.items()}
     state = read_state(path)
     if kind == "fsdp":
@@ -307,6 +336,15 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
 
         with libraries_load_safely(path, is_strict=True):
             state = _load_distributed_checkpoint(path)
+    return state_dict_in(state, path)
+
+
+def state_dict_in(state: dict[str, Any], path: Path) -> dict[str, Tensor]:
+    if "state_dict" not in state:
+        raise UnreadableCheckpoint(
+            f"{path} is no checkpoint of a Trainer: it has no state_dict. Pass a file from a run's"
+            " checkpoints/, or the folder of a model."
+        )
     weights: dict[str, Tensor] = state["state_dict"]
     return weights
 
@@ -314,8 +352,9 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
 def weight_names(path: Path) -> list[str]:
     """Returns the keys of a checkpoint's state_dict without reading any tensor."""
     kind = checkpoint_format(path)
+    state = read_stored_state(path)
     if kind != "fsdp":
-        return [*read_stored_state(path)["module" if kind == "deepspeed" else "state_dict"]]
+        return list(state["module"] if kind == "deepspeed" else state_dict_in(state, path))
     with (path / ".metadata").open("rb") as stream:
         keys = MetadataUnpickler(stream).load().state_dict_metadata
     return [key.removeprefix("state_dict.") for key in keys if key.startswith("state_dict.")]

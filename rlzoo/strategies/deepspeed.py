@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
-from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights
+from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights, without_wildcards
 from rlzoo.models.gather import is_partitioned, track_prefetches
 from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
 from rlzoo.types import Update
@@ -204,7 +204,8 @@ class DeepSpeed(DeepSpeedStrategy):
             return checkpoint
         if self.zero_stage_3 and not is_fitting(self) and is_checkpoint(Path(checkpoint_path)):
             return join_shards(Path(checkpoint_path), self.is_global_zero)
-        return super().load_checkpoint(checkpoint_path, weights_only)
+        with without_wildcards(checkpoint_path) as folder:
+            return super().load_checkpoint(folder, weights_only)
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         load_file_weights(self.lightning_module, checkpoint, strict)

@@ -1,5 +1,6 @@
 """Nothing in a sharded checkpoint is run, whoever made it."""
 
+import glob
 import pickle
 from pathlib import Path
 
@@ -7,7 +8,10 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from rlzoo.models.checkpoints import FSDP_META, full_weights, read_state
+from rlzoo.errors import UnreadableCheckpoint
+from rlzoo.models import checkpoints
+from rlzoo.models.checkpoints import FSDP_META, full_weights, read_state, weight_names
+from rlzoo.models.serialization.loading import belongs_to
 
 
 class Evil:
@@ -49,3 +53,35 @@ def test_code_in_it_is_refused_and_not_run(where, read, tmp_path):
     with pytest.raises(pickle.UnpicklingError):
         read(folder)
     assert not mark.exists()
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed")
+@pytest.mark.parametrize("read", [read_state, full_weights, weight_names])
+@pytest.mark.parametrize("lost", [".metadata", "the end of the shard"])
+def test_an_incomplete_copy_is_refused(lost, read, tmp_path):
+    folder = shards(tmp_path / "copy")
+    (shard,) = folder.glob("*.distcp")
+    if lost == ".metadata":
+        (folder / lost).unlink()
+    else:
+        shard.write_bytes(shard.read_bytes()[:-100])
+    with pytest.raises(UnreadableCheckpoint, match=f"incomplete.*{lost}"):
+        read(folder)
+
+
+@pytest.mark.parametrize("read", [full_weights, weight_names])
+def test_bare_weights_are_no_checkpoint(read, tmp_path):
+    torch.save({"head": torch.ones(2)}, tmp_path / "weights.pt")
+    with pytest.raises(UnreadableCheckpoint, match="no state_dict"):
+        read(tmp_path / "weights.pt")
+
+
+@pytest.mark.parametrize("name", ["plain", "betas=[0.9,0.95]"])
+def test_deepspeed_s_pattern_finds_the_shards_in_any_folder(name, tmp_path):
+    folder = tmp_path / name
+    folder.mkdir()
+    (folder / "shard.pt").touch()
+    with checkpoints.without_wildcards(folder) as path:
+        (shard,) = glob.glob(f"{path}/*.pt")
+        assert belongs_to(shard, folder)
+    assert (folder / "shard.pt").exists()
