@@ -95,11 +95,17 @@ def smaller_settings(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
     if inputs.can_offload and inputs.offload_trainer is False:
         yield "offload_trainer=auto", inputs._replace(offload_trainer=None)
     devices = parallel_sizes(inputs)[-1]
-    can_spread = engine.has_share and devices > engine.parallel
+    can_spread = inputs.can_share_engine and engine.has_share and devices > engine.parallel
     spread = f"{engine.key}.tensor_parallel={devices}"
     if can_spread:
         yield f"{spread} {fixed}".strip(), with_tensor_parallel(automatic, devices)
     for text, smaller in smaller_trainers(automatic):
+        has_max_rows = engine.key == "engine" and engine.rows
+        if has_max_rows or smaller.engine is automatic.engine:
+            text = f"{text} {fixed}".strip()
+        elif inputs.tokens:
+            # The advice replaces the engine, so the old engine's settings do not apply.
+            text += " algo.tokens_per_microbatch=auto"
         shards = smaller.setting.sharding != inputs.setting.sharding
         if shards and can_spread and exceeding_phase(forecast_memory(smaller)):
             yield f"{text} {spread}", with_tensor_parallel(smaller, devices)
@@ -114,7 +120,9 @@ def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
     if setting.ranks > 1 and not setting.quantized and not inputs.offload_trainer:
         half = "half" if setting.compute_dtype == "autocast" else setting.compute_dtype
         for sharding, name in {"zero2": "deepspeed_zero2", "fsdp": "fsdp"}.items():
-            changes[f"strategy={name} "] = {"sharding": sharding, "compute_dtype": half}
+            if sharding not in inputs.refused_shardings:
+                change = {"sharding": sharding, "compute_dtype": half, "offload": False}
+                changes[f"strategy={name} "] = change
     lora = ""
     frozen: dict[str, Any] = {}
     if setting.adapters is None:
@@ -136,15 +144,20 @@ def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
 
 
 def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]:
-    """Yields training settings that need less memory, all with gradient checkpointing on.
+    """Yields training settings that need less memory, with gradient checkpointing if possible.
 
     The pairs have the same form as those of `smaller_settings`.
     """
     setting = inputs.setting
+    # `auto` turns gradient checkpointing on only on a GPU.
+    is_chosen = setting.recompute or (inputs.auto_recompute and setting.device == "cuda")
+    recompute = ""
+    if inputs.can_recompute and not is_chosen:
+        recompute = "model.gradient_checkpointing=true"
+        inputs = inputs._replace(auto_recompute=False)
+    setting = setting._replace(recompute=inputs.can_recompute)
     for text, change in trainer_changes(inputs).items():
-        is_chosen = setting.recompute or inputs.auto_recompute
-        recompute = "" if is_chosen else "model.gradient_checkpointing=true"
-        smaller = inputs._replace(setting=setting._replace(recompute=True, **change))
+        smaller = inputs._replace(setting=setting._replace(**change))
         if "sharding" in change:
             # A sharded trainer stays on the GPUs while the engine generates.
             smaller = smaller._replace(can_offload=False)
@@ -196,7 +209,8 @@ def resolve_engine_auto(cfg: Node) -> None:
     # can run.
     for vllm in (True, False) if takes_vllm else (False,):
         engine = engine_memory(cfg["engine"], hardware, shape, setting, longest, vllm=vllm)
-        rows = int((room - engine.fixed) // engine.row) if engine.row else MAX_ROWS
+        cache = (room if engine.host is None else engine.host) - engine.fixed
+        rows = int(cache // engine.row) if engine.row else MAX_ROWS
         share = engine.auto_share(free, total)
         values = {"max_rows": max(1, min(MAX_ROWS, rows)), "gpu_memory_share": share}
         replace_auto(cfg, {f"{engine.key}.{name}": value for name, value in values.items()})

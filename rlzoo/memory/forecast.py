@@ -187,10 +187,7 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     largest = largest_microbatch(inputs, tokens)
     train = formulas.training(shape, setting, inputs.activations, largest)
     rest = formulas.idle_bytes(shape, setting)
-    # A weight sync gathers each parameter to send it to the inference engine, so it needs room for
-    # the largest one. With vLLM it needs room for two copies of one layer instead, if those are
-    # larger.
-    parameter = max(4.0 * shape.largest, engine.converted)
+    parameter = sync_bytes(inputs)
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
     resident = rest - offloaded + (engine.shared if offloads else 0)
@@ -234,6 +231,15 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
         available=available,
         offloaded=offloaded,
     )
+
+
+def sync_bytes(inputs: MemoryInputs) -> float:
+    """Returns the temporary bytes of a weight sync.
+
+    It gathers each parameter to send it to the inference engine, so it needs room for the largest
+    one. With vLLM it needs room for two copies of one layer instead, if those are larger.
+    """
+    return max(4.0 * inputs.shape.largest, inputs.engine.converted)
 
 
 def norm_bytes(inputs: MemoryInputs, tokens: int) -> float:
@@ -309,6 +315,17 @@ def fits_training(inputs: MemoryInputs, tokens: int) -> bool:
     return sum(parts.values()) <= tensor_bytes(inputs) - engine_bytes - max(0, free - slack)
 
 
+def leaves_engine_share(inputs: MemoryInputs, tokens: int) -> bool:
+    """Returns whether `gpu_memory_share=auto` suffices for an engine that stays awake, if any."""
+    engine = inputs.engine
+    if engine.sleeps or not engine.has_share or engine.share is not None:
+        return True
+    largest = largest_microbatch(inputs, tokens)
+    parts = formulas.training(inputs.shape, inputs.setting, inputs.activations, largest)
+    available = tensor_bytes(inputs) - sum(parts.values()) - sync_bytes(inputs)
+    return engine.auto_share(available, inputs.total) * inputs.total >= engine.minimum
+
+
 def fitting_tokens(inputs: MemoryInputs) -> int:
     """Returns the size, in tokens, of the largest microbatch that fits into memory.
 
@@ -320,7 +337,7 @@ def fitting_tokens(inputs: MemoryInputs) -> int:
     device = inputs.setting.device
     is_wide_on_cpu = device == "cpu" and inputs.shape.width >= MIN_WIDTH
     sizes = range(WIDE_CPU_TOKENS if is_wide_on_cpu else MAX_TOKENS[device], 0, -TOKENS_STEP)
-    fitting = (tokens for tokens in sizes if fits_training(inputs, tokens))
+    fitting = (x for x in sizes if fits_training(inputs, x) and leaves_engine_share(inputs, x))
     return max(inputs.unsplit, next(fitting, TOKENS_STEP))
 
 
@@ -339,7 +356,7 @@ def device_bytes(hardware: Hardware) -> float:
     """
     devices = hardware.devices
     if hardware.on_gpu:
-        gpus = range(min(devices, torch.cuda.device_count()))
+        gpus = hardware.device_ids or range(min(devices, torch.cuda.device_count()))
         return float(min(torch.cuda.get_device_properties(i).total_memory for i in gpus))
     return float(machine_bytes() // devices)
 

@@ -136,6 +136,8 @@ class Setting(NamedTuple):
     is_mixed: bool = False  # whether the precision is `bf16-mixed`
     # The elements of DeepSpeed's buffer for gradients. None means its default, `BUCKET`.
     bucket: int | None = None
+    # Whether gradients are overestimated as before 0.9, so that a resumed run keeps its sizes.
+    released_gradients: bool = False
 
     @property
     def models(self) -> int:
@@ -162,9 +164,8 @@ class Activations(NamedTuple):
 def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
     """Reads a model's dimensions from its config, and counts its parameters.
 
-    The model may be on the meta device.
-
-    Defaults for missing keys: heads of 128 elements, and an MLP of four times the width.
+    The model may be on the meta device. Defaults for missing keys: heads of 128 elements, and an
+    MLP of four times the width.
     """
     text = config.get_text_config()
     # In some models, such as Gemma 4, the heads differ by layer. The first layer stands for all.
@@ -248,10 +249,9 @@ def head(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> fl
 def divergence(shape: Shape, setting: Setting, tokens: int) -> float:
     """Returns the extra bytes needed to compute a divergence between policy and teacher.
 
-    They come on top of the bytes for the log-probs, which `head` returns.
-
-    They hold further tiles, the hidden states of both models, the float32 sum of the head's
-    gradients, and the heads that are gathered or cast as a whole.
+    They come on top of the bytes for the log-probs, which `head` returns. They hold further tiles,
+    the hidden states of both models, the float32 sum of the head's gradients, and the heads that
+    are gathered or cast as a whole.
     """
     teachers = setting.teachers or (shape,)
     tiles = (DIVERGENCE_TILES - TILES) * TILE[setting.device]
@@ -277,7 +277,9 @@ def exchange(shape: Shape, setting: Setting) -> float:
     if setting.ranks == 1:
         return 0
     if setting.sharding == "ddp":
-        return 4 * (shape.parameters if setting.adapters is None else setting.adapters)
+        if setting.adapters is not None:
+            return 4 * setting.adapters
+        return (4 if setting.released_gradients else setting.bytes_per_weight) * shape.parameters
     element = setting.linear_bytes
     if setting.sharding == "fsdp":
         return element * (2 * shape.layer + 2 * shape.head) + 4 * shape.layer
@@ -304,7 +306,8 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
     if setting.sharding == "zero1" and setting.compute_dtype != "float32":
-        parts["gradients"] = setting.models * 2 * shape.parameters
+        adapters = None if setting.released_gradients else setting.adapters
+        parts["gradients"] = setting.models * 2 * (adapters or shape.parameters)
     return parts
 
 
@@ -345,6 +348,9 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
     if setting.offload:
         parts["optimizer"] = 0
         parts["weights"] *= sharding != "zero3"
+        # Stages 2 and 3 accumulate their shards of the gradients beside the optimizer's states.
+        if sharding != "zero1" and not setting.released_gradients:
+            parts["gradients"] = 0
     return parts
 
 
@@ -394,9 +400,8 @@ def idle_bytes(shape: Shape, setting: Setting) -> float:
 def offloaded_bytes(shape: Shape, setting: Setting) -> float:
     """Returns the bytes that `offload_trainer` moves to host memory between updates.
 
-    They are a part of `idle_bytes`.
-
-    DDP's gradient buckets and the scales of 4-bit weights stay on the GPU.
+    They are a part of `idle_bytes`. DDP's gradient buckets and the scales of 4-bit weights stay on
+    the GPU.
     """
     parts = module_states(shape, setting) | frozen_models(shape, setting)
     scales = setting.models * SCALE_BYTES * shape.linear if setting.quantized else 0
@@ -406,9 +411,8 @@ def offloaded_bytes(shape: Shape, setting: Setting) -> float:
 def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
     """Returns the extra bytes needed to compute gradient norms for the GVM sampler.
 
-    They come on top of `idle_bytes`.
-
-    Norms at the output head need a forward pass without gradients, and tiles of logits.
+    They come on top of `idle_bytes`. Norms at the output head need a forward pass without
+    gradients, and tiles of logits.
     """
     tiles = TILES * TILE[setting.device]
     # This pass has no backward, so only one layer's bfloat16 weight copies exist at a time. The

@@ -17,7 +17,7 @@ from rlzoo.logs.limits import AddedResponses
 from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory import formulas
 from rlzoo.memory.activations import Layers, layers_of, measure_activations
-from rlzoo.memory.formulas import Activations, Setting, Shape
+from rlzoo.memory.formulas import Activations, Setting, Shape, Sharding
 from rlzoo.memory.offload import (
     ENGINE_ELSEWHERE,
     ENGINE_STAYS_AWAKE,
@@ -182,6 +182,9 @@ class MemoryInputs(NamedTuple):
     parallel_sizes: tuple[int, ...] = ()  # The values that `tensor_parallel=auto` may take.
     # The responses that the algorithm's `extend_rollouts` adds; None if their number is unknown.
     added: AddedResponses | None = AddedResponses()
+    refused_shardings: tuple[Sharding, ...] = ()  # see `Workload`
+    can_share_engine: bool = True  # whether the run allows tensor parallelism
+    can_recompute: bool = True  # whether the model supports gradient checkpointing
 
     @property
     def longest_generated(self) -> int:
@@ -235,6 +238,8 @@ def memory_inputs(
         is_estimate=optimizer_moments(algo) is None,
         unknown_teachers=teachers.count(None),
         auto_recompute=workload.policy_options.get("gradient_checkpointing") == "auto",
+        refused_shardings=workload.refused_shardings,
+        can_recompute=model.supports_gradient_checkpointing,
     )
     if workload.policy_options.get("images") is True and takes_images(model.config):
         parts = map(model.get_submodule, tower_names(model))
@@ -315,6 +320,7 @@ def with_generation(
         reward_model=reward_model_bytes(generation.reward, hardware.on_gpu),
         update_tokens=math.inf if workload.has_agent or added is None else update_tokens,
         has_agent=workload.has_agent,
+        can_share_engine=not (workload.has_environment or generation.max_staleness),
         responses=responses,
         queued=generation.max_staleness * generated / ranks * inputs.longest * QUEUED_TOKEN,
         step=typical_step(generation, workload, ranks / engine.parallel) if is_vllm else None,

@@ -32,6 +32,7 @@ class Hardware(NamedTuple):
     saves_asynchronously: bool = False
     is_integrated: bool = False  # whether the GPU shares the host's memory
     bucket: int | None = None  # DeepSpeed's `reduce_bucket_size`, if it is set
+    device_ids: tuple[int, ...] = ()  # Empty means the first `devices` of the machine.
 
     @property
     def accelerator(self) -> str:
@@ -107,6 +108,8 @@ class Workload(NamedTuple):
     # Whether a user's agent program drives generation. It writes its own prompts, and may produce
     # any number of sequences.
     has_agent: bool = False
+    has_environment: bool = False  # whether responses are episodes, with tools or an agent
+    refused_shardings: tuple[Sharding, ...] = ()  # the strategies that the run cannot use
 
 
 def trainer_hardware(trainer: Trainer) -> Hardware:
@@ -122,6 +125,7 @@ def trainer_hardware(trainer: Trainer) -> Hardware:
         offload="offload_optimizer" in zero,
         saves_asynchronously=saves_asynchronously(trainer),
         bucket=bucket_size(zero),
+        device_ids=tuple(trainer.device_ids),
     )
 
 

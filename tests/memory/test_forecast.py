@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -29,6 +30,7 @@ from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.reductions import leeway_of
 from rlzoo.memory.speed import GenerationWork, responses_at_once
+from rlzoo.memory.workload import Hardware
 from rlzoo.models import logprobs
 from rlzoo.models.attention import PACKED, SHARED_PROMPTS
 from rlzoo.models.gpu_specs import GPUS
@@ -304,6 +306,74 @@ def test_advised_layouts_fit_and_split_the_model(devices, large):
     for layout in layouts:
         advised = foreseen(large["7B"], *run, *layout.split(), total=36e9)
         assert forecasts.exceeding_phase(advised) is None, layout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "total", "run"),
+    [
+        ("1.5B", 28e9, "datamodule.max_response_tokens=4096"),
+        ("7B", 48e9, "trainer=gpu algo.tokens_per_microbatch=65536"),
+        ("7B", 24e9, "trainer=gpu engine=transformers engine.max_rows=512"),
+        ("7B", 24e9, "trainer=gpu8 strategy=deepspeed_zero3_offload"),
+    ],
+)
+def test_following_any_advice_makes_the_run_fit(size, total, run, large):
+    message = refusal(foreseen(large[size], *run.split(), total=total))
+    fixes = re.findall(r"(?:fit with|, or) ([^(]*) \(", message)
+    assert fixes
+    for fix in fixes:
+        settings = {word.partition("=")[0]: word for word in shlex.split(f"{run} {fix}")}
+        advised = foreseen(large[size], *settings.values(), total=total)
+        assert forecasts.exceeding_phase(advised) is None, fix
+
+
+@pytest.mark.parametrize(
+    ("feature", "refused"),
+    [
+        ("callbacks.checkpoint.asynchronous=true", "strategy="),
+        ("datamodule.max_staleness=1", "tensor_parallel"),
+        (
+            "environment=agent environment.target=tests.environments.agents.scripted.say",
+            "tensor_parallel",
+        ),
+    ],
+)
+def test_advice_names_no_layout_that_the_run_refuses(feature, refused, large):
+    run = foreseen(large["7B"], "trainer=gpu8", *feature.split()).inputs
+    assert refused not in " ".join(dict(fitting.smaller_settings(run)))
+
+
+def test_auto_microbatches_leave_room_for_an_engine_that_stays_awake(large):
+    run = foreseen(large["1.5B"], "trainer=gpu", "engine.vllm.sleep_level=0").inputs
+    for total in range(44, 60, 2):
+        for tokens in (run.unsplit, None):
+            forecast = forecasts.forecast_memory(run._replace(total=total * 1e9, tokens=tokens))
+            assert forecasts.exceeding_phase(forecast) is None, (total, tokens)
+
+
+@pytest.mark.parametrize(
+    ("changes", "part", "bytes_per_parameter", "released"),
+    [
+        ({"sharding": "zero1", "adapters": 1000}, "gradients", 0, 2),
+        ({"sharding": "zero2", "offload": True}, "gradients", 0, 2),
+        ({"sharding": "zero3", "offload": True}, "gradients", 0, 2),
+        ({"bytes_per_weight": 2}, "exchange", 2, 4),
+    ],
+)
+def test_only_gradients_on_the_gpu_count(changes, part, bytes_per_parameter, released, large):
+    run = foreseen(large["7B"], "trainer=gpu").inputs
+    run = run._replace(setting=formulas.Setting(ranks=2, compute_dtype="half", **changes))
+    for x, expected in ((run, bytes_per_parameter), (memory.with_released_buffers(run), released)):
+        parts = formulas.training(x.shape, x.setting, formulas.Activations(0, 0), 1)
+        assert parts[part] / x.shape.parameters == pytest.approx(expected, abs=1e-3)
+
+
+def test_memory_is_that_of_the_chosen_gpus(monkeypatch):
+    gpus = [SimpleNamespace(total_memory=size) for size in (4e9, GPU)]
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: len(gpus))
+    monkeypatch.setattr(torch.cuda, "get_device_properties", gpus.__getitem__)
+    assert forecasts.device_bytes(Hardware(True, 1, 1, "32-true", device_ids=(1,))) == GPU
 
 
 def test_qlora_is_offered_to_a_sharded_run_only_with_ddp(large):

@@ -21,6 +21,7 @@ from rlzoo.config.assembly.layout import (
     resumed_strategy,
     strategy_settings,
 )
+from rlzoo.config.assembly.layout_limits import strategy_obstacles
 from rlzoo.config.assembly.protocols import Algorithm, AssembledData
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
@@ -165,7 +166,7 @@ def with_released_buffers(inputs: MemoryInputs) -> MemoryInputs:
     """
     bucket = min(formulas.BUCKET, inputs.shape.parameters)
     return inputs._replace(
-        setting=inputs.setting._replace(bucket=bucket),
+        setting=inputs.setting._replace(bucket=bucket, released_gradients=True),
         norm_of="head" if inputs.norm_of else None,
     )
 
@@ -361,7 +362,7 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
     has changed.
     """
     algo = build_algorithm(cfg) if given.algo is None else given.algo
-    return Workload(
+    workload = Workload(
         algo=algo,
         policy_options=algo.policy_source.options or to_container(cfg.model, resolve=True),
         hardware=given.hardware or configured_hardware(cfg),
@@ -371,7 +372,13 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
         has_suites=bool(value_at(cfg, "eval")),
         val_response_tokens=val_response_tokens(cfg),
         has_agent=is_agent_node(value_at(cfg, "environment")),
+        has_environment=given.environment is not None or bool(value_at(cfg, "environment")),
     )
+    if workload.hardware.devices * workload.hardware.num_nodes == 1:
+        return workload
+    # DeepSpeed counts as installed, since a user who is advised to use it can install it.
+    obstacles = strategy_obstacles(cfg, workload, has_deepspeed=True)
+    return workload._replace(refused_shardings=tuple(obstacles))
 
 
 def val_response_tokens(cfg: Settings) -> int:
