@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from rlzoo.evaluation.report.budget_reasons import budget_reason
 from rlzoo.evaluation.report.comparison import formats
+from rlzoo.evaluation.report.comparison.colors import variant_colors
 from rlzoo.evaluation.report.comparison.curves import mean_band, mean_curve
 from rlzoo.evaluation.report.comparison.table import Comparison
 from rlzoo.evaluation.report.diagnosis import diagnose
@@ -131,7 +132,20 @@ def comparison_data(comparison: Comparison, runs: Sequence[Run]) -> dict[str, An
         "interval": interval_name(len(row.results) for row in comparison.rows),
         "curves": {column: curve_data(comparison, cost) for cost, column in COST_COLUMNS.items()},
         "differences": differing_settings(runs),
+        "colors": variant_colors(comparison),
+        "run_variants": run_variants(comparison, runs),
     }
+
+
+def run_variants(comparison: Comparison, runs: Sequence[Run]) -> list[str | None]:
+    """Returns the name of each run's variant, or None for a run that the table leaves out."""
+    names = {
+        result.run_dir.resolve(): row.name
+        for row in comparison.rows
+        for result in row.results
+        if result.run_dir is not None
+    }
+    return [names.get(run.folder.resolve()) for run in runs]
 
 
 def curve_data(comparison: Comparison, cost: str) -> list[dict[str, Any]]:

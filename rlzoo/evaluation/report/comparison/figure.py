@@ -2,7 +2,7 @@
 
 import math
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from matplotlib import rc_context
@@ -14,6 +14,7 @@ from matplotlib.lines import Line2D
 from matplotlib.textpath import text_to_path
 from matplotlib.ticker import EngFormatter, MaxNLocator
 
+from rlzoo.evaluation.report.comparison.colors import COLORS, line_color, style_indices
 from rlzoo.evaluation.report.comparison.curves import Curve, mean_band, mean_curve
 from rlzoo.evaluation.report.comparison.figure_options import WIDTHS, FigureOptions
 from rlzoo.evaluation.report.comparison.plotted_metric import plotted_metric
@@ -26,9 +27,7 @@ POINTS = 8  # font size of all text
 MARGIN = 0.6  # inches reserved beside the panels for the y-axis
 # the width in inches of the short line beside each legend label, including its padding
 HANDLE = 0.55
-# Line colors; the first, black, is for the reference variant. Any two colors differ in brightness.
-# Each of the first 35 plotted lines also has a unique combination of marker and dash pattern.
-COLORS = ("#000000", "#e69f00", "#0072b2", "#e0563f", "#3b1f7a", "#8fd6b4")
+# Each of the first 35 plotted lines has a unique combination of marker and dash pattern.
 MARKERS = "os^DvPX"
 DASHES = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
 
@@ -47,8 +46,8 @@ def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
     cells = dict[Labels, dict[str, list[Curve]]]()
     for labels, curves in metric.curves.items():
         cells.setdefault(labels[:-1], {})[labels[-1]] = curves
-    names = list(dict.fromkeys(name for cell in cells.values() for name in cell))
-    names.sort(key=lambda name: name != comparison.reference)
+    names = {name for cell in cells.values() for name in cell}
+    styles = {name: line_style(i) for name, i in style_indices(comparison).items() if name in names}
     columns = options.columns or (1 if len(cells) == 1 and len(names) <= len(COLORS) else 2)
     figure = Figure(figsize=(WIDTHS[columns], 1), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)  # The figure needs a canvas to measure the size of text.
@@ -57,7 +56,7 @@ def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
     panels = add_panels(figure, [", ".join(cell) for cell in cells], 2 * columns, xlabel, ylabel)
     for axes, cell in zip(panels, cells.values(), strict=True):
         for name, curves in cell.items():
-            plot_variant(axes, curves, line_style(names.index(name)), min(0.13, 0.5 / len(cell)))
+            plot_variant(axes, curves, styles[name], min(0.13, 0.5 / len(cell)))
     if metric.is_percent:
         low, high = panels[0].get_ylim()
         panels[0].set_ylim(max(low, -1), min(high, 101))
@@ -65,7 +64,7 @@ def plot_comparison(comparison: Comparison, options: FigureOptions) -> Figure:
     remarks = [f"shaded: {shaded}"] if shaded else []
     if absent := [row.name for row in comparison.rows if row.labels not in metric.curves]:
         remarks.append(f"no values: {'; '.join(absent)}")
-    add_legend(figure, names, "; ".join(remarks))
+    add_legend(figure, styles, "; ".join(remarks))
     if title := comparison.design.title:
         text = figure.suptitle(wrap(title, figure.get_figwidth() - 0.2), fontsize=POINTS)
         add_height(figure, text_height(text.get_text()))
@@ -107,7 +106,7 @@ def add_panels(
 
 def line_style(index: int) -> dict[str, Any]:
     return {
-        "color": COLORS[index % len(COLORS)],
+        "color": line_color(index),
         "marker": MARKERS[index % len(MARKERS)],
         "linestyle": DASHES[index % len(DASHES)],
         "linewidth": 1.1,
@@ -122,12 +121,12 @@ def plot_variant(axes: Axes, curves: Sequence[Curve], style: dict[str, Any], alp
     axes.fill_between(costs, low, high, color=style["color"], alpha=alpha, linewidth=0)
 
 
-def add_legend(figure: Figure, names: Sequence[str], title: str) -> None:
+def add_legend(figure: Figure, styles: Mapping[str, dict[str, Any]], title: str) -> None:
     """Adds a legend below the panels, in as many columns as fit."""
     width = figure.get_figwidth() - 0.2
-    labels = [wrap(name, width - HANDLE) for name in names]
+    labels = [wrap(name, width - HANDLE) for name in styles]
     legend = figure.legend(
-        [Line2D([], [], **line_style(i)) for i in range(len(names))],
+        [Line2D([], [], **style) for style in styles.values()],
         labels,
         loc="outside lower center",
         ncols=max(1, int(width / (max(map(text_width, labels)) + HANDLE))),

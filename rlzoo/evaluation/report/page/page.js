@@ -1,6 +1,7 @@
 "use strict";
 
 const COLORS = ["#1f77b4", "#e07b28", "#2f9e5b", "#c2413b", "#8a63b8", "#8c6a56", "#d162a4", "#7f8792", "#a8a52a", "#22a7b5"];
+const DASHES = ["solid", "dash", "dot", "dashdot", "longdash", "longdashdot"];
 const ACTIVITY_COLORS = {
   generation: "#1f77b4", training: "#2f9e5b", validation: "#e07b28", other: "#8f97a3", "waiting for other ranks": "#8a63b8",
 };
@@ -89,6 +90,27 @@ function saveChart(plot, title) {
   return Plotly.downloadImage({ data: plot.data, layout }, { format: "svg", filename: title.replace(/[^\w.-]+/g, "_"), ...size });
 }
 
+/** The color that a variant has in the study's figure. The dark theme lightens it, since it may be black. */
+function variantColor(name) {
+  const color = data.compare.colors[name] ?? "#8f97a3";
+  if (document.documentElement.dataset.theme !== "dark") return color;
+  return color.replace(/\w\w/g, (channel) => Math.round(0.55 * parseInt(channel, 16) + 0.45 * 255).toString(16));
+}
+
+/** A run has the color of its variant, unless all runs would then look the same. */
+function runColor(run) {
+  const index = data.runs.indexOf(run);
+  const colors = new Set(Object.values(data.compare?.colors ?? {}));
+  return colors.size > 1 ? variantColor(data.compare.run_variants[index]) : COLORS[index % COLORS.length];
+}
+
+/** The name of a run after a dot of its color. The dot follows the theme, as the charts do. */
+function legendEntry(run) {
+  const entry = element("span", {}, run.name);
+  charts.push(() => entry.style.setProperty("--color", runColor(run)));
+  return entry;
+}
+
 const plotAll = () => charts.forEach((plot) => plot());
 
 /** Points of a column against the chosen cost, without empty cells. */
@@ -146,7 +168,7 @@ function overview() {
       element("p", {}, finding.evidence), element("p", { class: "soft" }, finding.fix)));
   if (!findings.length) findings.push(element("article", { class: "card finding good" }, element("h2", {}, "No problems detected")));
   const legend = hasSeveral
-    ? element("p", { class: "legend" }, data.runs.map((run, i) => element("span", { style: `--color: ${COLORS[i % COLORS.length]}` }, run.name))) : null;
+    ? element("p", { class: "legend" }, data.runs.map(legendEntry)) : null;
   const panels = data.panels.map(hasSeveral ? comparisonPanel : runPanel);
   const incentives = hasSeveral ? [] : incentiveCards(data.runs[0]);
   return [element("div", { class: "grid findings" }, findings), ...incentives, legend, element("div", { class: "grid" }, panels)].filter(Boolean);
@@ -184,7 +206,7 @@ function comparisonPanel(panel) {
   const menu = element("select", { "aria-label": panel.title, onchange: plotAll }, options);
   const result = chart(panel.title, () => {
     const chosen = (run) => run && points(run, menu.value, panel.scale);
-    const traces = data.runs.map((run, i) => curve(afterFork(chosen(run), chosen(trunkOf(run.name))), run.name, COLORS[i % COLORS.length]));
+    const traces = data.runs.map((run) => curve(afterFork(chosen(run), chosen(trunkOf(run.name))), run.name, runColor(run)));
     return { traces, x: chosenCost(), y: panel.unit, ...FROM_ZERO, ...forkLines(), showlegend: false };
   });
   if (options.length > 1) result.querySelector("h2").append(" ", menu);
@@ -255,9 +277,10 @@ function tokenUses() {
   if (!uses.length) return null;
   const note = "To generate less for validation, raise val_every or lower datamodule.val_responses.";
   return chart("Use of all generated tokens", () => ({
-    traces: runs.map(({ name, token_use }) => {
+    traces: runs.map((run) => {
+      const { name, token_use } = run;
       const shares = uses.map((use) => token_use[use] || 0);
-      return { type: "bar", orientation: "h", name, x: shares.map((share) => 100 * share), y: uses.map((use) => TOKEN_USES[use]), text: shares.map(percent), textangle: 0 };
+      return { type: "bar", orientation: "h", name, x: shares.map((share) => 100 * share), y: uses.map((use) => TOKEN_USES[use]), text: shares.map(percent), textangle: 0, marker: { color: runColor(run) } };
     }),
     x: "%", yaxis: { autorange: "reversed" },
   }), { wide: hasSeveral, note: runs.some((run) => run.token_use.val >= 0.4) ? note : null });
@@ -333,8 +356,11 @@ function seedCurves() {
   const curves = data.compare.curves[byId("cost").value];
   return curves.flatMap((whole, i) => {
     const { name, x, y, low, high } = afterFork(whole, curves.find((other) => other.name === trunkOf(whole.name)?.name));
-    const color = COLORS[i % COLORS.length];
-    return [...band(x, low, high, { fillcolor: `${color}26` }), { x, y, name, mode: "lines+markers", line: { color } }];
+    const color = variantColor(name);
+    // In a grid, the variants of several panels of the figure share a color.
+    const numRepeats = curves.slice(0, i).filter((other) => variantColor(other.name) === color).length;
+    const dash = DASHES[numRepeats % DASHES.length];
+    return [...band(x, low, high, { fillcolor: `${color}26` }), { x, y, name, mode: "lines+markers", line: { color, dash } }];
   });
 }
 
