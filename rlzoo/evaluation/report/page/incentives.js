@@ -1,6 +1,9 @@
-// What each part of the reward teaches; the data comes from rlzoo/report/incentives.py.
+// What each part of the reward teaches; the data comes from rlzoo/evaluation/report/incentives.py.
 
 "use strict";
+
+/** A sentence in which text between backticks is code. */
+const withCode = (text) => visible(text).split(/`([^`]+)`/).map((piece, i) => (i % 2 ? element("code", {}, piece) : piece));
 
 function incentiveCurve({ behaviour, unit, steps, means }) {
   const y = means.map((value) => (unit === null ? 100 * value : value));
@@ -22,10 +25,10 @@ function incentiveCard(incentive) {
     element("p", { class: "text" }, visible(incentive.question)),
     incentive.examples.map(incentiveExample));
   return element("details", { class: "card incentive change", open: incentive.is_harmful, ontoggle: plotAll },
-    element("summary", {}, incentive.is_harmful ? element("strong", { class: "wrong" }, "Against correctness: ") : null, visible(incentive.sentence)),
+    element("summary", {}, incentive.is_harmful ? element("strong", { class: "wrong" }, "Against correctness: ") : null, withCode(incentive.sentence)),
     element("div", { class: "pair" }, incentiveCurve(incentive), examples),
-    incentive.fix && element("p", { class: "text" }, visible(incentive.fix)),
-    element("p", { class: "soft" }, visible(incentive.evidence)));
+    incentive.fix && element("p", { class: "text" }, withCode(incentive.fix)),
+    element("p", { class: "soft" }, withCode(incentive.evidence)));
 }
 
 const incentiveCards = (run) => run.incentives.map(incentiveCard);
