@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, index_prompts
 from rlzoo.data.rollout_files import MEDIA
 from rlzoo.types import Prompt
-from rlzoo.types.prompts import row_key
+from rlzoo.types.prompts import text_key
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import reserve
 
@@ -69,13 +69,15 @@ def read_row_keys(path: Path) -> set[int]:
         if system := SYSTEM_MESSAGE.match(question):
             rest = question[system.end() :]
             questions |= {(rest, media_hash), (rest.removeprefix("user: "), media_hash)}
-    return {row_key(question, media_hash=media_hash) for question, media_hash in questions}
+    return {text_key(question, media_hash) for question, media_hash in questions}
 
 
 def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
     """Returns a [Q] bool mask: whether each test question's hash is in the training `keys`."""
     index = index_prompts(questions)
-    return np.asarray(np.isin(index.texts, keys) | np.isin(index.questions, keys))
+    matches = np.isin(index.texts, keys) | np.isin(index.questions, keys)
+    cased_keys = np.array([prompt.cased_text_key for prompt in questions], np.uint64)
+    return np.asarray(matches | np.isin(cased_keys, keys))
 
 
 def read_keys(run_dir: Path) -> Array | None:

@@ -47,7 +47,7 @@ from rlzoo.rewards.math.grading import tight
 from rlzoo.rewards.math.spelling import number, with_units
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import vision
-from rlzoo.types.prompts import row_key, text_hash
+from rlzoo.types.prompts import row_key, text_hash, text_key
 from rlzoo.utils.input_limits import TEXT
 
 log = logging.getLogger(__name__)
@@ -77,7 +77,8 @@ def scan(
         UserError: no row is valid, or some row is invalid and `on_bad_row` is "error".
     """
     path = table.name
-    key: object = ("rows", "odd_answers", PromptIndex._fields, table.stamp, len(table), reader)
+    contents = ("rows", "odd_answers", "caseless_texts", PromptIndex._fields)
+    key: object = (*contents, table.stamp, len(table), reader)
     # A cached validation result is stale if the table's image files have changed since it was
     # saved. Retry with a new cache key until the result matches the current files.
     while True:
@@ -389,7 +390,8 @@ def index_columns(
     kinds.add(parsed.values())
     keys = np.array([*map(row_key, texts)], np.uint64)
     hashes = np.array([answer_hashes[value] for value in answers], np.uint64)
-    return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]), keys)
+    text_keys = np.array([*map(text_key, questions)], np.uint64)
+    return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]), text_keys)
 
 
 def may_be_too_long(cells: pyarrow.Array) -> bool:

@@ -178,6 +178,8 @@ Study:
     figure.pdf figure.png: the mean curves of validation, or of `--metric`, with their intervals
     results.csv curves.csv: >-
       a row for each run, and a row for each validation. Accuracies are in [0, 1]
+    leaked_questions.csv: >-
+      beside the runs: the test questions that are in the training data, if there are any
     warnings.json: the warnings of each run and of its evaluation, if there are any
     study.json: >-
       the study's axes, reference variant and `against`, which `rlzoo report` and `rlzoo.compare`

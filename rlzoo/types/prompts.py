@@ -23,6 +23,8 @@ from rlzoo.types.images import Images
 TOLERANCE = "answer_tolerance"
 ACCEPTED = "any_of_answers"
 SPACES = bytes(32 if byte in b"\t\n\r\x0b\x0c" else byte for byte in range(256))
+# This translation table turns every byte but the digits into a space.
+ONLY_DIGITS = bytes(byte if byte in b"0123456789" else 32 for byte in range(256))
 
 
 def get_cell(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
@@ -75,6 +77,16 @@ def row_key(question: str | bytes, row_hash: int = 0, media_hash: str = "") -> i
     """Computes the hash `Prompt.row_key` from a raw data row, without building a `Prompt`."""
     key: int = xxhash.xxh3_64_intdigest(normalize_spaces(question)) ^ row_hash
     return key ^ text_hash(f"media {media_hash}") if media_hash else key
+
+
+def text_key(question: str, media_hash: str = "") -> int:
+    """Hashes a question without its case and spacing, for `Prompt.text_key`.
+
+    The numbers are also hashed one by one, so that "1 23" and "12 3" stay different.
+    """
+    characters = to_bytes("".join(question.casefold().split()))
+    numbers = to_bytes(question).translate(ONLY_DIGITS).split()
+    return row_key(b" ".join([characters, *numbers]), media_hash=media_hash)
 
 
 class InputKey(NamedTuple):
@@ -168,8 +180,16 @@ class Prompt:
     def text_key(self) -> int:
         """A 64-bit hash of the question and its images, to find test questions in training data.
 
-        Unlike `row_key`, it ignores a system prompt, tools and other columns.
+        Unlike `row_key`, it ignores case, a system prompt, tools and other columns.
         """
+        return text_key(self._without_system_message(), self.media_hash)
+
+    @property
+    def cased_text_key(self) -> int:
+        """The `text_key` that runs of rlzoo 0.8.0 and earlier stored, which depends on case."""
+        return row_key(self._without_system_message(), media_hash=self.media_hash)
+
+    def _without_system_message(self) -> str:
         question = self.question
         if self.turns and not self.is_text and self.turns[0].get("role") in ("system", "developer"):
             # Remove the system message from the start of `question`. In `question`, each chat
@@ -178,7 +198,7 @@ class Prompt:
             question = question.removeprefix(system)
             if len(self.turns) == 2:
                 question = question.removeprefix("user: ")
-        return row_key(question, media_hash=self.media_hash)
+        return question
 
     @property
     def full_question(self) -> str:

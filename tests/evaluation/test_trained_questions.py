@@ -4,12 +4,14 @@ import itertools
 import json
 from types import SimpleNamespace
 
+import numpy as np
+import pandas as pd
 import pyarrow
 import pyarrow.parquet as pq
 import pytest
 
 from rlzoo.cli.study.evaluation import plan_evaluation
-from rlzoo.cli.study.overlap import compare_with_training_data
+from rlzoo.cli.study.overlap import LEAKS, compare_with_training_data
 from rlzoo.cli.study.variants import Job, Variant
 from rlzoo.data.lazy import index_prompts
 from rlzoo.data.mixture import Mixture
@@ -27,6 +29,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
+from rlzoo.types.prompts import row_key
 from rlzoo.types.sources import Source
 from tests.evaluation.evaluations import passed
 from tests.evaluation.report.generated import Call, write_episodes
@@ -53,7 +56,7 @@ def chat(question, system=None):
 
 ROW_FORMS = {
     "plain": lambda text: {"question": text},
-    "spaced": lambda text: {"question": f" {text.replace(' ', '  ')}"},
+    "spaced": lambda text: {"question": f" {text.upper().replace(' + ', '+').replace(' ', '  ')}"},
     "system": lambda text: {"question": text, "system": f"Be brief about {len(text)}."},
     "chat": lambda text: {"messages": chat(text)},
     "chat with system": lambda text: {"messages": chat(text, "Be brief.")},
@@ -96,6 +99,20 @@ def test_dropped_prompts_count_without_a_second_load(on_overlap, last):
     data.setup("fit")
     assert len(data.train_prompts) == 8
     assert is_trained_on(prompts, data.training_keys()).tolist() == [True] * 9 + [last]
+
+
+def test_case_and_spacing_do_not_hide_a_question():
+    keys = keys_of_prompts(index_prompts([Prompt("a", "Größe von 1 23 + x?", "1")]))
+    cases = itertools.product((str, str.upper, str.lower), ("", "  ", "\n", "\u00a0"))
+    texts = [case(f"Größe{gap}von 1 {gap}23{gap}+{gap}x{gap}?") for case, gap in cases]
+    texts += ["Größe von 12 3 + x?", "Größe von 1 23 - x?"]
+    questions = [Prompt(text, text, "1") for text in texts]
+    assert is_trained_on(questions, keys).tolist() == [True] * 12 + [False] * 2
+
+
+def test_keys_of_a_released_run_still_match():
+    keys = np.array([row_key("What is 1 + 1?")], np.uint64)
+    assert is_trained_on([Prompt("a", "What is 1 + 1?", "2", row_hash=7)], keys).all()
 
 
 def test_instruction_of_many_rows_is_compared_by_row():
@@ -143,6 +160,12 @@ def test_study_counts_each_kind_of_training_data(overrides, count, tmp_path, mon
     (result,) = compare_with_training_data([job], tmp_path, plan_evaluation(["test.jsonl"]), ())
     assert not result.warnings
     assert result.evaluation_warnings[0].message.startswith(f"eval.file: {count} of 16 questions")
+    leaks = pd.read_csv(LEAKS)
+    assert leaks[["suite", "variants"]].to_numpy().tolist() == [["test", "A"]] * count
+    assert {*leaks.question} <= {f"What is {i} + 7?" for i in range(12)}
+    write_questions(tmp_path / "test.jsonl", range(12, 16))
+    compare_with_training_data([job], tmp_path, plan_evaluation(["test.jsonl"]), ())
+    assert not (tmp_path / LEAKS).exists()
 
 
 @pytest.mark.slow

@@ -1,8 +1,10 @@
 """Checks whether a study's test questions occur in its training data, before it trains."""
 
 import copy
+import csv
 import json
 from collections.abc import Collection, Mapping, Sequence
+from itertools import compress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +26,7 @@ from rlzoo.data.log import without_data_log
 from rlzoo.data.question_keys import (
     QUESTION_KEYS,
     index_train_split,
+    is_trained_on,
     keys_of_prompts,
     keys_of_rollouts,
     write_keys,
@@ -39,14 +42,25 @@ from rlzoo.loop.launch.run_dir import LOG
 from rlzoo.loop.supervised.data import keys_of_corpus
 from rlzoo.models.loading import load_config
 from rlzoo.types import Prompt
+from rlzoo.utils.atomic_files import atomic_write
+from rlzoo.utils.own_files import remove_own, reserve
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build, is_node
 
+LEAKS = "leaked_questions.csv"
 # These settings determine a run's train/test overlap: runs with equal values have the same overlap.
 DATA_SETTINGS = (
     *("data", "eval", "replay", "reward", "environment", "model.path", "model.images"),
     *("datamodule._target_", "datamodule.corpus", "datamodule.rollouts", "datamodule.on_overlap"),
 )
+
+
+class Leak(NamedTuple):
+    """A test question that is also in the training data."""
+
+    suite: str
+    id: str
+    question: str
 
 
 class Overlap(NamedTuple):
@@ -59,6 +73,7 @@ class Overlap(NamedTuple):
     of_training: list[LoggedWarning]
     of_evaluation: list[LoggedWarning]
     keys: Array | None = None
+    leaks: Sequence[Leak] = ()
 
 
 def compare_with_training_data(
@@ -69,6 +84,8 @@ def compare_with_training_data(
     Returns one `Result` per such job, which holds only the warnings. A job with invalid settings or
     without test questions is left out.
 
+    If any job will train or be evaluated, `LEAKS` in `runs` lists these questions for all jobs.
+
     Finished runs of earlier rlzoo versions are checked too, and the overlap count in their files is
     corrected.
 
@@ -76,9 +93,12 @@ def compare_with_training_data(
         outdated: jobs whose runs were made with other settings, data or code.
     """
     old = [x for x in jobs if x not in outdated and lacks_count(runs / x.name, evaluation)]
-    jobs = [job for job in jobs if job in old or not has_ended(runs / job.name)]
+    if not old and all(is_finished(runs / job.name, evaluation) for job in jobs):
+        return []
+    jobs = [job for job in jobs if job not in outdated or not has_ended(runs / job.name)]
     configs = valid_configs(job.variant for job in jobs)
     overlaps: dict[str, Overlap] = {}
+    leaks: dict[Leak, set[str]] = {}
     results = []
     for job in jobs:
         cfg = copy.deepcopy(configs.get(job.variant))
@@ -89,13 +109,36 @@ def compare_with_training_data(
         identity = json.dumps([value_at(settings, key) for key in DATA_SETTINGS], default=str)
         if identity not in overlaps:
             overlaps[identity] = try_to_find_overlap(cfg, evaluation)
-        of_training, of_evaluation, keys = overlaps[identity]
+        of_training, of_evaluation, keys, leaked = overlaps[identity]
+        for leak in leaked:
+            leaks.setdefault(leak, set()).add(job.variant.name)
         result = Result(*job.key, warnings=of_training, evaluation_warnings=of_evaluation)
-        if job not in old:
+        if not has_ended(runs / job.name):
             results.append(result)
-        elif evaluation and keys is not None:
+        elif job in old and evaluation and keys is not None:
             correct_count(runs / job.name, evaluation, keys, of_evaluation)
+    write_leaks(runs, leaks)
     return results
+
+
+def is_finished(run_dir: Path, evaluation: Evaluation | None) -> bool:
+    return has_ended(run_dir) and (evaluation is None or evaluation.is_done(run_dir))
+
+
+def write_leaks(runs: Path, leaks: Mapping[Leak, set[str]]) -> None:
+    """Lists each leaked question with the variants that train on it, or removes an earlier list."""
+    if not leaks:
+        if (runs / LEAKS).exists():
+            remove_own(runs, LEAKS)
+        return
+    with (
+        atomic_write(reserve(runs, LEAKS)) as path,
+        path.open("w", encoding="utf-8", errors="replace", newline="") as file,
+    ):
+        writer = csv.writer(file)
+        writer.writerow([*Leak._fields, "variants"])
+        writer.writerows([*leak, "; ".join(sorted(names))] for leak, names in leaks.items())
+    print(f"{runs / LEAKS} lists the test questions that are in the training data.", flush=True)
 
 
 def try_to_find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
@@ -123,12 +166,14 @@ def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
     keys = training_keys(cfg)
     if keys is None:
         raise UserError("datamodule.corpus has token ids, or is no list.")
-    of_training = suite_warnings(cfg.get("eval") or {}, cfg, keys)
+    of_training, leaks = check_suites(cfg.get("eval") or {}, cfg, keys)
     if evaluation is None:
-        return Overlap(of_training, [], keys)
+        return Overlap(of_training, [], keys, leaks)
     evaluated = configuration(command_overrides(evaluation.overrides))
     resolve_image_columns(evaluated, model)
-    return Overlap(of_training, suite_warnings(evaluated.eval, cfg, keys), keys)
+    of_evaluation, held_out = check_suites(evaluated.eval, cfg, keys)
+    leaks += [x._replace(suite=evaluation.suites.get(x.suite, x.suite)) for x in held_out]
+    return Overlap(of_training, of_evaluation, keys, leaks)
 
 
 def training_keys(cfg: DictConfig) -> Array | None:
@@ -158,12 +203,18 @@ def reads_rows(cfg: DictConfig) -> bool:
     return not is_supervised(cfg) and OmegaConf.select(cfg, "environment.target") is not None
 
 
-def suite_warnings(
+def check_suites(
     suites: Mapping[str, DictConfig], cfg: DictConfig, keys: Array
-) -> list[LoggedWarning]:
+) -> tuple[list[LoggedWarning], list[Leak]]:
+    """Returns a warning for each suite that has training questions, and those questions."""
     questions = {name: read_questions(name, node, cfg) for name, node in suites.items() if node}
     warnings = (overlap_warning(name, prompts, keys) for name, prompts in questions.items())
-    return [warning for warning in warnings if warning]
+    leaks = [
+        Leak(name, prompt.id, prompt.question)
+        for name, prompts in questions.items()
+        for prompt in compress(prompts, is_trained_on(prompts, keys))
+    ]
+    return [warning for warning in warnings if warning], leaks
 
 
 def read_questions(name: str, node: DictConfig, cfg: DictConfig) -> Sequence[Prompt]:
