@@ -50,7 +50,7 @@ def compare(
           Each benchmark has `SUITE/avg_at_K`, `SUITE/pass_at_K` or `SUITE/reward`.
         - For each score, columns with these suffixes: `_min` and `_max` over seeds, `_difference`
           to the reference, the number of `_pairs`, and the p-value without (`_p`) and with Holm's
-          correction (`_p_holm`).
+          correction (`_p_holm`). In a study, `_initial` is a benchmark's score before training.
         - `against`, the kind of cost, and `cost`, its mean at the last validation.
         - `target` (the reference's final score), `reached` (the number of runs that reach it),
           `cost_to_target`, `cost_ratio` (the reference's cost to the target divided by this

@@ -21,7 +21,7 @@ from rlzoo.errors import UserError
 from rlzoo.export.settings import run_of
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.logs.status import has_ended, has_final_policy, read_status
+from rlzoo.logs.status import has_ended, has_final_policy, read_json, read_status
 from rlzoo.models.checkpoints import best_weights, is_checkpoint, last_checkpoint
 from rlzoo.models.images import reads_images
 from rlzoo.models.loading import model_directory
@@ -54,6 +54,8 @@ class ModelSource(NamedTuple):
     description: str
     # The run that trained the model. Its settings are empty if the run is unknown.
     run: StoredRun
+    # Whether these are the weights with which `run` began.
+    is_initial: bool = False
 
     @property
     def run_dir(self) -> Path | None:
@@ -69,11 +71,13 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
     """Finds the model that `model=` names.
 
     Args:
-        name: a model directory, a hub name or "tiny"; a checkpoint, sharded or not; or a run
-            directory, see `RUN_WEIGHTS`.
+        name: a model directory, a hub name or "tiny"; a checkpoint, sharded or not; a run
+            directory, see `RUN_WEIGHTS`; or a run's `config.yaml`, for its initial model.
         untrusted: whether to refuse custom code that the run's settings name; see `StoredRun`.
     """
     path = Path(name).expanduser()
+    if path.name == "config.yaml" and path.is_file():
+        return find_initial_model(path.parent, untrusted)
     if path.is_dir() and (path / "config.yaml").is_file():
         for part, description in RUN_WEIGHTS.items():
             if (weights := follow_lost_link(path / part)).exists():
@@ -107,6 +111,18 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
     # Called only as a check: it raises a UserError if the model does not exist.
     model_directory(name, "model")
     return ModelSource(name, None, name, StoredRun())
+
+
+def find_initial_model(run_dir: Path, untrusted: bool = False) -> ModelSource:
+    """Finds the weights with which a run began. Those of a branch are in its trunk's checkpoint."""
+    run = StoredRun.of_directory(run_dir, untrusted)
+    path = run.text("model.path")
+    if path is None:
+        raise UserError(f"{run_dir} has no model.path, so its initial model is unknown.")
+    fork = value_at(read_json(run_dir / "environment.json"), "fork.checkpoint")
+    init_from = fork or run.text("model.init_from")
+    description = f"{init_from or path}, the initial model of {run_dir}"
+    return ModelSource(path, init_from, description, run, is_initial=True)
 
 
 def follow_lost_link(path: Path) -> Path:

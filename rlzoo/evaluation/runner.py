@@ -133,7 +133,7 @@ def evaluate_model(cfg: DictConfig, given: Collection[str] = ()) -> None:
     run_dir = Path(cfg.run_dir)
     bars = ProgressBars(enabled=is_first())
     check_folder(run_dir)
-    other = None if source.init_from is None else source.run.text("tokenizer")
+    other = source.run.text("tokenizer") if source.init_from or source.is_initial else None
     tokenizer = load_tokenizer(cfg.model.path, cfg.model.trust_remote_code, other)
     with open_dict(cfg):
         cfg.environment = cfg.get("environment")

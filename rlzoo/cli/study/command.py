@@ -269,6 +269,11 @@ def run_study(args: argparse.Namespace) -> None:
     output.print_new_warnings(compare_with_training_data(compared, runs, evaluation, changed))
     prefix = shlex.split(args.through)
     failed = run_all(missing, runs, max_parallel, args.retries, output.add, prefix, evaluation)
+    if evaluation and (owners := output.find_initial_models()):
+        print(f"Evaluating the initial model of {', '.join(x.name for x in owners)}.", flush=True)
+        initial = evaluation._replace(is_initial=True)
+        # A failure costs only that row of the table, since the weights may be gone for good.
+        run_all(owners, runs, max_parallel, args.retries, lambda *_: None, prefix, initial)
     output.finish()
     if args.changed != "keep" and (changed := changed_jobs(jobs, runs)):
         raise UserError(

@@ -37,6 +37,8 @@ class Evaluation(NamedTuple):
     suites: dict[str, str]
     # Extra overrides that keep the evaluation of new runs comparable with the stored evaluations.
     inherited: tuple[str, ...] = ()
+    # Whether the model with which a run began is evaluated, in place of its final policy.
+    is_initial: bool = False
 
     @property
     def folder(self) -> str:
@@ -47,7 +49,8 @@ class Evaluation(NamedTuple):
         """
         sampling = [x for x in self.overrides if not KEEPS_RESPONSES.match(x)]
         content = " ".join(sorted([*sampling, *self.files]))
-        return f"evaluation/study-{short_digest(content.encode())}"
+        parent = "initial_evaluation" if self.is_initial else "evaluation"
+        return f"{parent}/study-{short_digest(content.encode())}"
 
     def continued_in(self, runs: Path) -> "Evaluation":
         """Returns this evaluation, adjusted to match the evaluations already stored in `runs`.
@@ -71,22 +74,30 @@ class Evaluation(NamedTuple):
                 return released
         return self
 
-    def arguments(self, run_dir: Path) -> list[str]:
+    def model(self, run_dir: Path) -> Path:
+        """Returns the `model=` of `rlzoo evaluate` for a run."""
+        if self.is_initial:
+            return run_dir / "config.yaml"
         # If the run exported no policy, the path of its last checkpoint is passed. Passing the run
         # directory would evaluate the best checkpoint instead.
-        is_exported = has_final_policy(run_dir)
-        model = text(str(run_dir if is_exported else locate_checkpoint("last", run_dir)))
+        return run_dir if has_final_policy(run_dir) else locate_checkpoint("last", run_dir)
+
+    def arguments(self, run_dir: Path) -> list[str]:
+        model = text(str(self.model(run_dir)))
         folder = text(str(run_dir / self.folder))
         return [*self.inherited, *self.overrides, f"model={model}", f"run_dir={folder}"]
 
     def is_done(self, run_dir: Path) -> bool:
-        """Returns whether the run's latest weights have all their responses, each with a grade."""
+        """Returns whether the evaluated model has all its responses, each with a grade."""
         folder = run_dir / self.folder
         figures = read_figures(folder)
         return bool(figures) and all(
             not metrics.get("ungraded")
             and is_finished(folder, suite, metrics.get("k"))
-            and is_of_latest_weights(read_conditions(folder, suite), run_dir) is not False
+            and (
+                self.is_initial
+                or is_of_latest_weights(read_conditions(folder, suite), run_dir) is not False
+            )
             for suite, metrics in figures.items()
         )
 

@@ -7,6 +7,7 @@ from threading import Lock
 
 from rlzoo.cli.study.drift import has_drift, read_drift
 from rlzoo.cli.study.evaluation import Evaluation
+from rlzoo.cli.study.initial import share_initial_models
 from rlzoo.cli.study.variants import Job, Study
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
@@ -56,6 +57,8 @@ class StudyOutput:
     # Identifies the warnings that were already printed, so that each is printed once.
     printed_warnings: set[str] = field(default_factory=set)
     has_figure: bool = False
+    # Maps each job to the one whose directory has the evaluation of their initial model.
+    initial_owners: dict[Job, Job] = field(default_factory=dict)
 
     def position(self, key: tuple[Labels, int | None]) -> tuple[int, int]:
         """Returns a sort key that orders runs by variant, as in variants.yaml, then by seed."""
@@ -68,7 +71,22 @@ class StudyOutput:
         runs = {job.name: job.variant.values for job in jobs}
         if self.evaluation is None:
             return StudyIndex(self.study.design, runs)
-        return StudyIndex(self.study.design, runs, self.evaluation.folder, self.evaluation.suites)
+        folder = self.evaluation._replace(is_initial=True).folder
+        initial = {job.name: f"{x.name}/{folder}" for job, x in self.initial_owners.items()}
+        return StudyIndex(
+            self.study.design, runs, self.evaluation.folder, self.evaluation.suites, initial
+        )
+
+    def find_initial_models(self) -> list[Job]:
+        """Updates `initial_owners`, and returns those that lack their initial model's scores."""
+        if self.evaluation is None:
+            return []
+        self.initial_owners = share_initial_models(self.jobs, self.runs, self.evaluation)
+        initial = self.evaluation._replace(is_initial=True)
+        owners = dict.fromkeys(self.initial_owners.values())
+        for job in owners:
+            initial.forget_other_request(self.runs / job.name)
+        return [job for job in owners if not initial.is_done(self.runs / job.name)]
 
     def read_stored(self, without: Sequence[Job]) -> None:
         """Loads earlier results from the study's CSV files, skipping the jobs in `without`.
@@ -80,6 +98,7 @@ class StudyOutput:
         for result in read_results(self.folder, self.study.axes):
             if len(evaluations) > 1:
                 result.benchmarks = {}
+                result.initial = {}
                 result.evaluation_warnings = []
             self.results[result.labels, result.seed] = result
         for job in without:
@@ -87,6 +106,7 @@ class StudyOutput:
 
     def read_runs(self) -> None:
         """Loads the results of all finished run directories, as `rlzoo report` reads them."""
+        self.find_initial_models()
         self.index().write(self.runs)
         for job in self.jobs:
             if has_ended(run_dir := self.runs / job.name):
@@ -127,7 +147,7 @@ class StudyOutput:
         results = [self.results[key] for key in sorted(self.results, key=self.position)]
         write_results(self.folder, results, self.study.design)
         if not self.folder.samefile(self.runs):
-            self.index()._replace(runs={}).write(self.folder)
+            self.index()._replace(runs={}, initial={}).write(self.folder)
         comparison = compare_results(results, self.study.design)
         for kind, suffix in SUFFIXES.items():
             text = format_comparison(comparison, kind)

@@ -309,7 +309,8 @@ def test_study_evaluates_each_run_once_on_its_file(tmp_path, calls, monkeypatch)
     arguments = [".", "--runs", "runs", "--jobs", "1", "--seeds", "1"]
     with pytest.raises(UserError, match="heldout.jsonl: there is no such file"):
         study_main(arguments)
-    for count, num_calls in ((9, 4), (9, 4), (5, 6)):  # train and evaluate; nothing; evaluate
+    # The commands train and evaluate, do nothing, and evaluate. One initial model serves both runs.
+    for count, num_calls in ((9, 5), (9, 5), (5, 8)):
         corrected = "".join(questions[:count]).replace('"7"', f'"{count}"')
         Path("heldout.jsonl").write_text(corrected)
         study_main(arguments)
@@ -348,7 +349,7 @@ def test_study_and_evaluation_count_the_same_overlap(tmp_path, calls, monkeypatc
     log.write_text(log.read_text().replace("4 of 12", "1 of 12"))
     assert "1 of 12" in rlzoo.compare("runs").notes[0]
     study_main(arguments)
-    assert len(calls) == 2
+    assert len(calls) == 3
     assert count in capsys.readouterr().out
     assert rlzoo.compare("runs").notes[0].count("also training") == 1
 

@@ -207,6 +207,7 @@ def read_result(path: Path, labels: Labels) -> Result:
         result = Result(labels, seed, evaluation_warnings=read_run_warnings(path, owner(path).name))
         add_benchmarks(result, path, index)
         label_benchmarks(result, run_dir)
+        add_initial_scores(result, owner(path), index)
         return result
     # Imported lazily: this module loads PyTorch, which takes seconds.
     from rlzoo.evaluation.report.runs import read_run
@@ -220,9 +221,28 @@ def read_result(path: Path, labels: Labels) -> Result:
         result.evaluation_warnings = read_run_warnings(path / evaluation, owner(path).name)
         add_benchmarks(result, path / evaluation, index)
         label_benchmarks(result, path)
+        add_initial_scores(result, owner(path), index)
     if (path / DRIFT).exists():
         add_drift(result, path)
     return result
+
+
+def add_initial_scores(result: Result, run_dir: Path, index: StudyIndex | None) -> None:
+    """Adds a study's evaluation of the model with which a run began, and its new warnings."""
+    if index is None or run_dir.name not in index.initial:
+        return
+    folder = run_dir.parent / index.initial[run_dir.name]
+    initial = Result(result.labels, None)
+    if (folder / FIGURES).exists():
+        initial.evaluation_warnings = read_run_warnings(folder, owner(folder).name)
+        add_benchmarks(initial, folder, index)
+    result.initial = initial.benchmarks
+    keys = {warning.key for warning in result.evaluation_warnings}
+    result.evaluation_warnings += [
+        warning._replace(message=f"Initial model: {warning.message}", kind="")
+        for warning in initial.evaluation_warnings
+        if warning.key not in keys
+    ]
 
 
 def find_training(evaluation: Path) -> tuple[Path | None, int | None]:
@@ -311,6 +331,7 @@ def merge(results: Sequence[Result]) -> list[Result]:
         merged[key] = replace(
             run,
             benchmarks=other.benchmarks | result.benchmarks,
+            initial=other.initial | result.initial,
             conditions=other.conditions | result.conditions,
             questions=other.questions | result.questions,
             evaluation_warnings=other.evaluation_warnings + result.evaluation_warnings,

@@ -43,6 +43,8 @@ def data_frame(comparison: Comparison) -> pd.DataFrame:
         values: dict[str, Any] = {"reference": comparison.reference, "seeds": len(row.results)}
         for metric in comparison.metrics:
             values |= metric_values(row, metric)
+            if metric in row.initial:
+                values[f"{metric.column}_initial"] = row.initial[metric].value
         if comparison.validation:
             values |= {"final_metric": comparison.validation.title, "against": comparison.against}
             values |= cost_values(row) | row.details
@@ -167,10 +169,18 @@ def metric_groups(metrics: list[Metric]) -> Iterator[list[Metric]]:
 
 
 def score_part(comparison: Comparison, metrics: Sequence[Metric]) -> Subtable:
-    """Builds the table of scores. Below each variant is its difference from the reference."""
+    """Builds the table of scores. Below each variant is its difference from the reference.
+
+    The row of an initial model stands above the variants that began with it.
+    """
     axes = comparison.design.axes
     lines = [[*axes, "seeds", *(f"{metric.source}\n{metric.title}" for metric in metrics)]]
+    previous = [MISSING] * len(metrics)
     for row in comparison.rows:
+        initial = [score_text(row.initial.get(metric), metric) for metric in metrics]
+        if initial != previous:
+            lines.append([*[""] * (len(axes) - 1), "initial model", "", *initial])
+            previous = initial
         scores = [score_text(row.scores.get(metric), metric) for metric in metrics]
         lines.append([*row.labels, str(len(row.results)), *scores])
         if sizes := [row.differences[x].size for x in metrics if x in row.differences]:

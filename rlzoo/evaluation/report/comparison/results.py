@@ -107,6 +107,8 @@ class Result:
     evaluation_warnings: list[LoggedWarning] = field(default_factory=list)
     # A result that was read from a study's CSV files has no run directory.
     run_dir: Path | None = None
+    # The benchmark scores of the model with which the run began. Only a study measures them.
+    initial: dict[str, Benchmark] = field(default_factory=dict)
 
     @property
     def k(self) -> int | None:

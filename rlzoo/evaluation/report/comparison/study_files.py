@@ -26,6 +26,9 @@ log = logging.getLogger(__name__)
 
 INDEX = "study.json"
 STORED_WARNINGS = "warnings.json"
+# In results.csv, the benchmark scores of the trained and of the initial model have these prefixes.
+TRAINED = "eval/"
+INITIAL = "initial/"
 
 
 class StudyIndex(NamedTuple):
@@ -40,6 +43,8 @@ class StudyIndex(NamedTuple):
     evaluation: str | None = None
     # Maps a benchmark's name to the name shown in the results table, if the two differ.
     suites: Mapping[str, str] = {}
+    # Maps a run directory's name to the evaluation of its initial model, relative to `study.json`.
+    initial: Mapping[str, str] = {}
 
     def write(self, folder: Path) -> None:
         content = self._asdict() | {"design": asdict(self.design)}
@@ -55,7 +60,8 @@ def read_index(folder: Path) -> StudyIndex | None:
         content = json.loads(path.read_bytes())
         runs = {name: tuple(labels) for name, labels in content["runs"].items()}
         design = Design(**content["design"])
-        return StudyIndex(design, runs, content["evaluation"], content["suites"])
+        initial = dict(content.get("initial", {}))
+        return StudyIndex(design, runs, content["evaluation"], content["suites"], initial)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         message = f"{path} is damaged ({error!r}). Remove it: rlzoo study writes it again."
         raise UserError(message) from error
@@ -126,10 +132,11 @@ def run_values(result: Result) -> dict[str, float]:
         values[f"{column}_best"] = history.best
         values[f"pass_at_{result.k}_last"] = result.history("pass").final()
     values |= {name: value for name, value in result.totals.items() if name not in values}
-    for suite, benchmark in result.benchmarks.items():
-        values[f"eval/{suite}/k"] = benchmark.k
-        for kind, mean in benchmark.means.items():
-            values[f"eval/{suite}/{score_column(kind, benchmark.k)}"] = mean
+    for prefix, benchmarks in ((TRAINED, result.benchmarks), (INITIAL, result.initial)):
+        for suite, benchmark in benchmarks.items():
+            values[f"{prefix}{suite}/k"] = benchmark.k
+            for kind, mean in benchmark.means.items():
+                values[f"{prefix}{suite}/{score_column(kind, benchmark.k)}"] = mean
     return values
 
 
@@ -143,8 +150,10 @@ def read_results(folder: Path, axes: Sequence[str]) -> list[Result]:
         rows = sorted(points.get((labels, seed), []), key=lambda row: row.get("rollout_step", 0))
         columns = dict.fromkeys(["rollout_step", *(name for row in rows for name in row)])
         curve = {name: [row.get(name, math.nan) for row in rows] for name in columns}
-        totals = {name: value for name, value in values.items() if not name.startswith("eval/")}
-        results[labels, seed] = Result(labels, seed, curve, totals, stored_benchmarks(values))
+        totals = {name: x for name, x in values.items() if not name.startswith((TRAINED, INITIAL))}
+        trained = stored_benchmarks(values, TRAINED)
+        initial = stored_benchmarks(values, INITIAL)
+        results[labels, seed] = Result(labels, seed, curve, totals, trained, initial=initial)
     add_stored_warnings(folder, results)
     for labels, seed in sorted(points.keys() - results.keys()):
         log.warning(
@@ -154,11 +163,11 @@ def read_results(folder: Path, axes: Sequence[str]) -> list[Result]:
     return [*results.values()]
 
 
-def stored_benchmarks(values: Mapping[str, float]) -> dict[str, Benchmark]:
+def stored_benchmarks(values: Mapping[str, float], prefix: str) -> dict[str, Benchmark]:
     suites = dict[str, dict[str, float]]()
     for name, value in values.items():
-        if name.startswith("eval/"):
-            suite, _, column = name.removeprefix("eval/").rpartition("/")
+        if name.startswith(prefix):
+            suite, _, column = name.removeprefix(prefix).rpartition("/")
             suites.setdefault(suite, {})[column.partition("_at_")[0]] = value
     return {suite: Benchmark(int(means.pop("k")), means, {}) for suite, means in suites.items()}
 

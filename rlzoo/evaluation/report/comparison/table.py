@@ -56,6 +56,8 @@ class Row:
     at_equal_cost: Mean | None = None
     details: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    # The benchmark scores of the model with which the variant's runs began.
+    initial: dict[Metric, Mean] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -118,6 +120,7 @@ def compare_results(results: Sequence[Result], design: Design) -> Comparison:
     )
     for row in comparison.rows:
         add_scores(row, comparison)
+        add_initial_model(row, comparison)
     for row in comparison.rows:
         reference = rows.get((*row.labels[:-1], comparison.reference))
         if reference is None:
@@ -168,6 +171,22 @@ def add_scores(row: Row, comparison: Comparison) -> None:
             row.scores[metric] = means.mean_over_questions(metric, row.results[0])
         elif values:
             row.scores[metric] = means.mean_over_seeds(values)
+
+
+def add_initial_model(row: Row, comparison: Comparison) -> None:
+    """Adds the scores before training: of one model, or the mean if each seed has its own."""
+    results = [Result(x.labels, x.seed, benchmarks=x.initial) for x in row.results if x.initial]
+    if not results:
+        if any(result.initial for other in comparison.rows for result in other.results):
+            row.notes.append("The initial model has not been evaluated.")
+        return
+    scores = [{name: x.means for name, x in result.benchmarks.items()} for result in results]
+    is_one_model = all(x == scores[0] for x in scores)
+    initial = Row(row.labels, results[:1] if is_one_model else results)
+    metrics = [metric for metric in comparison.metrics if metric.suites]
+    add_scores(initial, comparison._replace(metrics=metrics, is_over_questions=False))
+    row.initial = initial.scores
+    row.notes += [f"Initial model: {note}" for note in initial.notes]
 
 
 def add_differences(row: Row, reference: Row, comparison: Comparison) -> None:

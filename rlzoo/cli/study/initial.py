@@ -1,0 +1,60 @@
+"""Finds the runs of a study that can share one evaluation of their initial model."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rlzoo.cli.study.evaluation import Evaluation
+from rlzoo.cli.study.variants import Job
+from rlzoo.errors import UserError
+from rlzoo.evaluation.conditions import Conditions, changed_conditions, read_conditions
+from rlzoo.evaluation.model import find_initial_model
+from rlzoo.evaluation.scores import read_figures
+from rlzoo.logs.status import has_ended
+
+
+class Start(NamedTuple):
+    """Everything on which the scores of a run's initial model depend."""
+
+    # The paths of the model, of its weights and of its tokenizer.
+    model: tuple[str, str | None, str | None]
+    # For each suite, the conditions of the run's own evaluation, such as its template and tools.
+    conditions: dict[str, Conditions]
+
+    def matches(self, other: "Start") -> bool:
+        if self.model != other.model or self.conditions.keys() != other.conditions.keys():
+            return False
+        # The conditions also name the trained weights, which always differ.
+        return all(
+            difference.key.startswith("model.")
+            for suite, conditions in self.conditions.items()
+            for difference in changed_conditions(conditions, other.conditions[suite])
+        )
+
+
+def read_start(run_dir: Path, evaluation: Evaluation) -> Start | None:
+    """Returns the start of an evaluated run, or None if its initial model cannot be found."""
+    try:
+        source = find_initial_model(run_dir)
+    except UserError:
+        return None
+    folder = run_dir / evaluation.folder
+    model = source.path, source.init_from, source.run.text("tokenizer")
+    return Start(model, {suite: read_conditions(folder, suite) for suite in read_figures(folder)})
+
+
+def share_initial_models(jobs: Sequence[Job], runs: Path, evaluation: Evaluation) -> dict[Job, Job]:
+    """Maps each evaluated job to the job in whose directory its initial model is evaluated.
+
+    A job that already has such an evaluation is preferred, so that none is repeated.
+    """
+    folder = evaluation._replace(is_initial=True).folder
+    starts: dict[Job, Start] = {}
+    owners = {}
+    for job in sorted(jobs, key=lambda job: not (runs / job.name / folder).exists()):
+        run_dir = runs / job.name
+        is_evaluated = has_ended(run_dir) and read_figures(run_dir / evaluation.folder)
+        if is_evaluated and (start := read_start(run_dir, evaluation)):
+            owners[job] = next((x for x in starts if starts[x].matches(start)), job)
+            starts.setdefault(owners[job], start)
+    return owners
