@@ -305,7 +305,7 @@ def test_incentive_shows_curve_examples_and_command(run, browser, complaints, tm
     page = opened(browser, page_file.as_uri(), complaints, viewport={"width": 390, "height": 900})
     page.click("#tab-Overview")
     harmful, other = page.locator(".incentive").all()
-    assert harmful.inner_text().startswith("Against correctness: `bonus` favours")
+    assert harmful.inner_text().startswith("Against correctness: bonus favours")
     assert harmful.inner_text().count("<script>") == 2
     assert "++reward.parts.bonus.weight=0" in harmful.inner_text()
     assert harmful.locator(".point").count() == 4
