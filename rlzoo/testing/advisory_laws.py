@@ -42,7 +42,7 @@ def is_changed(before: Tensor, after: Tensor) -> bool:
     """Returns whether two tensors differ by more than rounding errors; False if one has NaN."""
     if before.shape != after.shape:
         return True
-    return bool((after.double() - before).norm() > ROUNDING * before.double().norm())
+    return bool((after.double() - before.double()).norm() > ROUNDING * before.double().norm())
 
 
 def recompute_advantages(step: Step, rollouts: Rollouts) -> list[Tensor]:

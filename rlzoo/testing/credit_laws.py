@@ -99,9 +99,9 @@ def check_single_response(probe: Probe) -> None:
     """
     if probe.set_by_extension or not probe.step.has_finite_advantages:
         return
-    first, _, *others = members_of_groups(probe.rollouts)
+    first, *others = members_of_groups(probe.rollouts)
     try:
-        step = probe.step_with(probe.rollouts.at([first[0], *chain(*others)]))
+        step = probe.step_with(probe.rollouts.at([first[0], *chain(*others[1:])]))
         if step.has_finite_advantages:
             return
         problem = "`compute_advantages` returns values that are not finite."

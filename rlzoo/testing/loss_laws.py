@@ -16,6 +16,7 @@ from rlzoo.testing.probes import (
     Probe,
     Scores,
     Step,
+    differ,
     off_policy,
 )
 from rlzoo.types import RolloutBatch
@@ -178,7 +179,8 @@ def check_constant_terms(step: Step) -> None:
     algo = step.algo
     of_models = [name for name in algo.scores if algo.frozen.gives(name)]
     for name in [*of_models, *{"entropy"}.intersection(algo.scores)]:
-        if is_constant_term(step.whole, step.losses(edits=[partial(scale, name)])):
+        scaled = step.losses(edits=[partial(scale, name)])
+        if is_constant_term(step.whole, scaled) and not has_kink(step, name):
             raise BrokenLaw(
                 f"batch.{name} changes the value of the loss, but not its gradient. Compute that"
                 " term from the scores of the training pass, without detach(). For a KL in the"
@@ -193,6 +195,14 @@ def check_constant_terms(step: Step) -> None:
         )
 
 
+def has_kink(step: Step, name: str) -> bool:
+    """Returns whether extreme values of a score change the gradient, as in a hinge loss."""
+    extremes = (step.losses(edits=[partial(scale, name, factor=x)]) for x in (1e3, -1e3))
+    return any(
+        differ(step.whole.gradients["total_loss"], x.gradients["total_loss"]) for x in extremes
+    )
+
+
 def is_constant_term(first: Losses, second: Losses) -> bool:
     one, other = (x.gradients["total_loss"] for x in (first, second))
     has_same_gradient = one.keys() == other.keys() and all(one[x].equal(other[x]) for x in one)
@@ -200,8 +210,8 @@ def is_constant_term(first: Losses, second: Losses) -> bool:
     return has_same_gradient and change > 1e-6
 
 
-def scale(name: str, batch: RolloutBatch) -> RolloutBatch:
-    return batch.replaced(**{name: 1.5 * getattr(batch, name)})
+def scale(name: str, batch: RolloutBatch, factor: float = 1.5) -> RolloutBatch:
+    return batch.replaced(**{name: factor * getattr(batch, name)})
 
 
 def scale_entropy(scores: Scores, batch: RolloutBatch) -> Scores:

@@ -246,3 +246,15 @@ def test_manual_and_mistakes_cover_every_law():
     assert re.findall(r"^\| `(\w+)` \|", section, re.M) == [*LAWS]
     assert {law for law, _ in MISTAKES.values()} == LAWS.keys() - {"ranks", *ADVISORY}
     assert {law for law, _ in DOUBTFUL.values()} == {*ADVISORY}
+
+
+@pytest.mark.slow
+def test_hinge_loss_has_a_gradient():
+    class Hinge(mistakes.Right):
+        scores = ("ref_logprobs",)
+
+        def policy_loss(self, logprobs, batch):
+            margins = 0.01 * batch.advantages * (logprobs - batch.ref_logprobs)
+            return (batch.weights * torch.relu(1 - margins)).sum()
+
+    assert check_algorithm(Hinge, skip=LAWS.keys() - {"gradient"}) == {}
