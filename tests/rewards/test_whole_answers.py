@@ -212,3 +212,97 @@ def test_rounding_reaches_the_workers_but_not_the_vote(capsys):
     assert scores.parts["reference"].tolist() == [1, 1, 1]
     main(["0.192", "0.1919", "--rounded-references"])
     assert capsys.readouterr().out.startswith("correct")
+
+
+@pytest.mark.parametrize(
+    ("reference", "answer"),
+    [
+        ("x^2+x^{23}+x^3", "x²+x²³+x³"),
+        (r"\sqrt{2.5}", "√2.5"),
+        (r"\sqrt{x+1}", "√(x+1)"),
+        ("2^{-0.5}", "2^-0.5"),
+        (r"2\cdot x", r"2\cdot\mathbf{x}"),
+        ("2", r"\left.2\right."),
+        ("0.5", r"\text{.5}"),
+        (r"x = \pm 2", r"\pm 2"),
+        (r"1 \pm \sqrt{8}", r"1 \pm 2\sqrt{2}"),
+        ("3:30 PM", r"t = 03:30 \mathrm{PM}"),
+        (r"\frac13", r"33.333333\%"),
+        (r"1000\%", r"1,000\%"),
+        ("1,200", "1200m"),
+        ("120, 30", r"30^\circ,120^\circ"),
+        ("3, 1000", r"3 \text{ cm},1000 \text{ cm}"),
+        ("3, 7", r"\boxed{3}, \boxed{7}"),
+        ("5", r"5 \text{ times}"),
+        ("110", "一百十"),
+        ("0.035", "100分之3.5"),
+        ("yes", "是"),
+        ("Na", r"\text{Na}"),
+    ],
+)
+def test_normalizing_keeps_the_value(reference, answer):
+    assert accepts(reference, rf"\boxed{{{answer}}}")
+
+
+@pytest.mark.parametrize("form", ["x = #", "# J"])
+def test_name_or_unit_does_not_change_a_number(form):
+    spellings = {"0.0015": "1.5e-3", "1234": "1 234", "3.5": "3 1/2", "1/3": r"0.\overline{3}"}
+    for value, spelling in spellings.items():
+        assert accepts(form.replace("#", value), rf"\boxed{{{form.replace('#', spelling)}}}")
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+@pytest.mark.parametrize(
+    ("response", "right", "wrong"),
+    [
+        ("#### Step 2\nSo we get 5.", "5", "2"),
+        ("So we get 7.\n\n---", "7", "-7"),
+        ("\\boxed{5} or 6\n", "5, 6", "5"),
+        ("\\boxed{5}\nThe answer is -5.", "-5", "5"),
+        (r"\boxed{20}% and \boxed{30}%", r"20\%, 30\%", r"20\%"),
+        (r"\boxed{x \not= 5}", r"x \ne 5", "5"),
+        (r"\boxed{x=7 \mid x=6}", r"x=7 \mid x=6", "6"),
+        (r"\boxed{1 \times 10^{400}}", r"10 \cdot 10^{399}", "0.5"),
+        (r'{"answer": "2\u03c0"}', r"2\pi", "2"),
+        ("The answer is Rs. 500.", "500", "50"),
+        ("The answer is The Hague.", "The Hague", "The Gambia"),
+        ("So the result is $i$.", "i", "e"),
+    ],
+)
+def test_whole_final_answer_is_read(response, right, wrong, newline):
+    response = response.replace("\n", newline)
+    assert accepts(right, response)
+    assert not accepts(wrong, response)
+
+
+@pytest.mark.parametrize(
+    ("response", "chosen"),
+    [
+        ("I pick B, as the others are wrong.", ["B"]),
+        ("b) whale", ["B"]),
+        (r"\boxed{(b) whale}", ["B"]),
+        ("a) shark\nb) whale\nc) trout", []),
+    ],
+)
+def test_choice_is_read_with_its_label_and_clause(response, chosen):
+    question = "Which is a mammal?\nA. shark\nB. whale\nC. trout"
+    assert [x for x in "ABC" if accepts(x, response, question)] == chosen
+
+
+def test_tolerance_applies_within_a_sentence_and_before_a_unit():
+    assert accepts("The length is 5", r"\boxed{5.05m}", tolerance=Fraction(1, 10))
+
+
+@pytest.mark.slow
+def test_votes_are_whole_answers_to_their_question():
+    option = "the one that lives in the sea and breathes air"
+    choice = Prompt("choice", f"Which is a mammal?\nA. shark\nB. {option}", option)
+    texts = ["I choose A. It has 2 fins.", "I choose B. It has 2 lungs.", rf"\boxed{{B. {option}}}"]
+    texts += [rf"\boxed{{{'1' * 200}{digit}}}" for digit in "233"]
+    reward = MajorityVote(num_workers=1)
+    try:
+        scores = reward([choice] * 3 + [Prompt("long", "Which number?", "")] * 3, texts, ())
+        assert scores.rewards.tolist() == [0, 1, 1] * 2
+        assert reward.check_prompts([choice]) == []
+    finally:
+        reward.close()

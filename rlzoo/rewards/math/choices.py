@@ -83,6 +83,8 @@ _IS_INCORRECT = re.compile(
     rf"(?:{_REMARK}[ :.–—-]*|[a-z ,]* but (?:it )?)(?:{_BE}{_ADVERBS} )?{INCORRECT}", re.I
 )
 _IS_THE_ONE = re.compile(rf"{_REMARK} {_BE} the (?:only|one|most|\w+est)\b")
+# Matches the start of a clause about the remaining options.
+_OTHERS_ARE = re.compile(r"\b(?:others|other \w+|the rest) are\b")
 # Matches a next sentence that retracts the option, such as "No, that is wrong".
 _TAKES_BACK = re.compile(
     rf"\W*(?:\w+, )?(?:no[,.!]|(?:(?:but )?(?:this|that|it)\b[^.,\n]{{0,20}})?"
@@ -270,7 +272,7 @@ def _is_rejected(mention: Mention) -> bool:
     is_subject = _IS_THE_ONE.match(rest) or (mention.begins_line and not _clause_before(mention))
     return bool(
         (is_subject and _DENIES.search(_CLAUSE_END.split(rest)[0]))
-        or re.search(INCORRECT, _LETTER.split(rest)[0], re.I)
+        or re.search(INCORRECT, _OTHERS_ARE.split(_LETTER.split(rest)[0])[0], re.I)
         or _TAKES_BACK.match(mention.after, len(rest))
     )
 

@@ -33,6 +33,8 @@ from rlzoo.rewards.math.spelling import changes_number, unwrap_text
 # If a response has no \boxed answer, at most this many characters are searched for its answer. They
 # are taken from after a phrase such as "the answer is", or else from the end of the response.
 MAX_CHARS = 2000
+# Logs keep this many characters of an answer.
+LOGGED_CHARS = 200
 
 # The tags with which models mark their thinking. The sources are their chat templates, and the
 # reasoning parsers of vLLM and SGLang.
@@ -113,7 +115,7 @@ def plain(text: str) -> str:
 def final_section(text: str) -> str:
     """Returns the text after a response's thinking, narrowed to its last `<answer>` if any."""
     # Remove wrapper tokens such as <response> or <|begin_of_solution|>, even inside a sentence.
-    text = re.sub(_MARK, " ", plain(without_thoughts(text)))
+    text = re.sub(_MARK, " ", plain(without_thoughts(text))).replace("\r\n", "\n")
     tag = last_tag(text)
     return text if tag is None else tag
 
@@ -285,6 +287,7 @@ def _later_answer(rest: str, boxed: str) -> str | None:
         has_work = re.search(r"\d", before) and re.fullmatch(r"\d+ [^\d]+", answer)
         answer = (statement.expression or "") if has_work else ""
     is_restated = set(numbers) <= set(re.findall(r"\d+", re.sub(r"\{,\}|,|\\[,!]", "", boxed)))
+    is_restated = is_restated and answer.strip("$") != f"-{boxed}"
     may_be_rounded = re.search(r"\d\.\d|%|≈|approx", answer) and not boxed.isdigit()
     return None if is_restated or may_be_rounded else answer
 
@@ -305,8 +308,8 @@ def boxed_answer(text: str) -> str | None:
 
 
 def encode_answer(answer: str) -> bytes:
-    """Returns the first 200 characters of an answer as bytes, for logs."""
-    return answer[:200].encode(errors="replace")
+    """Returns the start of an answer as bytes, for logs."""
+    return answer[:LOGGED_CHARS].encode(errors="replace")
 
 
 def shorten(response: str) -> str:
@@ -343,7 +346,8 @@ def closed_boxes(text: str) -> list[Box]:
             opened.append((token, len(boxes)))
         elif token[0] == "}" and opened:
             start, num_before = opened.pop()
-            if start["brace"]:
+            # Several boxes within another stay separate, since they may be parts or guesses.
+            if start["brace"] and len(boxes) - num_before < 2:
                 inner = boxes[num_before:]
                 content = inner[-1].content if inner else text[start.end() : token.start()].strip()
                 del boxes[num_before:]
@@ -359,8 +363,7 @@ def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]
     the position at which the first of the latter begins.
     """
     last = boxes[-1]
-    is_percentage = _BOXED_NUMBER.fullmatch(last.content) and _PERCENT_AFTER.match(text, last.end)
-    joined = [last.content + r"\%" if is_percentage else last.content]
+    joined = [_with_percent_sign(text, last)]
     nearby = list(joined)
     is_joined = True
     start = last.start
@@ -378,10 +381,16 @@ def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]
         start = box.start
         next_content = box.content
         if not is_repeated:
-            nearby.insert(0, box.content)
+            nearby.insert(0, _with_percent_sign(text, box))
             if is_joined:
-                joined.insert(0, box.content)
+                joined.insert(0, nearby[0])
     return joined, nearby, start
+
+
+def _with_percent_sign(text: str, box: Box) -> str:
+    """Returns the content of a box, with a percent sign if one follows a boxed number."""
+    is_percentage = _BOXED_NUMBER.fullmatch(box.content) and _PERCENT_AFTER.match(text, box.end)
+    return box.content + r"\%" if is_percentage else box.content
 
 
 def _translate_between(text: str) -> str:
@@ -415,7 +424,10 @@ _FIELD = re.compile(
 _STATED = re.compile(
     r"\b(?:answers?|ans)\b(?:\s{1,9}(?:to|for|in|of)\b[^.\n:$\\=]{0,80}?)?[\s*_]{0,9}"
     r"(?:(?:\b(?:is|are)\b|\b(?:would|must|should|will) be\b|[:=：])[\s*_]{0,9}[:：]?|\n)[*_]{0,3}"
-    r"|\b(?:correct|right|best) (?:option|choice) is:?|####|答案(?:是|为|為)?[\s*]{0,3}[:：]?",
+    r"|\b(?:correct|right|best) (?:option|choice) is:?|答案(?:是|为|為)?[\s*]{0,3}[:：]?"
+    # A Markdown heading above more text, such as "#### Step 2", states no answer.
+    r"|####(?!(?<![^\n]####) \*{0,2}(?:\d\. \*{0,2})?(?!option|choice)"
+    r"[a-z]{3,20} \w[^\n]{0,100}\n\s{0,9}\S)",
     re.IGNORECASE,
 )
 # Matches a sentence with two numbers, in which the first is not the answer, such as 3天后还剩42个
@@ -442,7 +454,7 @@ _FILLER = re.compile(
     r"|equal to|given by|option|choice|the)\b[,:]?\s*)+",
     re.IGNORECASE,
 )
-_SENTENCE_END = re.compile(r"(?<!\\)[.!?](?=[\s*\"]|$)|[。।]|\n")
+_SENTENCE_END = re.compile(r"(?<!\\)(?<!\bRs)(?<!\bapprox)[.!?](?=[\s*\"]|$)|[。।]|\n")
 _CLAUSE = re.compile(
     r",?(?<!\s)\s+(?:because|since|as|so|which|therefore|hence|but|given that|(?:and\s)?not)\s"
     r"|,\s+(?!and\b|or\b)[a-z]{2,}\s"
@@ -532,6 +544,7 @@ def stated_answer(section: str) -> Statement | None:
     if statement := explicit_statement(section):
         return statement
     end = _without_currency(section.strip()[-MAX_CHARS:])
+    end = re.sub(r"\n[-*_]{3,}\Z", "", end).rstrip()  # Removes Markdown's horizontal rule.
     line = end.rpartition("\n")[2]
     line = line if _is_balanced(line) else ""
     end = with_spaces(in_english(end))
@@ -568,6 +581,9 @@ def _field_value(field: re.Match[str]) -> str:
     A JSON parser is not used, because it would fail on most LaTeX.
     """
     value = re.sub(r"[\"']", "", field[3]) if field[3] else field[1] or field[2]
+    value = re.sub(
+        r"\\u(?![dD][89a-fA-F])([\da-fA-F]{4})", lambda code: chr(int(code[1], 16)), value
+    )
     return re.sub(r'\\([\\"/])', r"\1", value)
 
 

@@ -10,6 +10,7 @@ whose reference answer is a number.
 
 import re
 from collections.abc import Callable
+from fractions import Fraction
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -117,7 +118,7 @@ _NAMED_VALUE = re.compile(
 
 _BASE = re.compile(r"([0-9A-F]+)_\{?(\d+)\}?")
 _RELATION = re.compile(r"(?:[<>]=?|\\(?:[lg](?:eq?|t)|neq?)(?![a-z]))\s*")
-_NOON = re.compile(r"(?<![A-Za-z])([ap])(?:m|\.\s?m)\b\.?", re.IGNORECASE)
+_NOON = re.compile(r"(?<![A-Za-z\\])([ap])(?:m|\.\s?m)\b\.?", re.IGNORECASE)
 _NOON_AT_END = re.compile(
     rf"(?<=\d)\s?(?:\s|\\text\{{\s*)(?:{_NOON.pattern})\s*\}}?$", re.IGNORECASE
 )
@@ -143,6 +144,8 @@ _LETTER = re.compile(r"\(?[A-J]\)?")
 _LABEL = re.compile(
     r"(?:\\(?:text\w*|mbox|mathrm)\s*\{\s*)?\(?([A-J])(?:[).][.:]?|:(?! ?[A-Z]\b))\s*\}?\s*(?=\S)"
 )
+# Matches a line that begins with a label in lower case, such as "b) whale".
+_SMALL_LABEL = re.compile(r"^([ *]{0,9}\(?[a-j]\))(.*)", re.MULTILINE)
 # Matches a number with a decimal comma, such as 1,22 and 1.234,5, but not 1,234.
 _DECIMAL_COMMA = re.compile(
     r"(?!-?[1-9]\d{0,2}(?:,\d{3})+(?:\\%)?\Z)-?(?:\d+|[1-9]\d{0,2}(?:[. ]\d{3})+),\d+(?:\\%)?"
@@ -335,6 +338,8 @@ def unusable_reference(reference: str) -> str | None:
 
 def is_placeholder(answer: str) -> bool:
     """Returns whether a reference answer stands for a missing one, as `n/a` and `#REF!` do."""
+    if answer == "Na":  # sodium
+        return False
     return answer.strip(" .()[]").lower() in _PLACEHOLDERS or bool(_CELL_ERROR.fullmatch(answer))
 
 
@@ -358,6 +363,9 @@ def read_answers(wanted: str, response: str, question: str = "") -> tuple[str, .
         answer = _read_letter_or_value(wanted, section, split_question(question))
     elif choice_set(wanted):
         answer = _read_letters(section, split_question(question))
+        # These letters are numbers too.
+        if answer is None and wanted in ("e", "i"):
+            answer = _read_value(wanted, section)
     else:
         answer = _read_value(wanted, section)
     return () if answer is None else (answer,)
@@ -379,6 +387,9 @@ def _read_letter_or_value(wanted: str, section: str, question: Question) -> str 
     It returns only one reading, because a letter and a value would give the response two guesses.
     """
     options = question.options
+    # Labels in lower case may number steps. They name options if one has its option's text.
+    if any(_options_with_text(with_units(x[0]), options) for x in _SMALL_LABEL.finditer(section)):
+        section = _with_capital_labels(section)
     unlisted = without_listed_options(section)
     if statement := explicit_statement(unlisted):
         phrase = without_copula(with_units(statement.phrase))
@@ -445,6 +456,9 @@ def _stated_value(wanted: str, section: str) -> str | None:
     if statement is None:
         return None
     phrase = with_units(statement.phrase)
+    # A statement loses its article, which may belong to a name such as "The Hague".
+    if wanted.lower() == f"the {phrase.lower()}" and wanted.lower() in section.lower():
+        return wanted
     value = finish(phrase)
     is_answer = tight(wanted) == tight(phrase) or (value and not PROSE.search(value))
     text = statement.phrase if is_answer or statement.expression is None else statement.expression
@@ -528,11 +542,15 @@ def _options_with_text(value: str, options: Options) -> list[str]:
     """
     texts = {letter: tight(_as_plain_text(option)) for letter, option in options.items()}
     value = _as_plain_text(value)
-    label = _LABEL.match(value)
+    label = _LABEL.match(_with_capital_labels(value))
     if label and texts.get(label[1]) == tight(value[label.end() :]):
         return [label[1]]
     value = tight(value)
     return [letter for letter, text in texts.items() if text == value]
+
+
+def _with_capital_labels(text: str) -> str:
+    return _SMALL_LABEL.sub(lambda line: line[1].upper() + line[2], text)
 
 
 def _options_with_value(value: str, options: Options, compare: CompareExpressions) -> list[str]:
@@ -570,6 +588,7 @@ def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> V
     if _has_second_value(answer) and wanted.count("=") < 2 and not DOUBT.search(wanted):
         return Verdict.WRONG
     if _NOON.search(wanted) and _NOON.search(answer):
+        wanted, answer = _without_name(wanted, answer)
         return Verdict(_clock(wanted) == _clock(answer))
     wanted_letters = choice_set(wanted)
     letters = named_letters(answer)
@@ -581,7 +600,7 @@ def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> V
     wanted = _NOON_AT_END.sub("", wanted)
     answer = _NOON_AT_END.sub("", answer)
     wanted = finish(wanted)
-    answer = finish(answer, attached_units=number(wanted) is not None)
+    answer = finish(answer, attached_units=number(_THOUSANDS.sub("0", wanted)) is not None)
     return _compare_values(wanted, answer, compare)
 
 
@@ -595,7 +614,7 @@ def _has_second_value(answer: str) -> bool:
         return True
     first, *others = answer.split("=")
     # The same name gets a second value without a comma, as in `x = 3 x = 4`.
-    names = (re.fullmatch(r" ?-?[\d.]+ (\w+) ?", side) for side in others[:-1])
+    names = (re.fullmatch(r" ?-?[\d.]+ (?:\\mid )?(\w+) ?", side) for side in others[:-1])
     if any(name and name[1] == first.strip() for name in names):
         return True
     if others and (value := re.search(rf"\d|{NEGATION}", _outside_groups(unwrap_text(first)))):
@@ -612,6 +631,8 @@ def _compare_values(wanted: str, answer: str, compare: CompareExpressions) -> Ve
     verdict = _compare_numbers(wanted, answer)
     if verdict is not None:
         return verdict
+    if wanted.lower() in ("yes", "no") and comparable_word(answer) == wanted.lower():
+        return Verdict.RIGHT
     if TEXT_ANSWER.fullmatch(wanted) or _FOREIGN_TEXT.fullmatch(wanted):
         return Verdict(comparable_word(tight(wanted)) == comparable_word(tight(answer)))
     if number(wanted.rstrip("\\%")) is not None and TEXT_ANSWER.fullmatch(answer):
@@ -643,7 +664,7 @@ def _as_number(text: str, other: str) -> str:
     value = number(other.rstrip("\\%"))
     if value is None:
         return text
-    if _INDIAN_GROUPS.fullmatch(text):
+    if _INDIAN_GROUPS.fullmatch(text) or _THOUSANDS.fullmatch(text.removesuffix(r"\%")):
         return text.replace(",", "")
     may_be_list = value.denominator == 1 and "." not in other and re.fullmatch(r"-?\d+,0", text)
     if _DECIMAL_COMMA.fullmatch(text) and not may_be_list:
@@ -656,13 +677,13 @@ def bare_values(wanted: str, answer: str, question: str) -> tuple[str, str]:
     wanted, answer = mark_variables(wanted, with_units(answer), question)
     if _has_second_value(answer):
         return wanted, answer
-    wanted, answer = _without_name(wanted, answer)
+    wanted, answer = _without_name(*_without_sentence(wanted, answer))
     name, _, wanted_value = wanted.partition("=")
     if wanted_value and tight(answer).startswith(tight(f"{name}=")):
         wanted = wanted_value
         answer = answer.partition("=")[2]
     wanted = _plain_number(wanted)
-    answer = _plain_number(answer)
+    answer = _plain_number(finish(answer.strip(), attached_units=True))
     return _as_number(wanted, answer), _as_number(answer, wanted)
 
 
@@ -691,14 +712,19 @@ def _compare_numbers(wanted: str, answer: str) -> Verdict | None:
     if wanted.endswith("%") != answer.endswith("%"):
         values = wanted_value, value
         percent, plain = values if wanted.endswith("%") else reversed(values)
-        return Verdict(plain in (percent, percent / 100))
+        return Verdict(any(_agree_when_rounded(plain, x) for x in (percent, percent / 100)))
     if wanted_value == value:
         return Verdict.RIGHT
     are_integers = wanted_value.denominator == value.denominator == 1
-    difference = abs(wanted_value - value)
-    if are_integers or difference > TOLERANCE * max(abs(wanted_value), abs(value)):
-        return Verdict.WRONG
-    return None
+    return Verdict.WRONG if are_integers or not _are_close(wanted_value, value) else None
+
+
+def _are_close(a: Fraction, b: Fraction) -> bool:
+    return abs(a - b) <= Fraction(TOLERANCE) * max(abs(a), abs(b))
+
+
+def _agree_when_rounded(a: Fraction, b: Fraction) -> bool:
+    return round(a, 6) == round(b, 6) and _are_close(a, b)
 
 
 def tight(text: str) -> str:
@@ -836,4 +862,4 @@ def _differ_in_text(wanted: str, answer: str) -> bool:
 
 
 def _clock(text: str) -> str:
-    return re.sub(r"\\text\{|[}. ]|:00", "", _NOON.sub(r"\1m", text)).lower()
+    return re.sub(r"[}. ]|:00", "", _NOON.sub(r"\1m", unwrap_text(text))).lower().lstrip("0")

@@ -209,7 +209,7 @@ def _between_numbers(letters: str, english: str) -> list[tuple[str, str]]:
 _RULES = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
-        (r"(\d{1,9})\s?(?:分之|分の|분의)\s?(\d{1,9})", r"\2/\1"),
+        (r"(\d{1,9})\s?(?:分之|分の|분의)\s?(\d{1,9}(?:\.\d{1,9})?)", r"\2/\1"),
         (rf"百分之\s?({_NUMBER})", r"\1%"),
         (r"(?:负|負|マイナス|마이너스|минус )(?=\d)", "-"),
         (r"(?<![\d.])(\d{1,9})个半", r"\1.5个"),
@@ -322,7 +322,9 @@ def _numeral_value(numeral: str) -> int:
             terms.append(int(part))
             continue
         scale = 10 ** _power_of(part)
-        factor = terms.pop() if terms else 1
+        # Ten may stand without a digit, as in 一百十 (110).
+        has_factor = terms and (scale > 10 or terms[-1] < 10)
+        factor = terms.pop() if has_factor else 1
         while terms and terms[-1] < scale:
             factor += terms.pop()
         terms.append(factor * scale)

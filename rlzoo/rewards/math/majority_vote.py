@@ -10,8 +10,9 @@ import torch
 from rlzoo.rewards.base import Scores, Verdict
 from rlzoo.rewards.inputs import group_indices
 from rlzoo.rewards.math.copies import is_copied
+from rlzoo.rewards.math.extraction import LOGGED_CHARS, boxed_answer, shorten
 from rlzoo.rewards.math.grading import unusable_reference
-from rlzoo.rewards.math.options import split_question
+from rlzoo.rewards.math.options import split_label, split_question
 from rlzoo.rewards.math.spelling import with_units
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.types import Prompt
@@ -70,14 +71,11 @@ class MajorityVote(MathReward):
         answered = [i for i, prompt in enumerate(prompts) if prompt.answer.strip()]
         if not is_training and len(answered) == len(prompts):
             return super().__call__(prompts, texts, truncated, on_progress)
-        # Grade against the dummy reference answer "0". This call serves only to extract each
-        # response's answer into `self.answers_read`.
-        self.verify(["0"] * len(texts), texts, on_progress)
-        pairs = zip(self.answers_read, prompts, strict=True)
+        pairs = zip(self.read_votes(prompts, texts, on_progress), prompts, strict=True)
         answers = [answer if may_win(answer, p.full_question) else None for answer, p in pairs]
         agrees = torch.tensor(self.vote(prompts, answers))
         rewards = agrees.float().where(agrees, self.wrong)
-        scores = Scores(rewards, agrees.char(), answers)
+        scores = Scores(rewards, agrees.char(), [x and x[:LOGGED_CHARS] for x in answers])
         graded = super().__call__([prompts[i] for i in answered], [texts[i] for i in answered], ())
         if not is_training:
             self.warn_of_missing_answers()
@@ -92,12 +90,24 @@ class MajorityVote(MathReward):
         reference[answered] = correct.where(graded.verdicts != Verdict.UNVERIFIABLE, torch.nan)
         return scores._replace(parts={"reference": reference} if answered else {})
 
+    def read_votes(
+        self,
+        prompts: Sequence[Prompt],
+        texts: Sequence[str],
+        on_progress: Callable[[int], None] | None,
+    ) -> list[str | None]:
+        """Returns each response's final answer, by grading it against a dummy reference answer."""
+        questions = [*map(choice_question, prompts)]
+        dummies = ["A" if question else "0" for question in questions]
+        self.verify(dummies, texts, on_progress, questions=questions)
+        pairs = zip(self.answers_read, texts, strict=True)
+        return [uncut_answer(answer, text, self.max_answer_chars) for answer, text in pairs]
+
     def vote(self, prompts: Sequence[Prompt], answers: Sequence[str | None]) -> list[bool]:
         """Returns for each response whether its answer agrees with its group's majority."""
         groups = group_indices(prompts, range(len(prompts)))
         counts = [Counter(answer for i in rows if (answer := answers[i])) for rows in groups]
-        questions = [prompts[rows[0]].full_question for rows in groups]
-        questions = [text if split_question(text).options else "" for text in questions]
+        questions = [choice_question(prompts[rows[0]]) for rows in groups]
         pairs = [
             Pair(x, answer, question)
             for votes, question in zip(counts, questions, strict=True)
@@ -136,6 +146,18 @@ class MajorityVote(MathReward):
         return super().check_prompts([prompt for prompt in prompts if prompt.answer.strip()])
 
 
+def choice_question(prompt: Prompt) -> str:
+    """Returns the text of a multiple-choice question, or "" for any other question."""
+    return prompt.full_question if split_question(prompt.full_question).options else ""
+
+
+def uncut_answer(answer: str | None, text: str, max_chars: int) -> str | None:
+    """Restores the end of a long boxed answer, of which the verifier reports only the start."""
+    if answer is None or len(answer) < LOGGED_CHARS:
+        return answer
+    return (boxed_answer(shorten(text)) or answer)[:max_chars]
+
+
 def may_win(answer: str | None, question: str = "") -> bool:
     """Returns whether an answer may win the vote: it must be usable as a reference answer.
 
@@ -145,6 +167,9 @@ def may_win(answer: str | None, question: str = "") -> bool:
     # If the extracted answer still contains \boxed, the verifier found no content in the box.
     if not answer or "\\boxed" in answer:
         return False
+    options = split_question(question).options
+    if options and split_label(with_units(answer))[0] in options:
+        return True
     return unusable_reference(rf"\boxed{{{answer}}}") is None and not is_copied(
         question, "", with_units(answer)
     )

@@ -110,7 +110,7 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
         # Remove layout commands.
-        (r"\\left(?![a-z])|\\right(?![a-z])|\\[bB]igg?[lrm]?(?![a-zA-Z])", ""),
+        (r"\\(?:left|right)(?![a-z])\.?|\\[bB]igg?[lrm]?(?![a-zA-Z])", ""),
         (r"\\(?:display|text)style(?![a-z])|\\(?:large|Large|LARGE|huge|bf|rm|it)(?![a-zA-Z])", ""),
         (r"\\color\{\w*\}|\\mathdollar(?![a-z])|\\pounds(?![a-z])|\\?\$", ""),
         # **5** is Markdown's bold, while x**2 is a power.
@@ -149,7 +149,9 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (r"\\rangle(?![a-z])", ")"),
         (r"(?<![A-Za-z\\])pi(?![A-Za-z])", r"\\pi "),
         (r"^([-+]?)infinity$", r"\1\\infty"),
-        (r"\^\s*(-\s*[0-9]+)", r"^{\1}"),
+        (r"\^\s*(-\s*[0-9]+(?:\.[0-9]+)?)", r"^{\1}"),
+        # A comma after a degree sign separates two angles, and not the thousands of one.
+        (r"(\\circ\s?\}?),(?=\d{3})", r"\1, "),
         # Remove a degree sign, with any C or F after it. This applies at the end of the answer, and
         # before a comma, a semicolon, a closing bracket or words. Elsewhere the sign may mean
         # pi/180, as in \sin 30^\circ + 1.
@@ -162,6 +164,7 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
         (rf"(?<=[0-9])\^\s*\{{?\s*(?:{TEXT}\{{)?\s*(?:st|nd|rd|th)\s*\}}?\s*\}}?$", ""),
         # Normalize the words and signs around a number.
         (r"\\equiv(?![a-z])", "="),
+        (r"\\not\s?=", r"\\ne "),
         (r"(?<=[\d)}\]])(?:and|or)(?=[-A-Z(\\\d])", ", "),
         # Rewrite a constant function such as f(t) = 3 as f(x) = 3, because the name of its argument
         # does not matter.
@@ -219,7 +222,10 @@ def finish(answer: str, attached_units: bool = False) -> str:
     """
     if answer.isascii() and answer.removeprefix("-").isdigit():
         return answer
-    return _number_spelling(without_units(answer, attached_units))
+    answer = without_units(answer, attached_units)
+    name = re.match(r"[A-Za-z\\][^=]{0,60}= ?", answer)
+    start = name.end() if name else 0
+    return answer[:start] + _number_spelling(answer[start:])
 
 
 def with_units(answer: str) -> str:
@@ -243,7 +249,7 @@ def with_units(answer: str) -> str:
     answer = re.sub(r"\s+", " ", answer).strip(" `'\"")
     answer = answer.rstrip(".,;: 。।").rstrip("\\ ").rstrip()
     if text := re.fullmatch(rf"{TEXT}\{{([^{{}}]*)\}}", answer):
-        answer = text[1].strip(" .")
+        answer = text[1].lstrip().rstrip(" .")
     before, sign, _ = answer.partition(r"\pm")
     if sign and before.count("{") > before.count("}") and not re.search(r",|\\\{", answer):
         # Write out both values, because math-verify does not read a \pm within braces, as in
@@ -283,7 +289,8 @@ def _number_spelling(answer: str) -> str:
     answer = re.sub(r"^(-?\d+)\s+(\d+)\s*/\s*(\d+)$", r"\1\\frac{\2}{\3}", answer)
     power = r"[eE]([-+]?)0*(\d{1,3})(?![\w.])"
     answer = re.sub(rf"(?<![\w.\\])({_NUMBER}){power}", _scientific, answer)
-    return re.sub(r"(\d+)?\.(\d*)\\(?:overline|bar|dot)\s*(?:\{(\d+)\}|(\d))$", _repeating, answer)
+    repeating = r"(\d+)?\.(\d*)\\(?:overline|bar|dot)\s*(?:\{(\d+)\}|(\d))(?=$|[,;)\]])"
+    return re.sub(repeating, _repeating, answer)
 
 
 def _scientific(match: re.Match[str]) -> str:
@@ -318,18 +325,23 @@ def _unwrapped(answer: str) -> str:
             # Keep braces that enclose only the first part of the answer, as in {3 \over 4}{5}.
             start = begin
             continue
-        answer = answer[: wrapper.start()] + answer[begin:end] + answer[end + 1 :]
+        before = answer[: wrapper.start()]
+        # Without a space, \cdot\mathbf{x} would become the command \cdotx.
+        if re.search(r"\\[A-Za-z]+\Z", before[-20:]) and answer[begin].isalpha():
+            before += " "
+        answer = before + answer[begin:end] + answer[end + 1 :]
     return answer
 
 
 def _ascii(answer: str) -> str:
     """Converts Unicode symbols to LaTeX commands, and variant digits and letters to ASCII."""
     for sign, names in (("^", _SUPERSCRIPTS), ("_", _SUBSCRIPTS)):
-        for run in set(re.findall(f"[{''.join(names)}]+", answer)):
-            answer = answer.replace(run, f"{sign}{{{''.join(map(names.__getitem__, run))}}}")
+        answer = re.sub(f"([{''.join(names)}]+)", rf"{sign}{{\1}}", answer)
+        answer = answer.translate(str.maketrans(names))
     answer = re.sub("[¼½¾⅐-⅞]", _vulgar, answer)
     answer = re.sub(rf"{TEXT}\{{\s*([°º˚])\s*\}}", r"\1", answer)
-    answer = re.sub(r"√\s*(\d+|[A-Za-z])", r"\\sqrt{\1}", answer).replace("√", r"\sqrt")
+    answer = re.sub(r"√\s*(?:(\d+(?:\.\d+)?|[A-Za-z])|\(([^()]*)\))", r"\\sqrt{\1\2}", answer)
+    answer = answer.replace("√", r"\sqrt")
     answer = unicodedata.normalize("NFKC", answer.translate(_SIGNS))
     return answer.translate(_SIGNS).translate(_GREEK_SIGNS)
 
@@ -381,7 +393,8 @@ _WORDS = frozenset(
 # is not part of a LaTeX command.
 _VALUE = re.compile(
     r"(?:[^=<>\d]{1,60}=\s*)?"
-    r"(?:[-+\d.,/*^(){}\[\] ]|\\(?:[dtc]?frac|sqrt|pi|cdot|times|pm|approx)(?![a-zA-Z])|\\%)+"
+    r"(?:[-+\d.,/*^(){}\[\] ]|\\(?:[dtc]?frac|sqrt|pi|cdot|times|pm|approx)(?![a-zA-Z])|\\%"
+    r"|(?<=\d)[eE](?=[-+]?\d)|\\overline(?=\{\d))+"
 )
 _UNFINISHED = re.compile(r"(?:\\cdot|\\times|\\pm|[-+*^])\s*$")
 _UNIT_FRACTION = re.compile(
@@ -392,7 +405,9 @@ _POWER = r"(?:\s?\^\s?\{?\s?-?\d\s?\}?|[23](?!\d))?"
 _TOKENS = re.compile(rf"\\?([A-Za-zμΩ{FOREIGN}]+){_POWER}|([^\sA-Za-z])")
 _COMMAND = re.compile(r"\\(?!cdot|times|Omega)[A-Za-z]")
 _PRODUCT_SIGNS = frozenset(["cdot", "times"])
-_SEPARATORS = re.compile(rf"\s*(?:,(?!\d{{3}})|;|{TEXT}\{{\s*(?:and|or)\s*\}}|\b(?:and|or)\b)\s*")
+_SEPARATORS = re.compile(
+    rf"\s*(?:(?<!\d),|,(?!\d{{3}}(?!\d))|;|{TEXT}\{{\s*(?:and|or)\s*\}}|\b(?:and|or)\b)\s*"
+)
 
 
 def without_units(answer: str, attached: bool = False) -> str:
@@ -464,6 +479,8 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
     unwrapped = re.sub(r"(?<=[a-z]{2}) an? (?=[a-z]{2})", "/", unwrapped)
     if _COMMAND.search(unwrapped):
         return False
+    if unwrapped.strip() == "times":
+        return True  # No factor follows, so the word counts repetitions.
     tokens = [word or sign for word, sign in _TOKENS.findall(unwrapped)]
     words = [token for token in tokens if token[0].isalpha() and token not in _PRODUCT_SIGNS]
     lower = {word.lower() for word in words}

@@ -251,5 +251,6 @@ class MathReward(VerifierPool):
         matches no response.
         """
         prompts = [prompt for prompt in prompts if prompt.grader is None]
-        self.verify([p.answer for p in prompts], [NO_ANSWER] * len(prompts))
+        questions = [prompt.full_question for prompt in prompts]
+        self.verify([p.answer for p in prompts], [NO_ANSWER] * len(prompts), questions=questions)
         return [prompts[i] for i in sorted(self.unparsed_indices)]
