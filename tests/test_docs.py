@@ -166,7 +166,7 @@ def test_every_study_is_in_the_list_of_studies():
 
 
 def test_every_invariant_has_a_test():
-    invariants = [row for row in rows_of("tests/README.md", "Invariants") if "**" not in row]
+    invariants = [row for row in rows_of("tests/INVARIANTS.md", "Invariants") if "**" not in row]
     assert invariants
     assert not [row for row in invariants if not re.search(r"`tests/[\w/]+\.py::test_", row)]
 

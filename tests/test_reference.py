@@ -6,7 +6,7 @@ from omegaconf import OmegaConf
 from docs.generators import files, kwargs
 from docs.generators.docstrings import to_markdown
 from docs.generators.markdown import escape, table
-from docs.generators.pages import FOLDER, PAGES
+from docs.generators.pages import FOLDER, NOT_GENERATED, PAGES
 from docs.generators.setting_rows import default_text, value_text
 from rlzoo.cli.usage import comments_in
 from rlzoo.config.composition import compose_config
@@ -28,8 +28,8 @@ def test_names_for_editors_are_up_to_date():
     assert kwargs.FILE.read_text("utf-8") == kwargs.module(), "Run `python docs/generate.py`."
 
 
-def test_every_page_of_the_reference_is_generated():
-    assert {path.name for path in FOLDER.iterdir()} == {*PAGES}
+def test_every_page_of_the_reference_is_declared():
+    assert {path.name for path in FOLDER.iterdir()} == {*PAGES, *NOT_GENERATED}
 
 
 @pytest.mark.parametrize(

@@ -12,3 +12,13 @@ PAGES = {
     "api.md": api.page,
     "translations.md": translations.page,
 }
+# These pages of the folder are edited directly, since no declaration holds their rules.
+NOT_GENERATED = (
+    "added_responses.md",
+    "algorithm_checks.md",
+    "data_limits.md",
+    "logging.md",
+    "math_verifier.md",
+    "stops.md",
+    "stored_results.md",
+)

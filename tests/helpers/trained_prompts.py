@@ -1,4 +1,4 @@
-"""Computes the figures on trained prompts from the files of a run, as docs/output.md says."""
+"""Computes the figures on trained prompts from a run's files; see docs/reference/logging.md."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""tests/README.md, "Invariants": they hold for every algorithm of conf/algo."""
+"""tests/INVARIANTS.md, "Invariants": they hold for every algorithm of conf/algo."""
 
 import dataclasses
 import functools

@@ -41,7 +41,8 @@ def reader(tmp_path_factory):
         "data.num_val=4",
     )
     folder = tmp_path_factory.mktemp("distillation")
-    return follow_page("docs/distillation.md", folder, replace=stand_ins, run_settings=settings)
+    pages = ["docs/distillation.md", "experiments/distillation/README.md"]
+    return follow_page(pages, folder, replace=stand_ins, run_settings=settings)
 
 
 def load(reader, name):

@@ -242,7 +242,8 @@ def test_wrong_call_is_no_broken_law(arguments, message):
 
 
 def test_manual_and_mistakes_cover_every_law():
-    section = (ROOT / "docs/extending.md").read_text().split("## Test an")[1].split("\n## ")[0]
+    page = (ROOT / "docs/reference/algorithm_checks.md").read_text()
+    section = page.split("## Laws")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.M) == [*LAWS]
     assert {law for law, _ in MISTAKES.values()} == LAWS.keys() - {"ranks", *ADVISORY}
     assert {law for law, _ in DOUBTFUL.values()} == {*ADVISORY}

@@ -1,4 +1,4 @@
-"""Whole runs with the losses of published scripts, as docs/distillation.md lists them."""
+"""Whole runs with the losses of published scripts, as in experiments/distillation/README.md."""
 
 import pytest
 
