@@ -1,15 +1,15 @@
-# Gradient Variance Minimization, arXiv:2505.02391: budgets from accept rates and gradient norms of pilots
+# Gradient Variance Minimization, arXiv:2505.02391: budgets from pass rates and gradient norms of pilots
 _target_: rlzoo.samplers.GVM
-alpha: 1.0e-3          # limits the budgets of prompts with a very low accept rate; paper
+alpha: 1.0e-3          # limits the budgets of prompts with a very low pass rate; paper
 beta: 2.0              # exponent of the same term, at least 2; paper
 n_min: auto            # smallest budget of a prompt; auto: its pilots, or half the mean budget if they reach the mean budget; paper: 0
 n_max: auto            # largest budget of a prompt; auto: 16, or twice the mean budget if that reaches 16; paper: no limit (null)
-unsolved: posterior    # budget of prompts without a correct pilot: floor (n_min), drop (0; paper), posterior (from an estimated accept rate)
+unsolved: posterior    # budget of prompts without a correct pilot: floor (n_min), drop (0; paper), posterior (from an estimated pass rate)
 power: 0.5             # exponent of the budgets; below 1 they differ less; paper: 1
 shrink: 2.0            # weight of the mean over all prompts in each prompt's estimates, in pilots; paper: 0
-max_accept_rate: 1.0   # prompts with a higher accept rate are treated as unsolved; the authors' code has 1
+max_accept_rate: 1.0   # prompts with a higher pass rate are treated as unsolved; the authors' code has 1
 min_accepted: 0.0      # prompts with fewer expected correct responses are treated as unsolved; the authors' code has 0
-rounding: largest_residual  # of budgets to whole numbers: largest_residual, or low_p_first (paper): round down, the rest goes to the lowest accept rates
+rounding: largest_residual  # of budgets to whole numbers: largest_residual, or low_p_first (paper): round down, the rest goes to the lowest pass rates
 weighting: per_prompt_mean  # weight of a response in the loss: uniform (the authors' code), per_prompt_mean (Algorithm 1), unbiased (Eq. 6)
 max_weight: 10.0       # largest weight of a response with the latter two; the mean is 1
 discount: 0.99         # weight of earlier responses per rollout step since, with pilots=0

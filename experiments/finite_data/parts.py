@@ -1,4 +1,4 @@
-"""Samplers that know each prompt's accept rate or none, and data with impossible prompts."""
+"""Samplers that know each prompt's pass rate or none, and data with impossible prompts."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -20,7 +20,7 @@ KEPT = 0.5  # weight of the responses of earlier measurements, at each new one
 
 
 class Measured(Difficulty):
-    """Accept rates and response lengths from additional responses of the current policy.
+    """Pass rates and response lengths from additional responses of the current policy.
 
     They are recorded as validation, so they are no costs.
     """
@@ -62,7 +62,7 @@ class TextAlone(Auto):
 
 
 class Oracle(TextAlone):
-    """The rule of `auto`, with measured accept rates and lengths."""
+    """The rule of `auto`, with measured pass rates and lengths."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)

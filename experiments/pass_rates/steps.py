@@ -176,7 +176,7 @@ def squared_signal_to_noise(advantages: np.ndarray, centered_rewards: np.ndarray
     """Returns (sum of A (r - p))^2 / sum of A^2, for [N] advantages A and rewards r of rate p.
 
     The gradients of all responses are taken to have one norm, and a component in proportion to
-    r - p that raises the accept rate. For plain groups of n, the expected result is the sum of
+    r - p that raises the pass rate. For plain groups of n, the expected result is the sum of
     (n - 1) p (1 - p), as in docs/formulas.md 9.6.
     """
     noise = advantages @ advantages

@@ -208,7 +208,7 @@ sections:
         pilot/accept_rate: {panel: Accuracy, label: pilots, position: 3}
     - names: [plan/rank_correlation]
       meaning: >-
-        rank correlation between the accept rates that the sampler predicted and the observed ones.
+        rank correlation between the pass rates that the sampler predicted and the observed ones.
         Near 0, the predictions are outdated or noise
     - names: [plan/filled]
       meaning: >-

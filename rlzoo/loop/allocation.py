@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def allocate(loop: RolloutLoopBase) -> None:
     """Lets the sampler set each prompt's budget, which is its number of responses.
 
-    If the sampler needs pilot responses to estimate accept rates, they are generated first.
+    If the sampler needs pilot responses to estimate pass rates, they are generated first.
     """
     run = loop.run
     data = loop.data

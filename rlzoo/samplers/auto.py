@@ -41,7 +41,7 @@ class Auto(Uniform):
 
     All chosen prompts get the same number of responses.
 
-    A regression on the prompt's tokens predicts its accept rate p (the share of correct responses)
+    A regression on the prompt's tokens predicts its pass rate p (the share of correct responses)
     and the length L of its responses. The predicted p is the mean of a Beta prior, which the
     prompt's own results update. Prompts are sampled without replacement, with probabilities in
     proportion to (E[p (1 - p)] / L)^power (Efraimidis and Spirakis, 2006). If the reward does not
@@ -100,7 +100,7 @@ class Auto(Uniform):
     def predict(self, prompts: Sequence[Prompt]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Predicts each prompt's accuracy, as Beta(a, b), and its response length.
 
-        Returns a and b of the accept rate's posterior, and the lengths; [P] each.
+        Returns a and b of the pass rate's posterior, and the lengths; [P] each.
         """
         rates, lengths = self.difficulty.predict(prompts)
         return *self.memory.posterior([prompt.id for prompt in prompts], rates), lengths
@@ -160,7 +160,7 @@ class Auto(Uniform):
 class Difficulty:
     """Predicts a prompt's accuracy, response length and reward variance from its tokens.
 
-    Accept rates come from a logistic regression. Linear regressions predict the lengths, and the
+    Pass rates come from a logistic regression. Linear regressions predict the lengths, and the
     variances if the reward does not judge correctness.
 
     The regression weights have a Gaussian posterior. Old observations lose weight, so without new

@@ -1,4 +1,4 @@
-"""Samplers that estimate each prompt's accept rate, the probability of a correct response."""
+"""Samplers that estimate each prompt's pass rate, the probability of a correct response."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -25,7 +25,7 @@ INITIAL_MOMENTS = np.array([4.0, 2.0, 4.0, 1.5])
 
 
 class AcceptRateEstimates:
-    """A Beta posterior of each prompt's accept rate p, the probability of a correct response.
+    """A Beta posterior of each prompt's pass rate p, the probability of a correct response.
 
     The prior is fitted to the recent results of all prompts, so that it describes a new prompt.
 
@@ -151,7 +151,7 @@ def beta_parameters(sums: np.ndarray) -> tuple[float, float]:
 
 @checks_arguments
 class RateSampler(BoundedSampler):
-    """Base class of samplers that only need each prompt's estimated accuracy (accept rate).
+    """Base class of samplers that only need each prompt's estimated accuracy (pass rate).
 
     A subclass defines `allocate`.
 
@@ -201,7 +201,7 @@ class RateSampler(BoundedSampler):
 class Neyman(RateSampler):
     """Gives each prompt responses in proportion to the standard deviation of its reward.
 
-    The budget is n ~ sqrt(E[p (1 - p)]), with a Beta posterior of the accept rate p. This is
+    The budget is n ~ sqrt(E[p (1 - p)]), with a Beta posterior of the pass rate p. This is
     Neyman's allocation for stratified sampling (J. R. Stat. Soc. 97, 1934). It is the natural
     baseline for GVM, which also needs gradient norms.
     """
@@ -224,7 +224,7 @@ class Neyman(RateSampler):
 class Knapsack(RateSampler):
     """Distributes responses to maximize the expected progress (Knapsack RL, arXiv:2509.25849).
 
-    Maximizes the sum over prompts of (1 - p^n - (1 - p)^n) p (1 - p)^2, for accept rate p and
+    Maximizes the sum over prompts of (1 - p^n - (1 - p)^n) p (1 - p)^2, for pass rate p and
     budget n. That is the probability that a group has both correct and wrong responses, times the
     value of such a group. The gain of a further response decreases with n, so a priority queue
     replaces the paper's dynamic program. p is a posterior mean, which is never 0 or 1.
@@ -261,7 +261,7 @@ class Knapsack(RateSampler):
 class VIP(RateSampler):
     """Distributes responses to minimize the variance of RLOO's gradient (VIP, arXiv:2602.01601).
 
-    Minimizes the sum over prompts of p (1 - p) / (n - 1), for accept rate p and budget n. The gain
+    Minimizes the sum over prompts of p (1 - p) / (n - 1), for pass rate p and budget n. The gain
     of a further response decreases with n, so a greedy choice is optimal. Departs from the paper: p
     has a Beta posterior, not a Gaussian process over prompt embeddings.
 
@@ -297,7 +297,7 @@ class TwoRounds(RateSampler):
 
     The rest of the responses are distributed in proportion to E[p (1 - p)].
 
-    For a prompt with accept rate p, that is how much a further response raises the squared
+    For a prompt with pass rate p, that is how much a further response raises the squared
     signal-to-noise ratio of a policy gradient with a baseline (docs/formulas.md). All responses
     train; there are no pilots. This sampler has no paper.
 

@@ -30,7 +30,7 @@ from tests.helpers.recorded import judged, recorded_rollouts
 
 
 class FixedRates(AcceptRateEstimates):
-    """Estimates that equal the given accept rates."""
+    """Estimates that equal the given pass rates."""
 
     def __init__(self, *rates: float) -> None:
         self.rates = np.array(rates)

@@ -64,7 +64,7 @@ LONG_LENGTHS = {  # the median in tokens, and sigma between prompts
     "2k/0": (2000, 0.0),
 }
 
-Lengths = Callable[[np.random.Generator, float, int], np.ndarray]  # (rng, accept rate, n) -> [n]
+Lengths = Callable[[np.random.Generator, float, int], np.ndarray]  # (rng, pass rate, n) -> [n]
 
 
 def lognormal(rng: np.random.Generator, accept_rate: float, n: int) -> np.ndarray:

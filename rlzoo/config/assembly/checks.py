@@ -334,7 +334,7 @@ def check_sampler(data: AssembledData, limits: Limits) -> None:
         )
     if isinstance(sampler, GVM) and not sampler.pilots and sampler.weighting == "unbiased":
         log.warning(
-            "sampler.pilots=0 with sampler.weighting=unbiased is biased: a prompt's accept rate"
+            "sampler.pilots=0 with sampler.weighting=unbiased is biased: a prompt's pass rate"
             " includes the responses that it weights. Use sampler.weighting=per_prompt_mean, or"
             " raise sampler.pilots."
         )

@@ -225,7 +225,7 @@ def plot_objective(run_dir: Path, result: PromptWeights) -> None:
 
 
 def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Tensor, Tensor]:
-    """Estimates omega(p), the gradient weight of a prompt with accuracy (accept rate) p.
+    """Estimates omega(p), the gradient weight of a prompt with accuracy (pass rate) p.
 
     See docs/formulas.md 9.5.
 
@@ -233,12 +233,12 @@ def omega(groups: Groups, prior: tuple[float, float], rates: Tensor) -> tuple[Te
     both are determined by rewards. With A+ and A- the summed advantages of correct and wrong
     responses, omega(p) = E[(1 - p) A+ - p A-] / (p (1 - p)).
 
-    The accept rate of a group is unknown, and an estimate from its rewards would correlate with its
+    The pass rate of a group is unknown, and an estimate from its rewards would correlate with its
     advantages. So each group counts at every rate, weighted by its posterior density there.
 
     Args:
-        prior: the parameters a and b of the Beta distribution of all prompts' accept rates.
-        rates: [K] the accept rates at which to estimate omega, in (0, 1).
+        prior: the parameters a and b of the Beta distribution of all prompts' pass rates.
+        rates: [K] the pass rates at which to estimate omega, in (0, 1).
 
     Returns:
         [K] omega and [K] density of prompts at these rates.
@@ -263,7 +263,7 @@ def omega_uniform(correct_advantage: Tensor, wrong_advantage: Tensor, rates: Ten
     Args:
         correct_advantage, wrong_advantage: [n + 1] summed advantages of the correct and of the
             wrong responses in a group with 0 to n correct ones.
-        rates: [K] the accept rates at which to compute omega, in (0, 1).
+        rates: [K] the pass rates at which to compute omega, in (0, 1).
     """
     num_correct = torch.arange(len(correct_advantage), dtype=torch.float64)[:, None]
     probabilities: Tensor = Binomial(len(correct_advantage) - 1, rates).log_prob(num_correct).exp()
