@@ -20,6 +20,7 @@ from torch import Tensor
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.loop.supervised import SFT
 from rlzoo.testing import (
     advisory_laws,
     argument_law,
@@ -112,6 +113,11 @@ def check_algorithm(
         raise UserError(
             f"check_algorithm got {cls!r:.60}, but needs a subclass of PolicyAlgorithm. Pass the"
             " class and its arguments, as in check_algorithm(GRPO, kl_coef=0.01)."
+        )
+    if issubclass(cls, SFT):
+        raise UserError(
+            f"check_algorithm tests training on generated responses, but {cls.__name__} trains on"
+            " written solutions. Test it with a short rlzoo.train(algo=..., max_updates=2)."
         )
     findings = Findings(known_names("skip", skip, LAWS))
     strategies = known_names("strategies", strategies, ranks.STRATEGIES)

@@ -56,14 +56,16 @@ class UnequalGroups(Sampler):
         return round_to_total(np.resize(self.sizes, len(prompt_ids))[places], total)
 
 
-def arbitrary_reward(completions: list[Any], answer: list[str], **columns: Any) -> list[float]:
+def arbitrary_reward(completions: list[Any], **columns: Any) -> list[float]:
     """Gives rewards so that any policy gets all-correct, all-wrong and mixed groups.
 
     The all-correct and all-wrong groups come from the `family` column of the default data.
     """
     rewards = []
     families = columns.get("family", [None] * len(completions))
-    for text, reference, family in zip(map(str, completions), answer, families, strict=True):
+    # A parameter named `answer` would make rlzoo refuse data without answers.
+    answers = columns["answer"]
+    for text, reference, family in zip(map(str, completions), answers, families, strict=True):
         is_lucky = zlib.crc32(text.encode()) % 3 == 0
         is_correct = f"\\boxed{{{reference}}}" in text or is_lucky
         rewards.append({"equations": 1.0, "remainders": 0.0}.get(family, float(is_correct)))
@@ -75,7 +77,10 @@ vars(arbitrary_reward)["gives_verdicts"] = True
 
 @dataclass(frozen=True)
 class Subject:
-    """The class under test, with the arguments of its constructor and of the data module."""
+    """The class under test, with the arguments of its constructor and of the data module.
+
+    Each run gets copies of the arguments, since training changes objects such as a model.
+    """
 
     cls: type[PolicyAlgorithm]
     arguments: Mapping[str, Any]
@@ -83,7 +88,7 @@ class Subject:
 
     def build(self) -> PolicyAlgorithm:
         seed_everything(0, verbose=False)
-        arguments = dict(self.arguments)
+        arguments = state.copy_values(self.arguments)
         return self.cls(arguments.pop("policy", "tiny"), **arguments)
 
     def build_data(self, algo: PolicyAlgorithm) -> RolloutDataModule:
@@ -102,7 +107,7 @@ class Subject:
             settings[name] = getattr(algo, name)
         if "data" not in self.datamodule:
             settings |= QUESTIONS
-        settings |= self.datamodule
+        settings |= state.copy_values(self.datamodule)
         per_epoch = settings["prompts_per_epoch"] * settings["responses_per_prompt"]
         return RolloutDataModule(**{"responses_per_step": per_epoch} | settings)
 
