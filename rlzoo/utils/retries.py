@@ -1,8 +1,10 @@
 """Defines when an HTTP request is retried and how long to wait, based on urllib3's `Retry`."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Self
 
+from urllib3.exceptions import InvalidHeader
 from urllib3.util import Retry
 
 from rlzoo.utils.outages import TEMPORARY_STATUSES
@@ -54,6 +56,14 @@ class HttpRetry(Retry):
                 f" {text:.300}"
             )
         return super().increment(*request, **context)
+
+    def parse_retry_after(self, retry_after: str) -> float:
+        """Returns the header's seconds, which may be fractional, or 0 if it cannot be read."""
+        with suppress(ValueError):
+            return max(0.0, float(retry_after))
+        with suppress(InvalidHeader):
+            return super().parse_retry_after(retry_after)
+        return 0.0
 
     def pauses(self) -> Iterator[float]:
         """Yields the seconds to wait before each retry."""
