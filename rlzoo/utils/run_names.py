@@ -52,6 +52,9 @@ def unused_name() -> str:
         try:
             (OUTPUTS / name).mkdir(parents=True)
         except FileExistsError:
+            if not (OUTPUTS / name).parent.is_dir():
+                # A parent folder is a broken link, so no other name would work either.
+                break
             name = f"{time}-{i}"
         except OSError:
             # Ignore the error here, since `run_dir.claim` reports it later.

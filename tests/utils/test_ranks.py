@@ -161,6 +161,12 @@ def test_runs_that_start_in_the_same_second_have_two_directories(monkeypatch):
     assert [run_name() for _ in range(3)] == ["day/time", "day/time-2", "day/time-3"]
 
 
+def test_run_gets_a_name_if_outputs_is_a_broken_link(monkeypatch, tmp_path):
+    monkeypatch.setattr(run_names, "datetime", Clock("day/time"))
+    (tmp_path / "outputs").symlink_to(tmp_path / "purged")
+    assert run_name() == "day/time"
+
+
 def test_a_slurm_job_names_the_run_after_itself(monkeypatch):
     launched(monkeypatch, TASK)
     assert run_name() == "slurm-1234-7"
