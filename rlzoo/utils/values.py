@@ -14,6 +14,7 @@ import types
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from fractions import Fraction
 from functools import cache, reduce
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Union
@@ -276,10 +277,10 @@ def describe_type(annotation: Any) -> str:
         limits = [text for item in inner[1:] if (text := describe_bound(item))]
         return ", ".join([describe_type(inner[0]), *limits])
     if origin in (Union, types.UnionType):
-        # If a union allows a float, describe only its plain types. torch's optimizers also accept a
+        # If a union allows a float, leave out other plain classes. torch's optimizers also accept a
         # tensor for a number, but the error message should not mention tensors.
         if float in inner:
-            inner = tuple(part for part in inner if part in NAMES)
+            inner = tuple(part for part in inner if part in NAMES or typing.get_origin(part))
         texts = dict.fromkeys(map(describe_type, inner))
         ordered = sorted(texts, key=lambda text: text == "null")
         return (", or " if "," in "".join(ordered) else " or ").join(ordered)
@@ -369,8 +370,9 @@ def spelled_number(text: str) -> int | None:
     match = re.fullmatch(r"(\d+(?:\.\d+)?|\d{1,3}(?:,\d{3})+)([kmb]?)", text.strip().lower())
     if match is None or text.isdecimal():
         return None
-    value = float(match[1].replace(",", "")) * {"k": 1e3, "m": 1e6, "b": 1e9}.get(match[2], 1)
-    return int(value) if value.is_integer() else None
+    factor = {"k": 10**3, "m": 10**6, "b": 10**9}.get(match[2], 1)
+    value = Fraction(match[1].replace(",", "")) * factor
+    return int(value) if value.denominator == 1 else None
 
 
 def parse_text(text: str) -> list[object]:

@@ -1,11 +1,13 @@
 """Values that are none, and settings that nothing takes, are refused before anything is built."""
 
 from pathlib import Path
+from typing import Literal
 
 import pytest
 from omegaconf import OmegaConf
 
 from rlzoo.config.schema import check_settings
+from rlzoo.utils.values import WrongValueError, convert_value
 from tests.helpers import warm
 from tests.helpers.overrides import compose, refusal
 
@@ -230,3 +232,16 @@ def test_a_run_directory_under_the_home_folder_is_made_there(tmp_path: Path, mon
     warm.passed(Path("~/there"), *options, small=False)
     assert (tmp_path / "there" / "policy").is_dir()
     assert not (tmp_path / "~").exists()
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "message"),
+    [
+        (float | Literal["auto"], "automatic", "a number or 'auto'"),
+        (float | list[float], "many", "a list, each a number"),
+        (int, "4.1M", "Write 4100000"),
+    ],
+)
+def test_refusal_names_what_fits(annotation, value, message):
+    with pytest.raises(WrongValueError, match=message):
+        convert_value(annotation, value)
