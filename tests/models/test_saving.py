@@ -19,7 +19,10 @@ from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.export.conversion import complete_origin
 from rlzoo.models.loading import TINY
+from rlzoo.models.origin import trained_tokenizer
 from rlzoo.models.policy import load_policy
+from rlzoo.models.source import PolicySource
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.own_files import reserve
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.helpers import warm
@@ -283,3 +286,14 @@ def test_supervised_policy_stops_at_its_end_token(eos_token, tmp_path):
         rlzoo.train(algo="sft", data=rows, tokenizer=tokenizer, **settings)
     saved = json.loads((tmp_path / "policy" / "generation_config.json").read_text())
     assert saved["eos_token_id"] == tokenizer.convert_tokens_to_ids(["<|end|>", "<|system|>"])
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("chat_template", "{{ messages[0].content }}"), ("eos_token", "<|user|>")]
+)
+def test_origin_keeps_a_change_to_the_models_own_tokenizer(name, value):
+    source = PolicySource("tiny", None, None)
+    data = SimpleNamespace(tokenizer=load_tokenizer("tiny"))
+    assert "tokenizer_files" not in policy_origin(source, data)
+    setattr(data.tokenizer, name, value)
+    assert getattr(trained_tokenizer(policy_origin(source, data), "tiny", False), name) == value

@@ -18,6 +18,7 @@ from rlzoo.models.origin import ORIGIN, Origin, read_files, tokenizer_files, tra
 from rlzoo.models.paths import model_directory
 from rlzoo.models.saving import save_policy
 from rlzoo.models.source import PolicySource
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.models.trained_template import NO_TEXTS, SOURCES, trained_template
 from rlzoo.utils.ranks import all_gather, world
 
@@ -55,9 +56,21 @@ def policy_origin(source: PolicySource, data: Any) -> Origin:
         if not source.path or tokenizer.name_or_path != model_directory(source.path):
             origin["tokenizer"] = tokenizer.name_or_path or None
             origin["tokenizer_files"] = tokenizer_files(tokenizer)
+        elif is_changed(tokenizer, source.path, source.options.get("trust_remote_code", False)):
+            origin["tokenizer_files"] = tokenizer_files(tokenizer)
     if (params := getattr(data, "params", None)) is not None:
         origin["stop"] = [] if params.stop is None else list(params.stop.strings)
     return origin
+
+
+def is_changed(tokenizer: PreTrainedTokenizerBase, path: str, trust_remote_code: bool) -> bool:
+    """Returns whether a model's tokenizer has other tokens or another template than its files."""
+    try:
+        stored = load_tokenizer(path, trust_remote_code)
+    except UserError:
+        return True
+    names = ("chat_template", "eos_token", "added_tokens_encoder")
+    return any(getattr(tokenizer, name, None) != getattr(stored, name, None) for name in names)
 
 
 def applied_template(data: Any) -> dict[str, Any] | None:
