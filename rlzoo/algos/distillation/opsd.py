@@ -140,6 +140,8 @@ class OPSD(Distillation):
         if turns is not None:
             turns = (*turns[:-1], {**turns[-1], "content": turns[-1]["content"] + text})
         hinted = dataclasses.replace(prompt, question=prompt.question + text, turns=turns)
+        # Without an observation, encoding would reset the environment with the hinted question.
+        hinted = dataclasses.replace(hinted, observation=prompt.observation or "")
         (encoded,) = data.source.template.encode([hinted], data.tokenizer, MAX_PROMPT_TOKENS)
         return tuple(encoded.token_ids)
 

@@ -17,6 +17,8 @@ from rlzoo.algos.distillation.teachers import Teachers, check_tokenizers
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.servers.scoring import ScoringServer
+from rlzoo.environments import Environment
+from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
 from rlzoo.loop.updates import missing_signal
 from rlzoo.models.loading import TINY
@@ -243,6 +245,20 @@ def test_a_hint_is_part_of_the_users_message(special):
         text = tokenizer.decode(ids)
         assert text.index("What is 2 + 3?") < text.index("2 + 3 = 5") < text.index("<|assistant|>")
         assert "5 + 5" not in text
+
+
+def test_a_hint_does_not_reset_the_environment():
+    class Quiz:
+        def reset(self, question, **row):
+            self.answer = {"What is 2 + 3?": 5}[question]
+
+    tokenizer = load_tokenizer(TINY)
+    template = PromptTemplate()
+    Environment(Quiz, [calculator]).prepare(template, tokenizer, [tokenizer.eos_token_id])
+    (prompt,) = template.encode([Prompt("p", "What is 2 + 3?", "5")], tokenizer, 2000)
+    data = SimpleNamespace(tokenizer=tokenizer, source=SimpleNamespace(template=template))
+    algo = SimpleNamespace(trainer=SimpleNamespace(datamodule=data))
+    assert "2 + 3 = 5" in tokenizer.decode(OPSD.hinted_ids(algo, prompt, "2 + 3 = 5"))
 
 
 # --- where the teacher runs -----------------------------------------------------------------------
