@@ -20,6 +20,7 @@ from rlzoo.environments.xml_values import is_text_for_flag, read_value, takes_te
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.math.extraction import THOUGHTS
+from rlzoo.utils.first_release import began_before
 
 # A dummy tool call uses this string as its name and its argument. Rendering that call shows how the
 # chat template formats tool calls.
@@ -66,7 +67,9 @@ def tokenize_after(end: str, text: str, tokenizer: PreTrainedTokenizerBase) -> l
     Alone, the text may get a leading space, or keep a line break that the end token absorbs.
     """
     before, both = tokenize([end, end + text], tokenizer)
-    return both[len(before) :] if both[: len(before)] == before else tokenize([text], tokenizer)[0]
+    if both[: len(before)] != before or began_before(0, 9):
+        return tokenize([text], tokenizer)[0]
+    return both[len(before) :]
 
 
 def encodable(text: str) -> str:
@@ -146,7 +149,8 @@ class ToolFormat:
         self.instructions = ""
         if not self.native:
             del self.options["tools"]
-            lines = "\n".join(json.dumps(x["function"], ensure_ascii=False) for x in self.schemas)
+            escapes = began_before(0, 9)
+            lines = "\n".join(json.dumps(x["function"], ensure_ascii=escapes) for x in self.schemas)
             self.instructions = INSTRUCTIONS.format(schemas=lines) if self.describe else ""
         # The tool schemas to pass to the chat template, which lists them in the prompt. The list is
         # empty if the template does not support tools, or if `describe` is False.

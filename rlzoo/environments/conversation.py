@@ -31,7 +31,9 @@ class Conversation:
     def __post_init__(self) -> None:
         assert self.environment.format is not None, "Environment.prepare was not called"
         self.prompt = self.record.prompt
-        self.format = self.environment.format.with_arguments(self.prompt.template_arguments)
+        format_ = self.environment.source_formats.get(self.prompt.source, self.environment.format)
+        self.format = format_.with_arguments(self.prompt.template_arguments)
+        self.opens_think = self.prompt.opens_think  # whether the next answer begins in its thinking
         # The token ids that the policy reads before its next answer.
         self.context = as_ids(self.request.token_ids)
         self.tools: dict[str, Tool] = {}
@@ -57,7 +59,7 @@ class Conversation:
     def _results(self, response: Response) -> list[ToolResult]:
         """Runs the tools that an answer calls; returns an empty list if the episode ends."""
         text = self.format.tokenizer.decode(response.token_ids, clean_up_tokenization_spaces=False)
-        text = f"<think>{text}" if self.prompt.opens_think else str(text)
+        text = f"<think>{text}" if self.opens_think else str(text)
         calls = [] if response.truncated else self.format.parse(text)
         self._receive(response, calls)
         if self._is_last_turn():
@@ -131,6 +133,7 @@ class Conversation:
         self.record.messages += map(self._message, results)
         token_ids = (*known, *added)
         self.context = as_ids(token_ids)
+        self.opens_think = str(self.format.tokenizer.decode(added)).rstrip().endswith("<think>")
         return Request(
             token_ids,
             (turn_seed(self.request.seeds[self.index], len(self.record.calls) + 1),),

@@ -7,6 +7,7 @@ from functools import cached_property
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.environment import OnResponse
+from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.environments.abandoned import AbandonedInstances
@@ -18,6 +19,7 @@ from rlzoo.environments.priority import PriorityPool
 from rlzoo.environments.tools import EnvironmentFailure, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.types import Episode, Prompt
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.ranks import world
 from rlzoo.utils.warn_once import WarnOnce
 
@@ -63,11 +65,7 @@ class Environment(ToolRunner):
             UserError: this template would write tool results differently from a template that was
                 prepared earlier, because its chat template has other arguments.
         """
-        options = template.options(tokenizer)
-        if self.is_game:
-            format_: ToolFormat = GameFormat(tokenizer, [], options, stop_ids, describe=False)
-        else:
-            format_ = ToolFormat(tokenizer, self.schemas, options, stop_ids, self.describe)
+        format_ = self._add_tools(template, tokenizer, stop_ids)
         example = [("tool", RESULT)]
         if self.format and format_.continuation(example) != self.format.continuation(example):
             raise UserError(
@@ -76,8 +74,22 @@ class Environment(ToolRunner):
                 " data.template.arguments, or leave these suites out."
             )
         self.format = format_
+        if isinstance(template, TemplateBySource) and not began_before(0, 9):
+            for name, own in template.templates.items():
+                self.source_formats[name] = self._add_tools(own, tokenizer, stop_ids)
+
+    def _add_tools(
+        self, template: PromptTemplate, tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int]
+    ) -> ToolFormat:
+        """Describes the tools in a template's prompts, and returns the format of their calls."""
+        options = template.options(tokenizer)
+        if self.is_game:
+            format_: ToolFormat = GameFormat(tokenizer, [], options, stop_ids, describe=False)
+        else:
+            format_ = ToolFormat(tokenizer, self.schemas, options, stop_ids, self.describe)
         observe = None if self.target is None else self.observe
         template.add_tools(format_.described, format_.instructions, observe)
+        return format_
 
     def begin(
         self,

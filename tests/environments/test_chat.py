@@ -12,6 +12,7 @@ from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.utils.first_release import begun_in
 from tests.environments.tool_chats import CALL, tool_format
 
 # Templates in the manner of three families: JSON in tags, JSON alone, and XML.
@@ -183,6 +184,8 @@ def test_descriptions_keep_their_script():
     schema["function"]["description"] = "计算"
     tokenizer = load_tokenizer("tiny")
     assert "计算" in ToolFormat(tokenizer, [schema], {}, [tokenizer.eos_token_id]).instructions
+    with begun_in("0.8.0"):
+        assert ToolFormat(tokenizer, [schema], {}, [tokenizer.eos_token_id]).instructions.isascii()
 
 
 def test_result_has_the_tokens_that_it_has_in_the_whole_chat():
@@ -195,3 +198,5 @@ def test_result_has_the_tokens_that_it_has_in_the_whole_chat():
     results = [("calculator", "3")]
     added = [end, *format_.continuation(results)]
     assert tokenizer(format_._conversation([results])).input_ids[-len(added) :] == added
+    with begun_in("0.8.0"):
+        assert tokenizer.decode(format_.continuation(results)).startswith("\n")

@@ -38,6 +38,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.inputs import copy_containers
 from rlzoo.rewards.threads import replaced_functions
 from rlzoo.types import Episode, Prompt
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.introspection import VARIADIC, checked
 from rlzoo.utils.ranks import world
 from rlzoo.utils.rng import derive_seed
@@ -138,7 +139,7 @@ class Agent:
             context = max(context, self.val_context_tokens)
         limits = self.limits._replace(context_tokens=context)
         for i, (prompt, request) in enumerate(zip(prompts, requests, strict=True)):
-            renderer = self._renderer(prompt)
+            renderer = self._renderer(prompt).of_source(prompt.source)
             for k, seed in enumerate(request.seeds):
                 record = EpisodeRecord(prompt)
                 episodes[i, k] = AgentEpisode(record, request, seed, params, limits, renderer)
@@ -316,6 +317,8 @@ class Agent:
         if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
             row = {name: value for name, value in row.items() if name in signature.parameters}
         row.pop(client.name, None)
+        if isinstance(self.target, partial) and not began_before(0, 9):
+            row = {name: value for name, value in row.items() if name not in self.target.keywords}
         try:
             signature.bind(None, **row)
         except TypeError as error:

@@ -33,6 +33,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.types import Prompt
+from rlzoo.utils.first_release import began_before
 
 # Matches whitespace and think tags, which are ignored when rendered prompts are compared. Chat
 # templates may write them differently once an answer is part of the chat history.
@@ -142,6 +143,16 @@ class Renderer:
         choice = self.options.get("chat_template")
         variables = template_variables(self.tokenizer.get_chat_template(choice))
         self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
+        self.sources: dict[str | None, Renderer] = {}
+
+    def of_source(self, source: str | None) -> "Renderer":
+        """Returns the renderer for a data set, which has its own template in a mixture."""
+        template = self.template.of_source(source)
+        if template is self.template or began_before(0, 9):
+            return self
+        if source not in self.sources:
+            self.sources[source] = replace(self, template=template, formats={})
+        return self.sources[source]
 
     def has_made(self, prompt: Prompt) -> bool:
         """Returns whether encoding a prompt with this renderer's template gives its token ids."""

@@ -55,16 +55,17 @@ def play(agent, answer=RIGHT, count=2, questions=1, reward=None, limit=512, row=
     """The rollouts of an agent, or of an environment. `answer`: a text, a function, an engine."""
     reward = reward or is_right
     stream = settings.pop("stream", "train")
+    template = settings.pop("template", PromptTemplate())
+    fields = {"row": row or {}, "source": settings.pop("source", None)}
     engine = answer
     if not hasattr(answer, "generate"):
         engine = ScriptedEngine(answer if callable(answer) else lambda text, seed: answer)
     tokenizer = getattr(engine, "tokenizer", TOKENIZER)
     environment = agent if hasattr(agent, "prepare") else Agent(agent, **settings)
     environment.max_context_tokens = 2000 + limit
-    template = PromptTemplate()
     environment.prepare(template, tokenizer, [tokenizer.eos_token_id])
     texts = [f"What is {557 + i} + {583 - i}?" for i in range(questions)]
-    prompts = [Prompt(f"p{i}", text, "1140", row=row or {}) for i, text in enumerate(texts)]
+    prompts = [Prompt(f"p{i}", text, "1140", **fields) for i, text in enumerate(texts)]
     prompts = template.encode(prompts, tokenizer, 2000)
     params = SamplingParams(1.0, limit)
     bars = ProgressBars(enabled=False)

@@ -12,11 +12,15 @@ from functools import partial
 import openai
 import pytest
 
+from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.environments import Environment
 from rlzoo.environments.agents import Agent, set_reward
 from rlzoo.environments.agents.outcomes import describe_error
 from rlzoo.environments.agents.rendering import text_before_calls
+from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Episode, Prompt
 from tests.environments.agents.scripted import RIGHT, TOKENIZER, ScriptedEngine, ask, play, say
 from tests.environments.tool_chats import CALL, tool_format
@@ -236,3 +240,45 @@ def test_calls_keep_their_order_beside_a_slow_call():
 
     (turns,) = play(solve, SlowEngine(lambda text, seed: "a"), count=1).turns
     assert [turn.reward for turn in turns if turn.reward is not None] == [0, 1, 2, 3, 4]
+
+
+def calling_engine(opening=""):
+    """An engine that always calls a tool. Its chat template begins an answer with `opening`."""
+    tokenizer = load_tokenizer("tiny")
+    tokenizer.chat_template = (
+        "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}<|end|>{% endfor %}"
+        "{% if add_generation_prompt %}<|assistant|>" + opening + "{% endif %}"
+    )
+    return ScriptedEngine(lambda text, seed: f"<tool_call>{CALL}</tool_call>", tokenizer)
+
+
+def relay(client, prompt):
+    return say(client, prompt)
+
+
+@pytest.mark.parametrize(
+    "create", [partial(Agent, relay), partial(Environment, tools=[calculator], max_turns=2)]
+)
+def test_source_of_a_mixture_has_the_prompts_that_it_has_alone(create):
+    own = PromptTemplate(arguments={"effort": "low"})
+    calls = []
+    for template in (own, TemplateBySource(PromptTemplate(), {"easy": own})):
+        engine = calling_engine("{{ effort }}")
+        play(create(), engine, count=1, template=template, source="easy")
+        calls.append(engine.calls)
+    assert calls[0] == calls[1]
+
+
+@pytest.mark.parametrize(("condition", "num_calls"), [("== 1", 2), ("> 0", 1)])
+def test_each_turn_thinks_only_if_its_own_prompt_opens_the_thinking(condition, num_calls):
+    engine = calling_engine(f"{{{{ '<think>' if messages | length {condition} }}}}")
+    call = engine.answer("", 0)
+    engine.answer = lambda text, seed: call if engine.calls else f"</think>{call}"
+    rollouts = play(Environment(tools=[calculator], max_turns=3), engine, count=1)
+    assert rollouts.episodes[0].calls == num_calls
+
+
+def test_row_does_not_replace_a_bound_argument():
+    engine = ScriptedEngine(lambda text, seed: RIGHT)
+    play(partial(relay, prompt="Be brief."), engine, count=1)
+    assert "Be brief." in TOKENIZER.decode(engine.calls[0][0])
