@@ -13,7 +13,14 @@ from transformers.initialization import no_init_weights
 from transformers.pytorch_utils import Conv1D
 
 from rlzoo.errors import UserError
-from rlzoo.models.gather import stored_weights, without_partitioning
+from rlzoo.models.gather import (
+    HALF,
+    full_shape,
+    gather_parameters,
+    overwrite,
+    stored_weights,
+    without_partitioning,
+)
 from rlzoo.models.images import takes_images
 from rlzoo.models.loading import NOISE, disable_noise, explain_errors, unquantized_modules
 from rlzoo.models.lora.adapters import PolicyWeights, is_adapter, merged_weights
@@ -148,6 +155,28 @@ def disable_module_noise(model: PreTrainedModel) -> None:
         for key, value in list(vars(module).items()):
             if isinstance(value, float) and any(word in key.lower() for word in NOISE):
                 setattr(module, key, 0.0)
+
+
+def restore_rotary_frequencies(model: PreTrainedModel) -> None:
+    """Recomputes the rotary frequencies that a cast such as `model.bfloat16()` has rounded.
+
+    Inference engines and saved models have them in float32; see `float_buffers`.
+    """
+    for module in model.modules():
+        buffers = module.named_buffers(recurse=False)
+        if any(name.endswith("original_inv_freq") and x.dtype in HALF for name, x in buffers):
+            model._init_weights(module.float())  # type: ignore[no-untyped-call, unused-ignore]
+
+
+def copy_weights(source: PreTrainedModel, target: PreTrainedModel) -> None:
+    """Copies the weights that have the same name and shape in both models.
+
+    All ranks must call it if the weights are sharded.
+    """
+    targets = stored_weights(target)
+    for name, weight in gather_parameters(stored_weights(source).items()):
+        if name in targets and full_shape(targets[name]) == weight.shape:
+            overwrite(targets[name], weight)
 
 
 def unshare_weights(model: PreTrainedModel) -> None:

@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
 from torch import nn
@@ -53,6 +53,17 @@ from rlzoo.types import PolicyFactory
 from rlzoo.utils.introspection import check_arguments
 
 Policy = str | os.PathLike[str] | nn.Module | PolicyFactory
+
+
+class TemporaryFolder:
+    """A folder that exists as long as its owner or any deep copy of the owner does."""
+
+    def __init__(self) -> None:
+        self.path = tempfile.mkdtemp(prefix=LOADED_MODEL)
+        weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self
 
 
 class PolicySource:
@@ -174,8 +185,8 @@ class PolicySource:
             # Use the model's original directory or hub name, because its remote code is there.
             self.path = self.name
             return self.path
-        self.path = tempfile.mkdtemp(prefix=LOADED_MODEL)
-        weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
+        self.folder = TemporaryFolder()
+        self.path = self.folder.path
         loaded.write_description(model, Path(self.path))
         return self.path
 
@@ -240,6 +251,8 @@ class PolicySource:
             if model is not first:
                 model = self.check(model)
                 self.prepare(model)
+                # The function may draw random weights, such as the embeddings of new tokens.
+                loaded.copy_weights(first, model)
                 return model
         return copy.deepcopy(first)
 
@@ -284,6 +297,7 @@ class PolicySource:
         # Turns off kernels from the hub, which newer versions of transformers load by default.
         model.use_kernels = False
         loaded.unshare_weights(model)
+        loaded.restore_rotary_frequencies(model)
         prepare_quantized(model)
         loaded.disable_module_noise(model)
         freeze_other_modalities(model)

@@ -1,5 +1,6 @@
 """A loaded transformers or peft model as the policy."""
 
+import copy
 import dataclasses
 import gc
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from peft import IA3Config, LoraConfig, PeftModel, PromptTuningConfig, get_peft_model
-from transformers import AutoModel, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
 
 from rlzoo.errors import UserError
 from rlzoo.models.attention import is_packed
@@ -207,3 +208,21 @@ def test_policy_whose_adapters_peft_has_merged_is_a_plain_model(tmp_path):
 def test_weights_in_shared_memory_are_copied():
     policy = PolicySource(tiny().share_memory()).build()
     assert not any(parameter.is_shared() for parameter in policy.parameters())
+
+
+def test_copies_have_the_policys_weights_although_its_function_is_random():
+    source = PolicySource(
+        lambda: AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(TINY))
+    )
+    assert_same_logits(source.build(), logits(source.build()))
+
+
+def test_model_cast_after_loading_has_the_rotary_frequencies_of_its_engine():
+    source = PolicySource(tiny().bfloat16())
+    expected = dict(source.engine_factory().named_buffers())
+    torch.testing.assert_close(dict(source.build().named_buffers()), expected, atol=0, rtol=0)
+
+
+def test_deep_copy_keeps_the_description():
+    source = copy.deepcopy(PolicySource(gpt2()))
+    assert load_config(source.path).model_type == "gpt2"
