@@ -56,7 +56,7 @@ def norm_parameters(policy: PreTrainedModel, norm_of: NormOf) -> list[nn.Paramet
         "full": policy,
     }
     if norm_of == "last_layer":
-        stacks = [m for m in policy.modules() if isinstance(m, nn.ModuleList)]
+        stacks = [m for m in policy.get_decoder().modules() if isinstance(m, nn.ModuleList)]
         modules["last_layer"] = max(stacks, key=len)[-1]
     parameters = [p for p in modules[norm_of].parameters() if p.requires_grad]
     if not parameters:

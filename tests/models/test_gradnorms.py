@@ -7,12 +7,14 @@ from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.loop.pilots import average_norms, gradient_norms, response_norms
-from rlzoo.models.gradnorms import head_gradient_norms
+from rlzoo.models.gradnorms import head_gradient_norms, norm_parameters
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.vocabulary import TILE_ELEMENTS
 from rlzoo.samplers import GVM
 from rlzoo.types import collate
+from rlzoo_bench.families._tiny_models import SPECIAL
+from rlzoo_bench.families._tiny_models import tiny_model as model_of_family
 from tests.conftest import make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.zoo import build, prepared
@@ -159,3 +161,10 @@ def test_a_norm_of_what_is_not_trained_is_refused():
         gradient_norms(
             policy, recorded_rollouts(), [0], temperature=1.0, max_tokens=9, norm_of="embed_tokens"
         )
+
+
+def test_last_layer_is_the_decoders_beside_a_deeper_tower():
+    tower = SPECIAL["gemma3"]["vision_config"] | {"num_hidden_layers": 9}
+    policy = model_of_family("gemma3", vision_config=tower)
+    expected = policy.model.language_model.layers[-1].parameters()
+    assert [*map(id, norm_parameters(policy, "last_layer"))] == [*map(id, expected)]
