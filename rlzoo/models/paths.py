@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rlzoo.compatibility.folders import RUN_FILES, is_run
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import read_settings, resume_files
 
@@ -40,7 +41,9 @@ def training_settings(path: Path) -> Mapping[str, Any]:
     """
     files = [path / SETTINGS]
     for folder in path.parents[:2]:
-        files.append([folder / "config.yaml", *resume_files(folder)][-1])
+        # A project's own config.yaml says nothing about the models that lie below it.
+        if path.relative_to(folder).parts[0] in RUN_FILES or is_run(folder):
+            files.append([folder / "config.yaml", *resume_files(folder)][-1])
     for file in filter(os.path.isfile, files):
         # A config.yaml in a parent folder may belong to another program.
         with suppress(UserError):
@@ -67,6 +70,7 @@ def model_directory(path: str, key: str = "model.path") -> str:
     Raises:
         UserError: there is no such directory, or it has LoRA adapters.
     """
+    path = os.fspath(path)
     if path in INCLUDED:
         return str(INCLUDED[path])
     local = Path(path).expanduser()

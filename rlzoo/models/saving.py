@@ -194,4 +194,5 @@ def write_template(
         settings: dict[str, Any] = {"data": {"template": dict(template)}, "datamodule": {}}
         if quantization is not None:
             settings["model"] = {"quantization": quantization}
-        (folder / SETTINGS).write_text(yaml.safe_dump(settings), encoding="utf-8")
+        # Chat templates render arguments, such as tools, with their keys in the given order.
+        (folder / SETTINGS).write_text(yaml.safe_dump(settings, sort_keys=False), encoding="utf-8")

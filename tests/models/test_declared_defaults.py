@@ -15,6 +15,8 @@ from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.models.defaults import ModelDefaults, model_defaults
 from rlzoo.models.paths import TINY
+from rlzoo.models.saving import write_template
+from rlzoo.models.trained_template import trained_template
 from tests.helpers import warm
 from tests.helpers.other_model import declare, make_other_model
 from tests.helpers.released import FIXTURES
@@ -90,3 +92,16 @@ def test_a_released_policy_has_the_defaults_and_the_template_of_its_run(version,
     GRPO(second).save_pretrained(tmp_path / "saved")
     shutil.rmtree(tmp_path / "outputs")
     assert model_defaults(tmp_path / "saved") == model_defaults("tiny")
+
+
+def test_config_file_of_a_project_does_not_describe_the_models_below_it(tmp_path):
+    model = undeclared_copy_of_tiny(tmp_path / "models" / "downloaded")
+    shutil.copy(FIXTURES / "format_5" / "config.yaml", tmp_path)
+    assert model_defaults(model) == model_defaults(None)
+    assert trained_template(str(model)) is None
+
+
+def test_saved_template_keeps_the_order_of_keys_that_a_prompt_shows(tmp_path):
+    arguments = {"tools": [{"type": "function", "function": {"name": "f", "description": "g"}}]}
+    write_template(tmp_path, {"arguments": arguments})
+    assert str(trained_template(str(tmp_path))["arguments"]) == str(arguments)
