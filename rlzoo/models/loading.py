@@ -90,8 +90,9 @@ def model_file(directory: str, name: str) -> Path | None:
     except RemoteEntryNotFoundError:
         return None
     except LocalEntryNotFoundError:
-        # In offline mode, a file that is not in the cache counts as missing.
-        if constants.HF_HUB_OFFLINE:
+        # In offline mode, a file that is not in the cache counts as missing. The cache also has
+        # entries for the files that the hub has reported as missing.
+        if constants.HF_HUB_OFFLINE or try_to_load_from_cache(directory, name) is not None:
             return None
         raise
 
@@ -166,7 +167,7 @@ def explain_errors(source: str, load: Callable[[], T]) -> T:
         hint = " A file is cut short or damaged." if isinstance(error, SafetensorError) else ""
         # A mistyped folder also gives a connection error, because its name is looked up on the hub.
         if "connect to" in message:
-            name = source.rpartition("=")[2]
+            name = source.split("=", 1)[-1].partition(" with model.path=")[0]
             raise UserError(
                 f"{source}: there is no folder {name}, and the Hugging Face hub did not give a"
                 f" model of that name ({type(error).__name__}: {message})."

@@ -135,13 +135,15 @@ def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = No
     if not takes_images(model.config):
         return
     for path in filter(None, (origin, model.name_or_path)):
-        # If the model's files are no longer at this path, the path is skipped.
-        with suppress(UserError, OSError):
-            files = [model_file(model_directory(path), name) for name in PROCESSOR_FILES]
-            for file in filter(None, files):
-                shutil.copyfile(file, folder / file.name)
-            if any(files):
-                return
+        files = []
+        for name in PROCESSOR_FILES:
+            # The model may no longer be at this path, or the hub may be unreachable.
+            with suppress(UserError, OSError):
+                files.append(model_file(model_directory(path), name))
+        for file in filter(None, files):
+            shutil.copyfile(file, folder / file.name)
+        if any(files):
+            return
 
 
 def generation_fault(config: GenerationConfig | None) -> str | None:

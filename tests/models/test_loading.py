@@ -11,11 +11,13 @@ import pytest
 import torch
 from huggingface_hub.errors import LocalEntryNotFoundError
 from safetensors.torch import load_file, save_file
+from transformers import LlavaConfig
 
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models import loading
 from rlzoo.models.lora.adapters import merged_weights
+from rlzoo.models.model_files import copy_processor
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import eos_token_ids
@@ -291,3 +293,37 @@ def test_cached_weights_are_found_while_the_hub_is_down(is_sharded, tmp_path, mo
     monkeypatch.setattr(loading.constants, "HF_HUB_OFFLINE", False)
     files = loading.weight_files("someone/model")
     assert files == sorted(snapshot.glob("*.safetensors")) and (len(files) > 1) == is_sharded
+
+
+def test_optional_files_come_from_the_cache_while_the_hub_is_down(tmp_path, monkeypatch):
+    commit = "a" * 40
+    repository = tmp_path / "models--someone--model"
+    cached = f"snapshots/{commit}/preprocessor_config.json"
+    for name in ("refs/main", cached, f".no_exist/{commit}/chat_template.json"):
+        (repository / name).parent.mkdir(parents=True)
+        (repository / name).write_text(commit)
+
+    def from_cache(model, name):
+        if not loading.is_cached(model, name):
+            raise LocalEntryNotFoundError("no answer")
+        return repository / cached
+
+    monkeypatch.setattr(loading, "hf_hub_download", from_cache)
+    monkeypatch.setattr(loading.constants, "HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr(loading.constants, "HF_HUB_OFFLINE", False)
+    model = SimpleNamespace(config=LlavaConfig(), name_or_path="someone/model")
+    copy_processor(model, tmp_path)
+    assert (tmp_path / "preprocessor_config.json").is_file()
+    assert loading.model_file("someone/model", "chat_template.json") is None
+    with pytest.raises(FileNotFoundError):
+        copy_processor(model, tmp_path / "missing")
+
+
+def test_error_names_the_folder_that_is_missing():
+    def load():
+        raise OSError("We couldn't connect to the hub")
+
+    with pytest.raises(UserError, match="no folder runs/lr=1,"):
+        loading.explain_errors("init_from=runs/lr=1 with model.path=tiny", load)
+    with pytest.raises(UserError, match="no such folder"):
+        load_policy(Path("nothing"))
