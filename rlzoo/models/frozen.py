@@ -16,6 +16,7 @@ from rlzoo.models.gather import (
     collect_on_cpu,
     full_shape,
     gather_parameters,
+    has_shards,
     match_policy_precision,
     overwrite,
     reshard,
@@ -99,14 +100,15 @@ class FrozenModels(dict[str, PreTrainedModel]):
     contain these models. A checkpoint holds one only if `move_towards` has changed it.
     """
 
+    precision: str | None = None  # the Trainer's precision to which the models were converted
+
     @cached_property
     def averages(self) -> dict[str, dict[str, Tensor | None]]:
         """The float32 moving averages of frozen models' weights, as {model: {weight: tensor}}.
 
-        `advance_average` computes them.
-
-        Every model that has been moved towards the policy has an entry, even if it has no averages.
-        Such a model differs from the one that a resumed run would build.
+        `advance_average` computes them. Every model that has been moved towards the policy has an
+        entry, even if it has no averages. Such a model differs from the one that a resumed run
+        would build.
         """
         return {}
 
@@ -114,6 +116,22 @@ class FrozenModels(dict[str, PreTrainedModel]):
         """Freezes the models and converts them to the precision of the policy's passes."""
         for model in self.values():
             match_policy_precision(model.eval().requires_grad_(False), trainer)
+        self.precision = trainer.precision if trainer else None
+
+    def prepare_fit(self, trainer: Trainer) -> None:
+        """Converts models that were built without a Trainer, or for one of another precision."""
+        if trainer.precision == self.precision:
+            return
+        for model in self.values():
+            if not isinstance(model, PreTrainedModel) or has_shards(model):
+                continue
+            # Undoes the conversion for autocast, which leaves the embeddings as they were.
+            dtype = next(model.get_input_embeddings().parameters()).dtype
+            for parameter in model.parameters():
+                if parameter.dtype in HALF:
+                    parameter.data = parameter.data.to(dtype)
+            match_policy_precision(model, trainer)
+        self.precision = trainer.precision
 
     def check_movable(self, name: str, policy: PreTrainedModel, rate: float) -> None:
         """Raises a UserError if `reset_reference` was called with invalid arguments."""
@@ -157,6 +175,7 @@ class FrozenModels(dict[str, PreTrainedModel]):
                 averages.pop(key, None)
                 overwrite(target, values)
             elif target.dtype not in HALF:
+                averages.pop(key, None)
                 overwrite(target, full_weight(target).lerp(values.to(target.dtype), rate))
             else:
                 previous = averages[key] if key in averages else full_weight(target)
@@ -187,6 +206,15 @@ class FrozenModels(dict[str, PreTrainedModel]):
             key: state[key].clone() if world()[0] == 0 else None for key in averaged
         }
 
+    def check_restorable(self, checkpoint: Mapping[str, Any]) -> None:
+        """Raises a UserError if a resume needs initial weights that a model no longer has."""
+        for name in self.averages:
+            if checkpoint_key(name) not in checkpoint:
+                raise UserError(
+                    f"The checkpoint is from before reset_reference changed the model {name}."
+                    " Resume it with a new algorithm object."
+                )
+
     def load_moved_models(self, checkpoint: Mapping[str, Any]) -> None:
         """Restores from a checkpoint the frozen models that had been moved towards the policy.
 
@@ -214,9 +242,8 @@ class FrozenModels(dict[str, PreTrainedModel]):
     ) -> dict[str, Tensor]:
         """Computes each frozen model's [batch, response tokens] log-probs on a microbatch.
 
-        Only the log-probs listed in `names` are computed.
-
-        The reference of a policy with LoRA is the same network with its initial adapters.
+        Only the log-probs listed in `names` are computed. The reference of a policy with LoRA is
+        the same network with its initial adapters.
         """
         logprobs = {}
         for score in filter(self.gives, names):

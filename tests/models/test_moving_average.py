@@ -1,10 +1,12 @@
 """`reset_reference(rate=...)` makes a frozen model a moving average of the policy."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
 from lightning import Trainer, seed_everything
+from lightning.pytorch.plugins import MixedPrecision
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError
@@ -127,3 +129,28 @@ def average_and_resume(rank, port, strategy, model, checkpoint):
 def test_two_ranks_average_and_resume_in_half_precision(strategy, tmp_path):
     model = directory(random_model(0, initializer_range=0.1), tmp_path / "model")
     on_ranks(average_and_resume, (free_port(), strategy, model, tmp_path / "step.ckpt"), 2)
+
+
+@pytest.mark.parametrize(
+    "first, second", [(None, "bf16-true"), ("bf16-mixed", "32-true"), ("32-true", "bf16-mixed")]
+)
+def test_reference_follows_the_precision_of_a_later_trainer(first, second):
+    def trainer(precision):
+        plugin = MixedPrecision(precision, "cpu") if "mixed" in precision else None
+        return SimpleNamespace(precision=precision, precision_plugin=plugin, strategy=None)
+
+    dtypes = []
+    for earlier in (first, second):
+        frozen = FrozenModels(ref=make_tiny_model())
+        frozen.freeze(earlier and trainer(earlier))
+        frozen.prepare_fit(trainer(second))
+        dtypes.append([weight.dtype for weight in frozen["ref"].parameters()])
+    assert dtypes[0] == dtypes[1]
+
+
+def test_resume_from_before_the_reference_moved_is_refused():
+    frozen = FrozenModels(ref=make_tiny_model())
+    frozen.move_towards("ref", make_tiny_model(seed=1), 1.0)
+    frozen.check_restorable({"reset_reference": frozen.moved_state("ref")})
+    with pytest.raises(UserError, match="new algorithm object"):
+        frozen.check_restorable({})

@@ -283,6 +283,8 @@ class PolicyModule(lightning.LightningModule):
             self.auto_lr = AutoLR(**checkpoint.get("auto_lr", {}))
         self.policy_origin = checkpoint[ORIGIN]
         if self.is_built and self._trainer is not None:
+            if self.trainer.state.fn == "fit":
+                self.frozen.check_restorable(checkpoint)
             self.fuses_bfloat16_norms = checkpoint["fuses_bfloat16_norms"]
             # Apply the checkpoint's choice of fused or unfused normalization layers. This is needed
             # because DeepSpeed and FSDP restore a checkpoint after `on_fit_start` has set up those
@@ -459,6 +461,7 @@ class PolicyModule(lightning.LightningModule):
         self.policy_origin = pretrained.policy_origin(self.policy_source, data)
         refuse_compiled(self.policy)
         restore_buffers(self, self.float_buffers)
+        self.frozen.prepare_fit(self.trainer)
         for model in self.frozen.values():
             model.to(self.device)  # type: ignore[arg-type]
         self._switch_bfloat16_norms()
