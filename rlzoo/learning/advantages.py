@@ -171,12 +171,14 @@ def whiten(values: Tensor, weights: Tensor, *, epsilon: float = 1e-8) -> Tensor:
         epsilon: added to the variance.
 
     Returns:
-        Same shape; 0 where the weight is 0, and everywhere if the weights sum to less than 2.
+        Same shape; 0 where the weight is 0, and everywhere if the weights sum to less than 2 or the
+        values are equal up to rounding.
     """
     count = weights.double()
     wide = torch.where(count > 0, values.double(), 0.0)
     total = count.sum()
-    if total < 2:
+    counted = wide[count > 0]
+    if total < 2 or counted.max() - counted.min() <= DEGENERATE:
         return torch.zeros_like(values)
     mean = (wide * count).sum() / total
     variance = ((wide - mean) ** 2 * count).sum() / (total - 1)
@@ -206,8 +208,8 @@ def generalized_advantages(
         Advantages and returns, 0 off the mask.
     """
     advantages = torch.zeros_like(values)
-    advantage = torch.zeros_like(values[:, 0])
-    next_value = torch.zeros_like(values[:, 0])
+    advantage = values.new_zeros(len(values))
+    next_value = values.new_zeros(len(values))
     for t in reversed(range(values.shape[1])):
         delta = token_rewards[:, t] + gamma * next_value - values[:, t]
         advantage = torch.where(mask[:, t], delta + gamma * lam * advantage, advantage)

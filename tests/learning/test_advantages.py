@@ -170,3 +170,13 @@ def test_whitening_ignores_values_without_weight():
     weights = torch.tensor([1, 2, 0])
     results = [whiten(torch.tensor([1.0, 2.0, x]), weights) for x in (0, torch.nan, -torch.inf)]
     assert all(result.equal(results[0]) for result in results)
+
+
+def test_whitening_does_not_amplify_rounding():
+    values = torch.tensor([0.7, 0.7000001, 5.0])
+    assert not whiten(values, torch.tensor([3, 2, 0])).any()
+
+
+def test_responses_without_tokens_have_no_token_advantages():
+    empty = torch.zeros(2, 0)
+    assert generalized_advantages(empty, empty, empty.bool()).returns.shape == (2, 0)
