@@ -48,7 +48,10 @@ def penalized_for_answer(rollouts: Rollouts, wrong: Tensor) -> Tensor:
         return torch.zeros_like(wrong)
     negative = False
     for part in rollouts.parts.values():
-        if ((part[wrong] >= 0) & (part[wrong] < part[correct].min())).all():
+        applies = ~part.isnan()
+        of_wrong = part[wrong & applies]
+        least_correct = part.where(correct & applies, torch.inf).min()
+        if len(of_wrong) and ((of_wrong >= 0) & (of_wrong < least_correct)).all():
             return torch.zeros_like(wrong)
         if (part[correct] == 1).all():
             negative |= bool((part[wrong] < 0).all())

@@ -14,6 +14,7 @@ from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.errors import UserError
 from rlzoo.learning.selection import best_and_worst, mixed_groups, solved_groups, unsolved_groups
+from rlzoo.learning.shaping import plus_minus_one
 from rlzoo.loop.supervised.data import correct_responses
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Scores, is_correct
@@ -217,3 +218,14 @@ def test_unusable_reference_answers_are_reported_and_counted(tmp_path):
     with open(tmp_path / "run" / "metrics.csv") as file:
         row = list(csv.DictReader(file))[-1]
     assert 0 < float(row["unverifiable/gold"]) == float(row["unverifiable"])
+
+
+def test_plus_minus_one_accepts_parts_that_apply_to_some_responses():
+    rollouts = recorded_rollouts((2, 2), 0)
+    judged(rollouts, [1.0, 0.0, 1.0, 0.0])
+    rollouts.parts = {
+        "math": torch.tensor([1, 0, torch.nan, torch.nan]),
+        "code": torch.tensor([torch.nan, torch.nan, 1, 0]),
+        "format": torch.tensor([1.0, -1, 1, -1]),
+    }
+    assert plus_minus_one(rollouts).tolist() == [1, -1, 1, -1]
