@@ -59,6 +59,16 @@ def as_token_scores(values: object, name: str, source: str) -> Tensor:
     return as_float32(scores, keeps_discrete=True)
 
 
+def check_width(scores: Tensor, name: str, batch: RolloutBatch) -> None:
+    """Raises a UserError if a score has more positions than the responses have tokens."""
+    shape = batch.response_mask.shape
+    if scores.shape[1] > max(1, shape[1]):
+        raise UserError(
+            f"The score {name} has the shape {list(scores.shape)}, and batch.response_mask"
+            f" {list(shape)}. Return one value for each response token, without the prompt."
+        )
+
+
 def scoring_batches(
     rollouts: Rollouts,
     indices: Sequence[int],
@@ -114,7 +124,9 @@ def score_rollouts(
     scored = list[int]()
     for batch in batches[world()[0]]:
         rows = entry_rows(rollouts, batch)
-        for name, scores in score_batch(collate(rows, pad_token_id)).items():
+        microbatch = collate(rows, pad_token_id)
+        for name, scores in score_batch(microbatch).items():
+            check_width(scores, name, microbatch)
             # The zip is not strict, since an empty microbatch has one dummy row.
             padded = zip(batch, rows, scores.cpu(), strict=False)
             rank_scores.setdefault(name, {}).update(

@@ -7,7 +7,9 @@ import torch
 
 from rlzoo.errors import UserError
 from rlzoo.learning import accuracy, advantages, losses, microbatching, selection
+from rlzoo.learning.scoring import score_rollouts
 from tests.helpers.number_forms import forms_of, no_numbers
+from tests.helpers.recorded import recorded_rollouts
 
 OTHER_ARGUMENTS = {
     "size": 2,
@@ -73,3 +75,11 @@ def test_argument_without_numbers_is_refused_by_name(formula):
         for values in no_numbers(12):
             with pytest.raises(UserError, match=f"{formula.__name__} got, as `{name}`"):
                 formula(**arguments | {name: values})
+
+
+def test_scores_that_include_the_prompt_are_refused():
+    def score_batch(batch):
+        return {"own": batch.input_ids.float()}
+
+    with pytest.raises(UserError, match="score own has the shape"):
+        score_rollouts(recorded_rollouts((2,)), [[[0, 1]]], score_batch, pad_token_id=0)
