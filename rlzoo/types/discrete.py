@@ -22,6 +22,7 @@ REARRANGING = frozenset(
         *("expand_as", "flatten", "flip", "gather", "repeat", "reshape", "roll", "squeeze"),
         *("transpose", "unsqueeze", "view", "view_as", "reshape_as", "permute", "narrow"),
         *("index_select", "masked_select", "repeat_interleave", "take_along_dim"),
+        *("to", "cuda", "unbind", "split", "chunk", "clamp", "clamp_min", "clamp_max", "clip"),
     }
 )
 # PyTorch raises these errors if an operation does not support a dtype. It does so before it changes
@@ -42,6 +43,12 @@ class DiscreteFloats(Tensor):
         # PyTorch's default would memoize the copy under the id of a temporary tensor. Another
         # tensor may reuse that id, and would then get the wrong copy.
         return self.clone()
+
+    def mark(self, result: Tensor | tuple[Tensor, ...]) -> Any:
+        """Gives this tensor's class to the float32 results of an operation on it."""
+        if isinstance(result, tuple):
+            return tuple(map(self.mark, result))
+        return result.as_subclass(type(self)) if result.dtype == torch.float32 else result
 
     @classmethod
     def __torch_function__(
@@ -67,7 +74,7 @@ class DiscreteFloats(Tensor):
         else:
             is_rearranged = args and operation in REARRANGING
             is_discrete = is_rearranged and isinstance(args[0], DiscreteFloats)
-            return result.as_subclass(type(args[0])) if is_discrete else result
+            return args[0].mark(result) if is_discrete else result
         with suppress(*REFUSALS):
             return call(0)
         return call(-1)

@@ -21,6 +21,9 @@ AS_ORIGINAL = [
     lambda flag, index: TABLE[index.amax(1)] * ~flag[:, 0],
     lambda flag, index: torch.nn.functional.one_hot(index, 3),
     lambda flag, index: TABLE[index.view_as(flag).permute(1, 0)],
+    lambda flag, index: TABLE[index.to(TABLE.device)] * ~flag.to("cpu"),
+    lambda flag, index: torch.stack([TABLE[row] for row in index]),
+    lambda flag, index: TABLE[index.clamp(max=1).split(1)[0]],
 ]
 AS_FLOATS = [
     lambda flag, index: 1 - flag,
