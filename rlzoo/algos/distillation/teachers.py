@@ -20,6 +20,7 @@ from rlzoo.models.policy import load_frozen
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Credit, PolicyFactory, Prompt, RolloutBatch, Rollouts
+from rlzoo.types.prompts import get_cell
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import NonNegative, PathText, Temperature
 
@@ -108,7 +109,7 @@ class Teachers:
         """Returns the name of a prompt's teacher, or raises a UserError if it has none."""
         if self.column is None:
             return "teacher"
-        value = prompt.row.get(self.column)
+        value = get_cell(prompt.row, self.column)
         if (name := f"teacher/{value}") not in self.models:
             raise UserError(
                 f"algo.teacher has no model for {self.column}={value} (prompt {prompt.id!r}). Add"

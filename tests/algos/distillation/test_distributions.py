@@ -24,6 +24,7 @@ from rlzoo.loop.updates import missing_signal
 from rlzoo.memory.formulas import DIVERGENCE_TILES
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import TILE_ELEMENTS
+from rlzoo.types import Prompt
 from rlzoo_bench.training.divergence import WIDTH, tensor_bytes
 from tests.conftest import VOCABULARY, make_tiny_model
 from tests.helpers.recorded import judged, recorded_rollouts
@@ -254,3 +255,9 @@ def test_memory_does_not_grow_with_tokens_times_vocabulary(monkeypatch):
     few, many = (tensor_bytes(tokens, vocabulary, mixed) for tokens in (256, 1024))
     assert many - few < 4 * (4 * WIDTH) * (1024 - 256)  # some copies of the hidden states
     assert few / (4 * TILE_ELEMENTS["cpu"]) == pytest.approx(DIVERGENCE_TILES, abs=1)
+
+
+def test_a_nested_column_selects_the_teacher():
+    algo = OPD("tiny", teacher={"math": "tiny"}, teacher_column="info.subject")
+    prompt = Prompt("p", "", "", row={"info": {"subject": "math"}})
+    assert algo.teachers.name_of(prompt) == "teacher/math"
