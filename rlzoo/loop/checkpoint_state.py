@@ -66,7 +66,7 @@ class CheckpointState:
             loop.recording.check_resume(trainer, checkpoint)
             if not loop.recording.is_given:
                 keep_layout(loop.memory, loop.data, checkpoint)
-        hook_checks.check_data_is_restored(loop.data, checkpoint)
+            hook_checks.check_data_is_restored(loop.data, checkpoint)
         state = run_state(checkpoint)
         # A validation or test continues nothing, so it may use another engine.
         loop.run.load_state_dict(state if is_fitting else state | {"drawn_by": None})

@@ -195,6 +195,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     # estimate. Offloading may be needed to fit, or may make the run faster.
     needs_offload = False
     has_images = False  # whether any training or validation prompt has images
+    # Whether `validate` or `test` has loaded a checkpoint that was trained on other data.
+    differs_from_checkpoint = False
     source: PromptSource
     tokenizer: PreTrainedTokenizerBase
 
@@ -605,8 +607,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
         """Restores a `state_dict`, and raises a UserError if the data or its sizes have changed.
 
-        With `exact=False` (`resume=weights`), the validation prompts may differ. An override must
-        call `super().load_state_dict`.
+        With `exact=False` (`resume=weights`), the validation prompts may differ. `validate` and
+        `test` accept any other data, and then restore nothing. An override must call
+        `super().load_state_dict`.
         """
         # `load_from_checkpoint` calls this before `setup`, so the state is kept for later.
         if not self.builder.has_prompts and self.resolved is None:
@@ -615,6 +618,28 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         upgrade_data_state(state)
         num_prompts = len(self.train_prompts)
         add_data_position(state, self.steps_per_epoch, self.prompts_per_epoch, num_prompts)
+        self.differs_from_checkpoint = False
+        try:
+            self.check_same_data(state, exact)
+        except UserError:
+            if self.trainer is None or self.trainer.state.fn not in ("validate", "test"):
+                raise
+            self.differs_from_checkpoint = True
+            return
+        self.rollout_step = state["rollout_step"]
+        self.steps_ahead = state["steps_ahead"]
+        self.budgets = state["budgets"]
+        self.next_prompt = state["next_prompt"]
+        self.drawn = state["drawn"]
+        self.order.load_state_dict(state["shard"])
+        self.sampler.load_state_dict(state["allocator"])
+        if state["has_released_sampler"]:
+            self.builder.restore_sampler_defaults(self)
+        if state["has_released_discount"]:
+            self.builder.restore_discount(self)
+
+    def check_same_data(self, state: dict[str, Any], exact: bool) -> None:
+        """Raises a UserError if a `state_dict` is from other data or other sizes."""
         before = state["total_budget"], state["steps_per_plan"]
         if before != (self.total_budget, self.steps_per_allocation):
             raise UserError(
@@ -630,17 +655,6 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             if exact:
                 changes += prompt_changes(fingerprint["val"], now["val"], "validation")
             check_changes(changes, fingerprint.get("newest_parser", 1), self.has_images)
-        self.rollout_step = state["rollout_step"]
-        self.steps_ahead = state["steps_ahead"]
-        self.budgets = state["budgets"]
-        self.next_prompt = state["next_prompt"]
-        self.drawn = state["drawn"]
-        self.order.load_state_dict(state["shard"])
-        self.sampler.load_state_dict(state["allocator"])
-        if state["has_released_sampler"]:
-            self.builder.restore_sampler_defaults(self)
-        if state["has_released_discount"]:
-            self.builder.restore_discount(self)
 
     def fingerprint(self) -> dict[str, Any]:
         """Returns hashes of the data, so that a resumed run can detect changed data."""

@@ -425,7 +425,8 @@ class RolloutQueue:
 
     def load_state_dict(self, state: list[dict[str, Any]], data: RolloutDataModule) -> None:
         """Restores the steps of a checkpoint. The data module must be restored first."""
-        self.resume([restore_step(step, data) for step in state])
+        if not data.differs_from_checkpoint:
+            self.resume([restore_step(step, data) for step in state])
 
 
 def raise_errors(workers: Sequence[Worker]) -> None:

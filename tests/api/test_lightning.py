@@ -125,6 +125,10 @@ def test_averaged_weights_are_validated_and_saved(tmp_path):
     (metrics,) = other.validate(GRPO("tiny"), datamodule=data, ckpt_path=best.best_model_path)
     assert metrics["val/reward"] == float(best.best_model_score)
     assert (algo.hparams.policy, algo.hparams.lr) == ("tiny", 1e-3)
+    # Unlike a resume, a validation may use other data.
+    data = RolloutDataModule(**SIZES | {"num_val": 3})
+    trainer = plain_trainer(tmp_path)
+    assert trainer.validate(GRPO("tiny"), datamodule=data, ckpt_path=best.best_model_path)
 
 
 class WithoutArguments(GRPO):
