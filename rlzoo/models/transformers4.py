@@ -46,7 +46,11 @@ def add_old_names(folder: Path, config: PretrainedConfig) -> None:
     for section, additions in missing_keys(new, original_config(config)):
         merged = copy.deepcopy(new)
         (merged[section] if section else merged).update(additions)
-        result = kind.from_dict(copy.deepcopy(merged)).to_dict()
+        try:
+            result = kind.from_dict(copy.deepcopy(merged)).to_dict()
+        except Exception:
+            # Some families, such as Gemma 4, refuse an old key. The class of the error varies.
+            continue
         if all(result.get(key) == value for key, value in expected.items()):
             # The added transformers 4 keys are kept only if the config still loads with the same
             # values. In some model families, an old key overrides its new counterpart.
@@ -75,16 +79,17 @@ def missing_keys(
     """
     missing = {k: v for k, v in original.items() if k not in new and k not in NOT_COPIED}
     rope = {key: missing.pop(key) for key in [*missing] if key.startswith(ROPE)}
-    # If the original config has no transformers 4 keys for RoPE, they are derived from
-    # `rope_parameters`.
-    if not rope and "rope_parameters" in new:
-        rope = old_rope(new["rope_parameters"] or {}, new.get("model_type", ""))
-        rope = {key: value for key, value in rope.items() if key not in new}
-    if new.get("model_type", "").startswith("phi") and isinstance(rope.get("rope_scaling"), dict):
-        scaling = rope["rope_scaling"]
-        rope["rope_scaling"] = {"type": scaling.get("type", scaling.get("rope_type"))}
-        rope["rope_scaling"] |= {key: scaling[key] for key in LONGROPE if key in scaling}
-    yield section, rope
+    # The keys for RoPE are derived from `rope_parameters`, which a program may have changed. The
+    # original's keys follow, because they have the spelling that the model's family expects.
+    model_type = new.get("model_type", "")
+    derived = old_rope(new.get("rope_parameters") or {}, model_type)
+    derived = {key: value for key, value in derived.items() if key not in new}
+    rope = {k: v if isinstance(v, dict) else derived.get(k, v) for k, v in rope.items()}
+    for keys in (derived, rope):
+        if model_type.startswith("phi") and isinstance(scaling := keys.get("rope_scaling"), dict):
+            keys["rope_scaling"] = {"type": scaling.get("type", scaling.get("rope_type"))}
+            keys["rope_scaling"] |= {key: scaling[key] for key in LONGROPE if key in scaling}
+        yield section, keys
     yield section, {"torch_dtype": new["dtype"]} if "dtype" in new else {}
     for key, value in missing.items():
         yield section, {key: value}
@@ -97,13 +102,13 @@ def old_rope(rope: Json, model_type: str) -> Json:
     """Converts `rope_parameters` to the keys of transformers 4."""
     # Gemma 3 has separate parameters for each type of layer.
     if "full_attention" in rope:
-        local = rope.get("sliding_attention", {}).get("rope_theta")
+        local = (rope.get("sliding_attention") or {}).get("rope_theta")
         old = {} if local is None else {"rope_local_base_freq": local}
-        return old_rope(rope["full_attention"], model_type) | old
+        return old_rope(rope["full_attention"] or {}, model_type) | old
     if "rope_theta" not in rope:
         return {}
     scaling = {k: v for k, v in rope.items() if k not in ("rope_theta", "partial_rotary_factor")}
-    is_plain = scaling.get("rope_type", "default") == "default"
+    is_plain = scaling.get("rope_type", "default") == "default" and "mrope_section" not in scaling
     old = {"rope_theta": rope["rope_theta"], "rope_scaling": None if is_plain else scaling}
     share = rope.get("partial_rotary_factor")
     if model_type.startswith("gpt_neox"):
@@ -113,7 +118,9 @@ def old_rope(rope: Json, model_type: str) -> Json:
 
 def original_config(config: PretrainedConfig) -> Json:
     """Returns the config.json that a configuration was loaded from, or {} if it is gone."""
-    source = config.name_or_path or ""
+    source = config.name_or_path
+    if not source:
+        return {}
     file: Any = Path(source) / "config.json"
     if not file.is_file():
         file = None

@@ -89,3 +89,32 @@ def test_tokenizer_has_a_class_and_tokens_of_transformers_4(tmp_path):
     assert {key: tokenizer.get(key) for key in names} == names
     assert "extra_special_tokens" not in tokenizer, "version 4 takes a mapping"
     assert "<|user|>" in load_tokenizer(str(tmp_path / "out")).all_special_tokens
+
+
+@pytest.mark.parametrize("original", [None, LLAMA3])
+def test_old_names_follow_changed_rotary_settings(original, tmp_path):
+    old = {"rope_theta": 1e4, "rope_scaling": original}
+    (tmp_path / "config.json").write_text(json.dumps(SIZES | old))
+    rope = LINEAR | {"rope_theta": 5e5}
+    config = CONFIG_MAPPING["llama"](**SIZES, rope_parameters=rope, name_or_path=str(tmp_path))
+    config.save_pretrained(tmp_path / "out")
+    add_old_names(tmp_path / "out", config)
+    saved = json.loads((tmp_path / "out/config.json").read_text())
+    assert [saved.get(key) for key in old] == [5e5, LINEAR]
+
+
+def test_old_key_that_a_family_refuses_is_left_out(tmp_path):
+    config = CONFIG_MAPPING["gemma4"]()
+    config.save_pretrained(tmp_path)
+    add_old_names(tmp_path, config)
+    saved = type(config).from_pretrained(tmp_path)
+    assert saved.text_config.rope_parameters == config.text_config.rope_parameters
+
+
+def test_config_in_the_working_directory_is_not_the_original(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "config.json").write_text('{"private_note": 1}')
+    config = CONFIG_MAPPING["llama"](**SIZES)
+    config.save_pretrained(tmp_path / "out")
+    add_old_names(tmp_path / "out", config)
+    assert "private_note" not in (tmp_path / "out/config.json").read_text()
