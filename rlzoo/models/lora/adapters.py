@@ -164,15 +164,19 @@ def check_lora_targets(lora: object, policy: PreTrainedModel) -> dict[str, Any]:
     return settings
 
 
+def fixed_settings(settings: Mapping[str, Any]) -> list[Any]:
+    """Returns the LoRA settings that a resume must keep, regardless of the order of targets."""
+    values = map(settings.get, ("r", "alpha", "target_modules", "experts"))
+    return [set(value) if isinstance(value, list) else value for value in values]
+
+
 def check_same_lora(lora: object, checkpoint: object, saved: dict[str, Any] | None) -> None:
     """Raises a UserError if the run's LoRA settings differ from the checkpoint's.
 
     Only the dropout may differ.
     """
     settings = None if lora is None else lora_settings(lora)
-    keys = ("r", "alpha", "target_modules", "experts")
-    current, previous = (x and [*map(x.get, keys)] for x in (settings, saved))
-    if current != previous:
+    if (settings and fixed_settings(settings)) != (saved and fixed_settings(saved)):
         raise UserError(
             f"The checkpoint {checkpoint} was saved with model.lora={saved}, this run has"
             f" {settings}. Resume with the same adapters, or start a new run_dir from the weights"

@@ -13,6 +13,7 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
+from rlzoo.models.lora.adapted_linear import adapted_forward
 from rlzoo.models.lora.adapters import (
     ADAPTER,
     adapted_names,
@@ -61,7 +62,7 @@ def unsupported_fields(config: Any, supported: set[str]) -> str:
     """
     defaults = type(config)()
     names = [field.name for field in dataclasses.fields(config) if field.name not in supported]
-    changed = [name for name in names if getattr(config, name) != getattr(defaults, name)]
+    changed = [name for name in names if getattr(config, name) not in (getattr(defaults, name), [])]
     return ", ".join(f"{name}={getattr(config, name)!r}" for name in changed)
 
 
@@ -167,7 +168,10 @@ def check_adapters(policy: PreTrainedModel) -> None:
 
 def adapter_settings(policy: PreTrainedModel) -> dict[str, Any]:
     """Returns the LoRA settings of the adapters that a model already has."""
-    return lora_of(policy) or translate(policy.peft_config[ADAPTER], adapted_names(policy))
+    # Recorded settings outlast a merge, so they do not describe adapters that peft has added since.
+    forwards = [getattr(layer.forward, "func", None) for layer in lora_layers(policy)]
+    recorded = lora_of(policy) if adapted_forward in forwards else None
+    return recorded or translate(policy.peft_config[ADAPTER], adapted_names(policy))
 
 
 def adopt_adapters(policy: PreTrainedModel) -> None:

@@ -13,7 +13,7 @@ import pytest
 import torch
 from lightning import Trainer
 from omegaconf import DictConfig
-from peft import LoraConfig, PeftModel, inject_adapter_in_model
+from peft import LoraConfig, PeftModel, get_peft_model, inject_adapter_in_model
 from transformers import AutoConfig, AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel
 from transformers.pytorch_utils import Conv1D
 
@@ -38,6 +38,7 @@ from rlzoo.models.lora.adapters import (
     is_adapter,
     merged_weights,
 )
+from rlzoo.models.lora.from_peft import adopt_adapters, settings_of_config
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.conftest import VOCABULARY, make_tiny_model
@@ -409,3 +410,23 @@ def test_a_run_resumes_to_the_same_adapters_and_its_policy_loads(family, tmp_pat
     for other in (load_policy(str(tmp_path / "exported")), started):
         pairs = itertools.zip_longest(other.named_parameters(), policy.named_parameters())
         assert all(a == b and torch.equal(x, y) for (a, x), (b, y) in pairs)
+
+
+def test_the_order_of_targets_does_not_matter_to_a_resume():
+    saved = adapters.lora_settings({"target_modules": ["q_proj", "v_proj"]})
+    check_same_lora({"target_modules": ["v_proj", "q_proj"]}, "last.ckpt", saved)
+    with pytest.raises(UserError, match="was saved with"):
+        check_same_lora({"target_modules": ["v_proj"]}, "last.ckpt", saved)
+
+
+def test_new_adapters_on_a_merged_model_have_their_own_scale():
+    model = make_tiny_model()
+    for alpha in (8, 64):
+        wrapper = get_peft_model(model, LoraConfig(r=4, lora_alpha=alpha))
+        adopt_adapters(model)
+        assert adapters.PolicyWeights.of(model).scale == alpha / 4
+        model = wrapper.merge_and_unload()
+
+
+def test_an_empty_list_in_a_config_of_peft_asks_for_nothing():
+    assert settings_of_config(LoraConfig(modules_to_save=[])) == settings_of_config(LoraConfig())
