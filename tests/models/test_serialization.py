@@ -261,3 +261,16 @@ def test_other_threads_keep_their_allowed_classes_during_a_read():
     finally:
         may_end.set()
     assert read.result()["mine"].tolist() == [1, 1]
+
+
+@dataclasses.dataclass(slots=True, frozen=True)
+class Slotted:
+    first: object
+    second: object
+
+
+@pytest.mark.parametrize("kind", [Pair, Slotted])
+def test_arrays_are_restored_in_allowed_classes_without_a_dict(kind, tmp_path):
+    torch.save(kind(np.ones(2), 1), tmp_path / "state.pt")
+    with torch.serialization.safe_globals([kind]):
+        assert load_safely(tmp_path / "state.pt").first.tolist() == [1, 1]

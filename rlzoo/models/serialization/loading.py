@@ -8,6 +8,7 @@ import pickle
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +86,11 @@ def replace_stand_ins(state: Any) -> Any:
             return converter(value.restore(), path)
         if type(value) is AttributeDict:
             return AttributeDict(converter(dict(value), path))
+        if isinstance(value, tuple) and hasattr(value, "_make"):
+            return value._make(converter(list(value), path))
+        if is_dataclass(type(value)) and not hasattr(value, "__dict__"):
+            for name in (field.name for field in fields(value) if hasattr(value, field.name)):
+                object.__setattr__(value, name, converter(getattr(value, name), path))
         if hasattr(value, "__dict__") and not isinstance(value, type | Tensor):
             # The object's attributes are converted too, since they may hold placeholders for NumPy
             # arrays.
