@@ -1,6 +1,7 @@
 """Uses a text classifier or a reward model from transformers as the reward (docs/rewards.md)."""
 
 import logging
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -8,6 +9,7 @@ from copy import deepcopy
 from typing import Any, Literal
 
 import torch
+from jinja2 import TemplateError
 from torch import Tensor, nn
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
@@ -120,7 +122,8 @@ class Classifier:
         # Truncate long texts at the start, since the end of a response matters most.
         self.tokenizer.truncation_side = "left"
         self.label = self.find_label(label)
-        limits = longest_sequence(self.model.config), self.tokenizer.model_max_length
+        # A tokenizer without a limit reports 1e30, which it does not accept as a length.
+        limits = longest_sequence(self.model.config), self.tokenizer.model_max_length, sys.maxsize
         self.max_tokens = min(limit for limit in limits if limit is not None)
         self.warn_once = WarnOnce(log)
 
@@ -195,8 +198,7 @@ class Classifier:
             turns = list(prompt.turns or [{"role": "user", "content": prompt.full_question}])
             if prompt.turns and prompt.observation:
                 turns[-1] = turns[-1] | {"content": turns[-1]["content"] + prompt.observation}
-            turns = [*([] if self.only_response else turns), {"role": "assistant", "content": text}]
-            text = str(self.tokenizer.apply_chat_template(turns, tokenize=False))
+            text = self.render([] if self.only_response else turns, text)
         elif not self.only_response:
             text = prompt.full_question + text
         ids: list[int] = self.tokenizer(
@@ -207,7 +209,19 @@ class Classifier:
                 f"reward.model={self.name} takes {self.max_tokens} tokens: longer texts are scored"
                 " without their beginning."
             )
-        return ids
+        # A model needs at least one token.
+        return ids or [self.tokenizer.eos_token_id or 0]
+
+    def render(self, turns: list[dict[str, Any]], response: str) -> str:
+        """Applies the chat template to the turns of a prompt, if any, and a response."""
+        chat = [*turns, {"role": "assistant", "content": response}]
+        try:
+            return str(self.tokenizer.apply_chat_template(chat, tokenize=False))
+        except TemplateError:
+            if turns:
+                raise
+            # Some templates, such as Gemma's, must begin with the user.
+            return self.render([{"role": "user", "content": ""}], response)
 
     @torch.no_grad()
     def score(self, rows: Sequence[list[int]]) -> Tensor:
@@ -224,8 +238,9 @@ class Classifier:
         device = self.model.device
         outputs = self.model(input_ids=ids.to(device), attention_mask=mask.to(device))
         logits: Tensor = outputs.logits.float().cpu()
-        if logits.shape[1] == 1:  # A model with a single logit is treated as a reward model.
-            return logits[:, 0]
+        # A model with a single logit is treated as a reward model.
+        if logits.shape[1] == 1 or self.model.config.problem_type == "regression":
+            return logits[:, self.label]
         is_multi_label = self.model.config.problem_type == "multi_label_classification"
         shares = logits.sigmoid() if is_multi_label else logits.softmax(1)
         return shares[:, self.label]

@@ -125,3 +125,32 @@ def test_full_gpu_names_the_settings_of_the_classifier(sentiment):
     classifier.model.register_forward_pre_hook(run_out)
     with pytest.raises(UserError, match="reward.batch_size=2, or reward.device=cpu"):
         classifier(PROMPTS, [" good"] * 4, [False] * 4)
+
+
+def test_a_text_without_tokens_gets_a_score(sentiment):
+    classifier = Classifier(sentiment, "positive", only_response=True)
+    assert classifier(PROMPTS, TEXTS, [False] * 4).isfinite().all()
+
+
+def test_a_response_alone_fits_a_template_that_needs_a_user(reward_model):
+    classifier = Classifier(reward_model, only_response=True)
+    check = "{% if messages[0].role != 'user' %}{{ raise_exception('alternate') }}{% endif %}"
+    classifier.tokenizer.chat_template = check + classifier.tokenizer.chat_template
+    ids = classifier.encode(PROMPTS[0], "ok")
+    assert classifier.tokenizer.decode(ids) == "<|user|><|assistant|>ok<|end|>"
+
+
+def test_a_model_may_have_no_length_limit(sentiment):
+    classifier = Classifier(sentiment, "positive")
+    expected = classifier.encode(PROMPTS[0], "ok")
+    classifier.model.config.max_position_embeddings = -1
+    classifier.tokenizer.model_max_length = int(1e30)
+    classifier.use_model(classifier.model, classifier.tokenizer, "positive")
+    assert classifier.encode(PROMPTS[0], "ok") == expected
+
+
+def test_outputs_of_a_regression_are_not_normalized(sentiment):
+    classifier = Classifier(sentiment, "positive")
+    classifier.model.config.problem_type = "regression"
+    expected = logits_without_padding(classifier, "ok")[1:]
+    torch.testing.assert_close(classifier(PROMPTS[:1], ["ok"], [False]), expected)
