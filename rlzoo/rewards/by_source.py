@@ -5,8 +5,10 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from rlzoo.errors import UserError
+from rlzoo.logs.scores import AGENT
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import ScoreTable, Stage
 from rlzoo.rewards.weighted import Progress, WeightedReward
@@ -91,6 +93,9 @@ class RewardBySource(WeightedReward):
         The functions of the default reward (`source=None`) get no prefix.
         """
         key = "" if source is None else self.keys[source]
+        if key and not part and key in (AGENT, "default", *self.rewards[None].parts):
+            # The source's name alone would be that of another column.
+            part = "reward"
         return ".".join(filter(None, (key, part))) or "default"
 
     def split(self, prompts: Sequence[Prompt]) -> dict[str | None, list[int]]:
@@ -167,6 +172,13 @@ class RewardBySource(WeightedReward):
                 table.column(self.label(source, name))[rows] = values
         self.collect_problems(table)
         return Scores(rewards, table.verdicts, table.answers, dict(table.values))
+
+    def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
+        rewards = super().weighted_sum(columns, count)
+        for source in self.keys:
+            if (name := self.label(source, AGENT)) in columns:
+                rewards += columns[name].nan_to_num(0.0)
+        return rewards
 
     def collect_problems(self, table: ScoreTable) -> None:
         """Copies reward failures and related flags from the subtables to the full `table`."""

@@ -10,7 +10,9 @@ from rlzoo.callbacks.source_metrics import training_columns
 from rlzoo.callbacks.validation import split_metrics
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.errors import UserError
+from rlzoo.rewards.agent_outcomes import AgentOutcome
 from rlzoo.rewards.by_source import RewardBySource, mark_source_verdicts
+from rlzoo.rewards.calling import Part, ScoreTable
 from rlzoo.rewards.streaming import StreamingScorer
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Observation
@@ -112,3 +114,18 @@ def test_validation_score_weighs_the_sources_with_verdicts():
     assert metrics["avg_at_2"] == pytest.approx(0.75 * 6 / 8)
     assert metrics["stderr"] == pytest.approx(math.hypot(0.25 * 6 / 8, 0))
     assert metrics["reward"] == pytest.approx(0.75 * 0.6 + 0.5 * 0.2)
+
+
+def test_the_sum_of_the_columns_includes_the_agent_of_each_source():
+    table = ScoreTable([QUIZ, POEM])
+    table.texts = ["2", "abc"]
+    table.environments = [AgentOutcome(-5.0, scores_text=True)] * 2
+    scores = reward().score_all(table)
+    torch.testing.assert_close(reward().weighted_sum(scores.parts, 2), scores.rewards)
+
+
+def test_a_source_may_be_named_like_a_part_of_the_default_reward():
+    default = WeightedReward({"style": Part(exact, weight=2)}, verdict="style")
+    mixed = RewardBySource(default, {"style": as_reward(length)})
+    scores = mixed([QUIZ, replace(POEM, source="style")], ["2", "abc"], [False] * 2)
+    torch.testing.assert_close(mixed.weighted_sum(scores.parts, 2), scores.rewards)
