@@ -41,6 +41,7 @@ from rlzoo.loop.trainer_state import get_callbacks, publish
 from rlzoo.memory.offload import Offload
 from rlzoo.models.checkpoints import run_state
 from rlzoo.rewards.calling import close
+from rlzoo.rewards.checks import find_sparse_columns
 from rlzoo.rewards.trainer_state import RunLength
 from rlzoo.rollouts.extension import ResponseGenerator
 from rlzoo.rollouts.generate import RolloutGenerator
@@ -163,6 +164,9 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
                 " which takes both by name, or pass engine= and reward=."
             )
         connect(algo, data)
+        prompts = data.answers_to_check()
+        num_train = len(prompts) - len(data.val_prompts)
+        find_sparse_columns(data.reward, prompts[:num_train])
         generator = RolloutGenerator(
             data.engine,
             data.reward,
@@ -172,7 +176,7 @@ class RolloutLoopBase(LoopCallback["RolloutDataModule", "PolicyAlgorithm"]):
             bars,
             data.seed,
             data.environment,
-            data.answers_to_check(),
+            prompts,
             data.group_sizes(),
             overlong_filter=algo.overlong_filter,
         )

@@ -1,6 +1,5 @@
 """Calls a reward function with a time limit, checks what it returns, and holds its scores."""
 
-import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,7 +15,7 @@ from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, one_line
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
 from rlzoo.rewards.declaration import declared, read_declaration
-from rlzoo.rewards.frameworks import adapt
+from rlzoo.rewards.frameworks import adapt, to_numbers
 from rlzoo.rewards.inspection import accepted, is_model
 from rlzoo.rewards.threads import in_background, wait_for
 from rlzoo.types import Prompt
@@ -127,7 +126,13 @@ class Part:
         """
 
         def call() -> tuple[object, list[str]]:
-            returned = self.adapted(*arguments, **accepted(self.adapted, keywords))
+            try:
+                returned = wait_for(self.adapted(*arguments, **accepted(self.adapted, keywords)))
+            except SystemExit as error:
+                if self.declaration.limits_itself:
+                    raise
+                # A reward may run the program of a response, which must not end the run.
+                raise UserError(f"The reward {self.name} raised {error!r}.") from error
             # `unparsed_references` is thread-local, so it must be read in the thread that made the
             # call.
             return returned, [*declared(self.reward, "unparsed_references", ())]
@@ -164,15 +169,16 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
     scores = returned if isinstance(returned, Scores) else Scores(returned, verdicts)
     values = scores.rewards
     verdicts = scores.verdicts
-    if isinstance(values, list | tuple):
-        values = [math.nan if value is None else value for value in values]
     try:
-        rewards = torch.as_tensor(values, dtype=torch.float32).detach().cpu()
+        rewards = to_numbers(values)
+        parts = {key: to_numbers(column).flatten() for key, column in scores.parts.items()}
+        given = () if scores.answers is None else scores.answers
+        answers = [None if answer is None else str(answer) for answer in given]
         if verdicts is not None:
-            codes = torch.as_tensor(verdicts).tolist()
+            codes = to_numbers(verdicts).tolist()
             codes = [code if code == NO_VERDICT else Verdict(code) for code in codes]
             verdicts = torch.tensor(codes, dtype=torch.int8)
-        optional = [verdicts, scores.answers or None, *scores.parts.values()]
+        optional = [verdicts, answers or None, *parts.values()]
         sizes = {len(column) for column in optional if column is not None}
         if rewards.shape != (len(prompts),) or sizes - {len(prompts)}:
             raise ValueError(
@@ -194,7 +200,7 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
             f" unverifiable) and answers are optional. It returned {returned!r:.100}:"
             f" {one_line(error)}."
         ) from None
-    return Scores(rewards, verdicts, scores.answers, scores.parts)
+    return Scores(rewards, verdicts, answers, parts)
 
 
 @dataclass(eq=False)

@@ -1,7 +1,9 @@
 """Checks the reward functions and the reference answers before any real response is scored."""
 
 import logging
+from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -41,6 +43,22 @@ FORMATTED = (
 log = logging.getLogger(__name__)
 
 
+def find_sparse_columns(reward: WeightedReward, prompts: Sequence[Prompt]) -> None:
+    """Lets functions of TRL get None for a column that only other rows of the data have.
+
+    Otherwise a call would fail if, by chance, none of its rows has the column.
+    """
+    if isinstance(reward, RewardBySource):
+        for source, indices in reward.split(prompts).items():
+            find_sparse_columns(reward.rewards[source], [prompts[i] for i in indices])
+        return
+    for part in reward.parts.values():
+        if part.declaration.convention == "trl":
+            counts = Counter(name for prompt in prompts for name in prompt.row)
+            if sparse := [name for name, count in counts.items() if count < len(prompts)]:
+                part.adapted = partial(part.adapted, sparse_columns=sparse)
+
+
 def try_reward(
     reward: WeightedReward,
     prompts: Sequence[Prompt],
@@ -75,7 +93,8 @@ def try_sum(
 ) -> None:
     """Runs the checks of `try_reward` on one data set's weighted sum of reward functions."""
     check_rows(reward, prompts)
-    checked = prompts[:: max(1, len(prompts) // MAX_CHECKED)][:MAX_CHECKED]
+    count = min(len(prompts), MAX_CHECKED)
+    checked = [prompts[i * len(prompts) // count] for i in range(count)]
     is_agent = getattr(environment, "may_give_reward", False)
     if is_agent and len(group_sizes) == 1 and group_sizes[0] > 1:
         # Also test groups with one response fewer. They occur when the user's agent program ends an
@@ -150,6 +169,8 @@ def describe_verdict(reward: WeightedReward) -> str:
     # its key in `reward.parts`.
     if effective_class(part.function) is MathReward:
         name = f"math (reward/{reward.verdict} in metrics.csv)"
+    if part.declaration.gives_verdicts is False and reward.correct_above is None:
+        return f"The reward {name} calls no response correct or wrong without reward.correct_above."
     sentences = [f"The reward {name} decides which responses are correct."]
     if not is_verifier(part.reward):
         limit = "at least 1" if reward.correct_above is None else f"over {reward.correct_above:g}"

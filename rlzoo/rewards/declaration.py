@@ -137,7 +137,7 @@ def declared(reward: Any, name: str, default: Any = None) -> Any:
         for owner in layer.__mro__ if inspect.isclass(layer) else (layer, *type(layer).__mro__):
             attributes = getattr(owner, "__dict__", {})
             if name in attributes:
-                return attributes[name]
+                return getattr(layer, name)
             if "__call__" in attributes:
                 break
     return default

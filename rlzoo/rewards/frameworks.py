@@ -5,9 +5,11 @@ The names of a function's parameters tell which framework it was written for (do
 
 import asyncio
 import inspect
+import json
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from numbers import Real
@@ -19,7 +21,7 @@ from torch import Tensor
 from rlzoo.compatibility.rewards import announce_guess, asks_for_messages
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import is_agent_column
-from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
+from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict
 from rlzoo.rewards.declaration import Declaration, declared
 from rlzoo.rewards.inspection import (
     ALL_RESPONSES,
@@ -64,7 +66,33 @@ def adapt(function: Callable[..., Any], declaration: Declaration, name: str) -> 
         is_guessed = declared(function, "reads_messages") is None
         form = TextForm(name, declaration.reads_messages, is_guessed)
         return partial(call_trl, function, form=form, warn_once=WarnOnce(log))
-    return partial(call_verl if declaration.convention == "verl" else call_openrlhf, function)
+    if declaration.convention == "verl":
+        return partial(call_verl, function)
+    return partial(call_openrlhf, function, warn_once=WarnOnce(log))
+
+
+def to_numbers(values: Any) -> Tensor:
+    """Converts a list, an array, a Series or a tensor to float32 on the CPU. None becomes NaN."""
+    if hasattr(values, "tolist"):
+        values = values.tolist()
+    if isinstance(values, list | tuple):
+        values = [math.nan if value is None else value for value in values]
+    return torch.tensor(values, dtype=torch.float32, device="cpu")
+
+
+def logged_name(name: str) -> str:
+    """Returns the column for a logged value, avoiding the columns that count in the reward."""
+    is_reserved = name == "failed" or is_agent_column(name)
+    return f"logged_{name.replace('.', '_')}" if is_reserved else name
+
+
+def logged_column(name: str, values: Any, count: int, warn_once: WarnOnce) -> dict[str, Tensor]:
+    """Returns logged values as a named [count] column. If they do not fit, it warns instead."""
+    try:
+        return {logged_name(name): to_numbers(values).flatten().expand(count)}
+    except (TypeError, ValueError, RuntimeError):
+        warn_once(f"The reward logs {name!r}, but only numbers are stored, one for each response.")
+        return {}
 
 
 @dataclass
@@ -108,6 +136,7 @@ def call_trl(
     *,
     form: TextForm,
     warn_once: WarnOnce,
+    sparse_columns: Sequence[str] = (),
     token_ids: Sequence[Tensor] = (),
     trainer_state: TrainerState,
     messages: Sequence[list[dict[str, Any]] | None],
@@ -120,23 +149,23 @@ def call_trl(
     prompts and completions (`conversations`), trainer_state, log_extra and log_metric. It also gets
     completion_ids and environments if there are any, and image, images and group_ids if it names
     these parameters.
+
+    Args:
+        sparse_columns: columns that the function gets even if none of these rows has them.
     """
     logged: dict[str, Tensor] = {}
 
     def log_extra(column: str, values: Sequence[Any]) -> None:
-        try:
-            logged[column] = torch.tensor(values, dtype=torch.float32)
-        except (TypeError, ValueError):
-            warn_once(f"log_extra({column!r}, ...): only numbers are stored with the responses.")
+        logged.update(logged_column(column, values, len(texts), warn_once))
 
     def log_metric(name: str, value: float) -> None:
-        logged[name] = torch.full((len(texts),), float(value), dtype=torch.float32)
+        log_extra(name, [value])
 
     rows = [
         {"question": p.question, "answer": reference(p), "ground_truth": ground_truth(p), **p.row}
         for p in prompts
     ]
-    names = dict.fromkeys(name for row in rows for name in row)
+    names = dict.fromkeys(name for row in (*rows, sparse_columns) for name in row)
     keywords: dict[str, Any] = {name: [row.get(name) for row in rows] for name in names} | {
         "trainer_state": trainer_state,
         "log_extra": log_extra,
@@ -226,6 +255,15 @@ def ground_truth(prompt: Prompt) -> Any:
     return nested.get("ground_truth", default) if isinstance(nested, Mapping) else default
 
 
+def extra_info(row: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the column `extra_info` if it holds a dict or its JSON, or else the whole row."""
+    cell = row.get("extra_info")
+    if isinstance(cell, str):
+        with suppress(ValueError):
+            cell = json.loads(cell)
+    return cell if isinstance(cell, Mapping) and cell else row
+
+
 def call_verl(
     function: Callable[..., Any],
     prompts: Sequence[Prompt],
@@ -254,7 +292,7 @@ def call_verl(
                 response: transcript or text,
                 "ground_truth": ground_truth(prompt),
                 "extra_info": {
-                    **(row.get("extra_info") or row),
+                    **extra_info(row),
                     # verl's `num_turns` also counts the question and the tool replies, so it is
                     # twice the number of assistant messages.
                     "num_turns": 2 * num_answers,
@@ -271,7 +309,7 @@ def call_verl(
     results = [r if isinstance(r, dict) else {"score": r} for r in returned]
     rewards: Any = [result["score"] for result in results]
     verdicts: Any = [
-        NO_VERDICT if result.get("acc") is None else Verdict(bool(result["acc"]))
+        NO_VERDICT if result.get("acc") is None else Verdict(float(result["acc"]) > 1 - ROUNDING)
         for result in results
     ]
     answers = [None if result.get("pred") is None else str(result["pred"]) for result in results]
@@ -281,9 +319,8 @@ def call_verl(
 def further_numbers(results: Sequence[Mapping[Any, Any]]) -> dict[str, Tensor]:
     """Collects the extra metrics from a verl function's result dicts, one tensor per key.
 
-    Each tensor has one value per response.
-
-    The keys in `VERL_KEYS` are left out. A column is NaN where a result lacks its key.
+    Each tensor has one value per response. The keys in `VERL_KEYS` are left out. A column is NaN
+    where a result lacks its key.
     """
     columns: dict[str, list[float]] = {}
     for i, result in enumerate(results):
@@ -291,8 +328,7 @@ def further_numbers(results: Sequence[Mapping[Any, Any]]) -> dict[str, Tensor]:
             is_number = isinstance(value, Real) or getattr(value, "shape", None) == ()
             if key in VERL_KEYS or not is_number or isinstance(value, str):
                 continue
-            is_reserved = key == "failed" or is_agent_column(str(key))
-            name = f"logged_{key.replace('.', '_')}" if is_reserved else str(key)
+            name = logged_name(str(key))
             columns.setdefault(name, [math.nan] * len(results))[i] = float(value)
     return {name: torch.tensor(values, dtype=torch.float32) for name, values in columns.items()}
 
@@ -303,6 +339,7 @@ def call_openrlhf(
     texts: Sequence[str],
     truncated: Sequence[bool],
     *,
+    warn_once: WarnOnce,
     group_ids: Sequence[int],
 ) -> Scores:
     """Calls a function of OpenRLHF, which gets each response appended to its prompt.
@@ -318,9 +355,9 @@ def call_openrlhf(
     (returned,) = call_all(function, [columns | named_group_ids(function, group_ids)])
     result = returned if isinstance(returned, Mapping) else {"rewards": returned}
     verdicts: Any = None
-    extra_logs = result.get("extra_logs", {})
-    logged = {name: torch.as_tensor(x, dtype=torch.float32) for name, x in extra_logs.items()}
-    logged = {name: x if x.ndim else x.repeat(len(texts)) for name, x in logged.items()}
+    logged: dict[str, Tensor] = {}
+    for name, values in (result.get("extra_logs") or {}).items():
+        logged |= logged_column(name, values, len(texts), warn_once)
     return Scores(result["rewards"], verdicts, parts=logged)
 
 

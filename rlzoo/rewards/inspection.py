@@ -36,10 +36,10 @@ def convention_of(function: Callable[..., Any]) -> Convention:
     TRL passes only keyword arguments, so its functions may take all they need from `**kwargs`.
     """
     parameters = inspect.signature(function).parameters
-    if not {*VERL_RESPONSES, "solution_strs"}.isdisjoint(parameters):
-        return "verl"
     if not {"completions", "completion_ids"}.isdisjoint(parameters):
         return "trl"
+    if not {*VERL_RESPONSES, "solution_strs"}.isdisjoint(parameters):
+        return "verl"
     if {"queries", "labels"} <= parameters.keys():
         return "openrlhf"
     kinds = {parameter.kind for parameter in parameters.values()}

@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
 from omegaconf import OmegaConf
@@ -16,7 +18,8 @@ from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rewards.checks import check_parts
+from rlzoo.rewards.base import Scores
+from rlzoo.rewards.checks import check_parts, find_sparse_columns, try_reward
 from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt
 
@@ -406,3 +409,111 @@ def test_a_function_is_named_on_the_command_line(name):
     assert reward.truncated == "drop" and list(reward.parts) == ["custom"]
     scores = reward(PROMPTS, TEXTS, [False] * 2, [torch.zeros(3)] * 2)
     assert torch.equal(scores.rewards, score(globals()[name]).rewards)
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        [0.5, None],
+        np.array([0.5, None]),
+        np.array([np.nan, 0.5])[::-1],
+        pd.Series([0.5, None], index=[7, 3]),
+        torch.tensor([0.5, torch.nan], requires_grad=True),
+    ],
+)
+def test_the_type_of_a_column_changes_no_score(column):
+    def own(prompts, texts, truncated):
+        return Scores(column, None, np.array([0, 4]), {"extra": column})
+
+    def of_trl(completions, log_extra):
+        log_extra("extra", column)
+        return column
+
+    def of_openrlhf(queries, labels):
+        return {"rewards": column, "extra_logs": {"extra": column}}
+
+    for function in (own, of_trl, of_openrlhf):
+        scores = score(function)
+        assert scores.rewards.tolist() == [0.5, 0]
+        assert scores.parts["extra"].nan_to_num(-1).numpy().tolist() == [0.5, -1]
+    assert score(own).answers == ["0", "4"]
+
+
+@pytest.mark.parametrize(
+    "logs",
+    [{"agent": [5, 5]}, {"x": [[1, 2], [3, 4]]}, {"x": ["a", "b"]}, {"x": [1, 2, 3]}, None],
+)
+def test_logging_changes_no_reward(logs):
+    def of_trl(completions, log_extra):
+        for name, values in (logs or {}).items():
+            log_extra(name, values)
+        return [1, 0]
+
+    def of_openrlhf(queries, labels):
+        return {"rewards": [1, 0], "extra_logs": logs}
+
+    for function in (of_trl, of_openrlhf):
+        assert score(function).rewards.tolist() == [1, 0]
+
+
+@pytest.mark.parametrize("accuracy", [-1, 0, 0.2, 1, True])
+def test_only_full_accuracy_is_correct(accuracy):
+    scores = score(lambda solution_str: {"score": 0.5, "acc": accuracy})
+    assert scores.verdicts.tolist() == [accuracy == 1] * 2
+
+
+@pytest.mark.parametrize("cell", [{"level": 3}, '{"level": 3}', "a note"])
+def test_extra_info_may_be_text(cell):
+    prompts = [replace(x, row={"extra_info": cell, "level": 2}) for x in PROMPTS]
+    scores = score(lambda solution_str, extra_info: extra_info["level"], prompts)
+    assert scores.rewards.tolist() == [2 if cell == "a note" else 3] * 2
+
+
+def test_a_column_may_have_the_name_of_a_parameter_of_verl():
+    prompts = [replace(x, row={"model_output": 3}) for x in PROMPTS]
+    assert score(lambda completions, model_output: model_output, prompts).rewards.tolist() == [3, 3]
+
+
+def test_a_score_does_not_depend_on_the_columns_of_other_rows_in_the_call():
+    prompts = [PROMPTS[0], replace(PROMPTS[1], row={})]
+    reward = as_reward(lambda completions, task: [1 if x else 2 for x in task])
+    find_sparse_columns(reward, prompts)
+    alone = [float(reward([prompt], ["4"], [False]).rewards) for prompt in prompts]
+    assert alone == reward(prompts, TEXTS, [False] * 2).rewards.tolist() == [1, 2]
+
+
+def test_rlzoos_own_signature_may_be_async():
+    async def own(prompts, texts, truncated):
+        return [1, 0]
+
+    assert score(own).rewards.tolist() == [1, 0]
+
+
+def test_a_response_that_exits_does_not_end_the_run():
+    def runs_code(solution_str):
+        exec(solution_str)
+        return 1
+
+    assert score(runs_code, texts=["pass", "raise SystemExit"]).verdicts.tolist() == [1, 2]
+
+
+def test_a_declaration_may_be_a_property():
+    class Relative:
+        @property
+        def by_response(self):
+            return False
+
+        def __call__(self, completions):
+            return [0] * len(completions)
+
+    assert not as_reward(Relative()).streamed
+
+
+def test_reference_answers_are_sampled_from_all_rows():
+    def verifier(prompts, texts, truncated):
+        return [0] * len(texts)
+
+    checked = []
+    verifier.check_prompts = checked.extend
+    try_reward(as_reward(verifier), [Prompt(str(i), "?", "4") for i in range(500)])
+    assert int(checked[-1].id) > 490
