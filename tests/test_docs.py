@@ -165,6 +165,14 @@ def test_every_study_is_in_the_list_of_studies():
     assert not [name for name in studies if f"]({name}/README.md)" not in index]
 
 
+def test_readme_has_a_command_of_each_papers_recipe():
+    readme = (ROOT / "README.md").read_text()
+    commands = re.findall(r"`(rlzoo run experiment=(\w+)/.+?)`", readme)
+    assert {paper for _, paper in commands} == {"minimalist", "gvm", "open_rs"}
+    for command, paper in commands:
+        assert command in (ROOT / "experiments" / paper / "README.md").read_text()
+
+
 def test_every_invariant_has_a_test():
     invariants = [row for row in rows_of("tests/INVARIANTS.md", "Invariants") if "**" not in row]
     assert invariants
