@@ -32,7 +32,7 @@ def test_study_compares_with_the_reference(reader):
     assert table["variant"].tolist() == ["GRPO", "RLOO"]
     assert (table["arithmetic/avg_at_4"] > 0).all()
     assert (table["arithmetic/avg_at_4_initial"] > 0).all()
-    assert (reader.folder / "baselines/table.md").read_text().count("| initial model") == 1
+    assert (reader.folder / "baselines" / "table.md").read_text().count("| initial model") == 1
 
 
 def test_grid_has_a_column_for_each_axis(reader):
