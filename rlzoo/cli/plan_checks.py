@@ -142,7 +142,7 @@ class PlanChecks:
         with self.collecting():
             updates = self.cfg.datamodule.updates_per_step
             data = SFTDataModule(NoPrompts(), load_tokenizer("tiny"), updates_per_step=updates)
-            data.check_limits(Limits(**self.cfg.limits))
+            data.check_limits(Limits(**self.cfg.limits), self.cfg.trainer.get("max_epochs"))
 
     def check_engine(self) -> None:
         data = self.cfg.datamodule

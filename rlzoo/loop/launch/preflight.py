@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import math
 import warnings
 from typing import Any
 
@@ -114,7 +115,7 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
             with warnings.catch_warnings(action="ignore"):
                 factory = at_start_lr(instantiate(node))
                 made = build_schedule(factory, made) if name == "scheduler" else factory(made)
-        except (InstantiationException, TypeError, ValueError) as error:
+        except (InstantiationException, TypeError, ValueError, RuntimeError) as error:
             if not node.get("_partial_"):
                 return None, {key: "needs _partial_: true; it is built when the parameters exist."}
             reason = first_line(error.__cause__ or error)
@@ -199,11 +200,15 @@ def max_updates(
     """Returns how many updates the run makes before a limit stops it, or None if unknown.
 
     `limits.max_seconds` is ignored. For a replay or supervised training, only `limits.max_updates`
-    counts.
+    counts, rounded up to whole steps.
     """
     if cfg.replay is None and not is_supervised(cfg):
         tokens = cfg.datamodule.max_response_tokens
         costs, length = expected_length(cfg, tokens, updates_per_step, sampler=sampler)
         return length and length[0] * costs.updates
     limit: int | None = OmegaConf.select(cfg, "limits.max_updates")
-    return limit
+    if is_supervised(cfg):
+        updates_per_step = cfg.datamodule.get("updates_per_step")
+    if limit is None or updates_per_step is None:
+        return limit
+    return math.ceil(limit / updates_per_step) * updates_per_step

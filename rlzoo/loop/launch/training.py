@@ -283,7 +283,7 @@ def build(
     parts = build_parts(cfg, given, [suite.data for suite in suites])
     if parts.sampler is None:
         data = instantiate(cfg.datamodule, parts.source, tokenizer)
-        data.check_limits(Limits(**cfg.limits))
+        data.check_limits(Limits(**cfg.limits), cfg.trainer.get("max_epochs"))
     else:
         callbacks.append(parts.sampler)
         data = instantiate(cfg.datamodule, _partial_=True)(
@@ -461,19 +461,20 @@ def finish(cfg: DictConfig, run: Run, rollout_steps: int, export_error: Exceptio
     """
     run_dir = Path(cfg.run_dir)
     last = run_dir / "checkpoints" / "last.ckpt"
+    export = f"rlzoo export {last} {run_dir / 'policy'}"
+    is_saved = OmegaConf.select(cfg, "callbacks.checkpoint")
     is_exported = export_error is None and OmegaConf.select(cfg, "callbacks.export")
     if not is_exported and (run_dir / "policy").is_dir():
+        fix = f" Remove it, then run: {export}" if is_saved else ""
         log.warning(
             f"{run_dir / 'policy'} is from an earlier end of the run, and rlzoo evaluate takes it"
-            f" for the final policy. Remove it, then run: rlzoo export {last} {run_dir / 'policy'}"
+            f" for the final policy.{fix}"
         )
     errors = []
     if export_error is not None:
         reason = " ".join(str(export_error).split())
-        errors.append(
-            f"policy/ was not written: {reason} The run is complete in {last}. Fix the problem,"
-            f" then run: rlzoo export {last} {run_dir / 'policy'}"
-        )
+        fix = f" The run is complete in {last}. Fix the problem, then run: {export}"
+        errors.append(f"policy/ was not written: {reason}{fix if is_saved else ''}")
     try:
         for line in summarize(run_dir, cfg, run, rollout_steps, exported=export_error is None):
             run.bars.print_paragraph(line)

@@ -43,6 +43,7 @@ from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import ROW, find_excess
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.overriding import default_hooks
@@ -177,7 +178,7 @@ class SFTDataModule(lightning.LightningDataModule):
         self.on_overlap = on_overlap
         self.seed = default_seed() if seed is None else seed
         self._is_seed_given = seed is not None
-        # Examples are loaded in chunks, each for `POOL` updates. This caches the current chunk as
+        # Examples are loaded in chunks, each for several updates. This caches the current chunk as
         # (its index, its examples).
         self._pool: tuple[int, list[Pair]] = (-1, [])
         # Maps the index of a pass over the corpus to the shuffled order of examples in that pass.
@@ -191,11 +192,11 @@ class SFTDataModule(lightning.LightningDataModule):
         self.rollout_step = 0
         self._fingerprint: dict[str, Any] = {}
 
-    def check_limits(self, limits: Limits) -> None:
+    def check_limits(self, limits: Limits, max_epochs: int | None = None) -> None:
         """Raises a UserError if no limit can end the run."""
         limit = limits.max_updates
         step = self.updates_per_step
-        if limit is None and limits.max_seconds is None:
+        if limit is None and limits.max_seconds is None and max_epochs in (None, -1):
             raise UserError(
                 "algo=sft samples no responses, so limits.max_responses and limits.max_tokens never"
                 " end it. Set limits.max_updates or limits.max_seconds."
@@ -342,7 +343,7 @@ class SFTDataModule(lightning.LightningDataModule):
         """
         prompt = to_prompt(pair, name)
         if has_token_ids(pair):
-            return [BatchRow(prompt.token_ids, torch.tensor(pair[1]))]
+            return [BatchRow(prompt.token_ids, torch.tensor([*map(int, pair[1])]))]
         if prompt.source not in self._encoders:
             template = self.source.template.of_source(prompt.source)
             # The result is unused: encoding one prompt checks the chat template.
@@ -416,22 +417,30 @@ class SFTDataModule(lightning.LightningDataModule):
     def examples(self, index: int) -> list[Pair]:
         """Returns the examples of the run's update number `index`.
 
-        The examples of `POOL` updates are loaded together and cut into batches, which are used in a
-        seeded random order.
+        The examples of several updates are loaded together and cut into batches, which are used in
+        a seeded random order.
         """
-        pool, position = divmod(index, POOL)
+        num_updates = self._updates_per_pool()
+        pool, position = divmod(index, num_updates)
         if self._pool[0] != pool:
-            size = self.batch_size * POOL
+            size = self.batch_size * num_updates
             pairs = [self.corpus[i] for i in self.corpus_indices(pool * size, (pool + 1) * size)]
             if self.on_too_long == "drop" and not isinstance(self.corpus, list):
                 pairs = self.replace_too_long(pairs)
             if self.group_by_length:
                 pairs.sort(key=example_size)
             self._pool = pool, pairs
-        order = list(range(POOL))
+        order = list(range(num_updates))
         random.Random(derive_seed(self.seed, "sft", pool)).shuffle(order)
         start = order[position] * self.batch_size
         return self._pool[1][start : start + self.batch_size]
+
+    def _updates_per_pool(self) -> int:
+        if not self.group_by_length or began_before(0, 9):
+            return POOL
+        # Sorting a pool that is larger than the corpus would fill each batch with copies of a few
+        # examples.
+        return min(POOL, max(1, len(self.corpus) // self.batch_size))
 
     def replace_too_long(self, pairs: list[Pair]) -> list[Pair]:
         """Replaces examples that are too long by repeats of the other examples.
@@ -486,7 +495,8 @@ class SFTDataModule(lightning.LightningDataModule):
         upgrade_data_state(state)
         now = self.fingerprint()
         before = state["fingerprint"] or {}
-        check_changes([f"the {DIGESTS[key]} differ" for key in before if before[key] != now[key]])
+        changed = [key for key in before if key in DIGESTS and before[key] != now[key]]
+        check_changes([f"the {DIGESTS[key]} differ" for key in changed])
         self._restore_seed(state.get("seed"))
         self.rollout_step = state["rollout_step"]
 
@@ -522,6 +532,8 @@ class SFTDataModule(lightning.LightningDataModule):
                 "messages": text_hash(str(hashes)),
                 "rendered": hash_prompts(prompts)["tokens"],
                 "targets": text_hash(str(targets)),
+                # A resume may change these examples. The best weights are then chosen anew.
+                "val": hash_corpus(self.val_pairs),
             }
         return self._fingerprint
 

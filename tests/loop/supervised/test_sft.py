@@ -5,9 +5,11 @@ import json
 from collections.abc import Sequence
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
+from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Limits
@@ -15,6 +17,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.supervised import SFT
 from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.types import Prompt
+from rlzoo.utils.first_release import begun_in
 from tests.helpers import warm
 from tests.helpers.zoo import calm_model
 from tests.loop.supervised.sft_runs import (
@@ -25,6 +28,10 @@ from tests.loop.supervised.sft_runs import (
     module,
     sft_gradient,
 )
+
+
+def first_batches(data: SFTDataModule) -> list:
+    return [data.examples(i) for i in range(64)]
 
 
 def apart(ours: torch.Tensor, theirs: torch.Tensor) -> float:
@@ -81,8 +88,8 @@ def test_resumed_supervised_loader_continues_in_place():
 
 def test_seed_follows_seed_everything_unless_given(monkeypatch):
     monkeypatch.setenv("PL_GLOBAL_SEED", "7")
-    assert data_of(PAIRS).examples(0) == data_of(PAIRS, seed=7).examples(0)
-    assert data_of(PAIRS).examples(0) != data_of(PAIRS, seed=0).examples(0)
+    assert first_batches(data_of(PAIRS)) == first_batches(data_of(PAIRS, seed=7))
+    assert first_batches(data_of(PAIRS)) != first_batches(data_of(PAIRS, seed=0))
 
 
 def test_ranks_take_the_seed_of_the_first(monkeypatch):
@@ -91,7 +98,7 @@ def test_ranks_take_the_seed_of_the_first(monkeypatch):
     monkeypatch.setattr("rlzoo.utils.ranks.all_gather", lambda seed: [7, seed])
     data = data_of(PAIRS)
     data.setup("fit")
-    assert data.examples(0) == data_of(PAIRS, seed=7).examples(0)
+    assert first_batches(data) == first_batches(data_of(PAIRS, seed=7))
 
 
 @pytest.mark.parametrize("weights", [None, {"a": 1.0, "b": 3.0}])
@@ -111,9 +118,9 @@ def test_resume_keeps_its_order_whatever_the_global_seed(weights, has_seed, monk
     first = start(3 if has_seed else 0)
     state = {key: x for key, x in first.state_dict().items() if has_seed or key != "seed"}
     resumed = start(7)
-    assert resumed.examples(0) != first.examples(0)
+    assert first_batches(resumed) != first_batches(first)
     resumed.load_state_dict(state)
-    assert resumed.examples(0) == first.examples(0)
+    assert first_batches(resumed) == first_batches(first)
     assert resumed.state_dict() == first.state_dict()
 
 
@@ -184,6 +191,33 @@ def test_updates_have_examples_of_similar_length_only_if_asked(grouped):
     assert all(max(lengths) - min(lengths) == 3 for lengths in updates) == grouped
 
 
+@pytest.mark.parametrize("size", [4, 12, 32])
+def test_a_pass_over_a_small_corpus_has_each_example_once(size):
+    pairs = [("q", "a" * length) for length in range(1, size + 1)]
+    data = data_of(pairs)
+    assert sorted(pair for i in range(size // 4) for pair in data.examples(i)) == pairs
+    with begun_in("0.8.0"):
+        assert len({*data_of(pairs).examples(0)}) <= 2
+
+
+@pytest.mark.parametrize("dtype", ["uint16", "uint32", "int32"])
+def test_token_ids_may_have_any_integer_type(dtype):
+    pair = np.array([3, 4], dtype), np.array([5, 6], dtype)
+    data = data_of([pair])
+    data.setup("fit")
+    torch.testing.assert_close(data.encode(pair)[0].response_ids, torch.tensor([5, 6]))
+
+
+@pytest.mark.parametrize("solution", ["abc", "abd"])
+def test_other_validation_examples_restart_the_score(solution):
+    modules = [data_of(PAIRS, val=[Prompt("x", "ab", "a", text)]) for text in ("abc", solution)]
+    for data in modules:
+        data.setup("fit")
+    modules[1].load_state_dict(modules[0].state_dict())
+    bases = [ScoreBasis.from_state(data.state_dict(), None) for data in modules]
+    assert bool(score_changes(*bases, "val/loss")) == (solution != "abc")
+
+
 def test_overlap_with_validation_is_found_by_prompt_tokens(caplog):
     val = [Prompt("x", "ab", "a", solution="abc"), Prompt("y", "cd", "a", solution="abc")]
     data_of([("ab", "other"), ("ef", "abc")], val=val, batch_size=2).setup("fit")
@@ -243,6 +277,7 @@ def test_supervised_run_warms_up_and_resumes_equally(tmp_path):
 def test_a_limit_that_will_be_overshot_is_said(caplog):
     limits = Limits(max_updates=1)
     data_of(PAIRS, updates_per_step=1).check_limits(limits)
+    data_of(PAIRS).check_limits(Limits(), max_epochs=2)
     assert not caplog.text
     data_of(PAIRS, updates_per_step=50).check_limits(limits)
     assert (
