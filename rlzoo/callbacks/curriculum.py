@@ -121,7 +121,7 @@ class Curriculum(Callback):
 
         Every prompt counts equally, however many responses it has.
         """
-        counts = (rollouts.verdicts != Verdict.UNVERIFIABLE).double()
+        counts = (rollouts.judged & (rollouts.verdicts != Verdict.UNVERIFIABLE)).double()
         size = len(rollouts.prompts)
         total = rollouts.group_ids.bincount(counts, minlength=size)
         correct = rollouts.group_ids.bincount(rollouts.correct.double(), minlength=size)
@@ -130,7 +130,8 @@ class Curriculum(Callback):
             for i, prompt in enumerate(rollouts.prompts)
             if total[i] and prompt.row.get(self.column) == level
         ]
-        return sum(shares) / len(shares) if shares else 0.0
+        # Without rounding, the mean of three shares of 0.7 would miss a threshold of 0.7.
+        return round(sum(shares) / len(shares), 12) if shares else 0.0
 
     def state_dict(self) -> dict[str, int]:
         return {"highest": self.highest}

@@ -48,6 +48,7 @@ def step(callback: Curriculum, data: RolloutDataModule, num_correct: int) -> tup
     rollouts.group_ids = torch.arange(8).repeat_interleave(2)
     rollouts.verdicts = torch.tensor([1, 1] if num_correct == 2 else [num_correct, 0]).repeat(8)
     rollouts.correct = rollouts.verdicts == 1
+    rollouts.judged = torch.ones(16, dtype=torch.bool)
     rollouts.without_added.return_value = rollouts
     run = SimpleNamespace(rollouts=rollouts, row={}, bars=mock.Mock())
     data.set_budgets({prompt.id: 2 for prompt in prompts})
@@ -149,3 +150,15 @@ def test_a_resumed_run_has_the_same_prompts_and_levels(tmp_path: Path):
     assert (responses["level"] <= responses["highest"]).all() and responses["level"].max() > 1
     columns = ["rollout_step", "prompt_id", "response", "highest"]
     pd.testing.assert_frame_equal(steps(resumed)[columns], responses[columns])
+
+
+@pytest.mark.parametrize("num_unjudged", [0, 2])
+def test_accuracy_is_that_of_the_judged_responses(num_unjudged):
+    prompts = [SimpleNamespace(row={"level": 1})] * (3 + num_unjudged)
+    rollouts = mock.Mock(spec=Rollouts, prompts=prompts)
+    indices = torch.arange(10 * len(prompts))
+    rollouts.group_ids = indices // 10
+    rollouts.judged = rollouts.group_ids < 3
+    rollouts.correct = rollouts.judged & (indices % 10 < 7)
+    rollouts.verdicts = rollouts.correct.long()
+    assert Curriculum().accuracy(rollouts, 1) == 0.7
