@@ -237,6 +237,7 @@ def compute_advantages(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
         shaped = dataclasses.replace(scored, rewards=hook_results.shaped_rewards(algo, scored))
         credit = hook_results.checked_credit(algo, shaped)
     hook_results.convert_assigned_fields(algo, shaped)
+    rollouts.weights = shaped.weights
     hook_results.compare_advantages(algo, credit)
     if shaped.rewards is not rollouts.rewards or algo.extends_rollouts:
         rollouts.shaped_rewards = shaped.rewards
