@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from lightning import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import WeightAveraging
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -60,6 +61,11 @@ class Export(Callback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         assert isinstance(pl_module, PolicyAlgorithm)
+        # The averaged weights are the ones that were validated. WeightAveraging loads them in this
+        # hook too, but it may come later among the callbacks.
+        for callback in vars(trainer)["callbacks"]:
+            if isinstance(callback, WeightAveraging):
+                WeightAveraging.on_train_end(callback, trainer, pl_module)
         # An error is stored and not raised, since the checkpoint and the summary must still be
         # written.
         fault = self.reserve_folders(pl_module) if trainer.is_global_zero else None

@@ -30,6 +30,11 @@ def is_at_max_steps(trainer: Trainer) -> bool:
     return trainer.max_steps > 0 and trainer.global_step >= trainer.max_steps
 
 
+def ends_with_whole_step(trainer: Trainer, updates_per_step: int) -> bool:
+    """Returns whether `max_steps` has ended the run with the last update of a rollout step."""
+    return is_at_max_steps(trainer) and updates_done(trainer) % updates_per_step == 0
+
+
 def limited_length(trainer: Trainer, length: int) -> int:
     """Returns how many of an epoch's `length` updates `limit_train_batches` leaves."""
     limit = vars(trainer)["limit_train_batches"]
@@ -87,6 +92,10 @@ def restore_epochs(
         upgrade_epoch_count(checkpoint, progress)
     else:
         trainer.fit_loop.load_state_dict(progress)
+        # This counter is `trainer.global_step`.
+        steps = trainer.fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step
+        steps.total.ready = num_updates
+        steps.total.completed = num_updates
 
 
 def correct_progress(trainer: Trainer) -> None:

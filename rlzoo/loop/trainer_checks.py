@@ -277,7 +277,7 @@ def check_saves(callback: Callback, updates: int) -> None:
             " saves the last whole step after an error."
         )
     every = callback._every_n_train_steps
-    if callback._train_time_interval is not None:
+    if callback._train_time_interval is not None and updates > 1:
         setting = "train_time_interval"
         fix = "rlzoo.callbacks.Checkpoint(run_dir, every=None, every_seconds=...)"
     elif every % updates:

@@ -1,5 +1,6 @@
 """Ctrl-C and other signals, and when a SLURM job is requeued; whole jobs: tests/multinode."""
 
+import io
 import os
 import signal
 import time
@@ -170,3 +171,16 @@ def test_ctrl_c_in_last_step_of_a_job_ends_the_sweep(handlers, tmp_path):
     outcome = warm.run(tmp_path, *sweep, INTERRUPT)
     assert outcome.code == 130, outcome.output
     assert len(list(tmp_path.glob("*/summary.json"))) == 1
+
+
+def test_signal_during_a_write_to_stderr_is_announced(monkeypatch, capfd):
+    class Interrupted(io.BytesIO):
+        def write(self, data):
+            preemption.announce(TERM, saves=False)
+            return len(data)
+
+    with monkeypatch.context() as patch:
+        stream = io.TextIOWrapper(io.BufferedWriter(Interrupted()))
+        patch.setattr("sys.stderr", stream)
+        print("progress", file=stream, flush=True)
+    assert "then stopping" in capfd.readouterr().err

@@ -9,9 +9,13 @@ from lightning import Callback
 from lightning.fabric.utilities.spike import TrainingSpikeException
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import CSVLogger
+from safetensors.torch import load_file
 
 from rlzoo import GRPO
+from rlzoo.callbacks import Checkpoint, Export
 from rlzoo.logs.loggers import read_rows
+from rlzoo.models.checkpoints import read_state
+from rlzoo.models.tokenizer import load_tokenizer
 from tests.lightning_table.programs import fit, make_algo, make_data, make_trainer, weights
 
 pytestmark = pytest.mark.slow
@@ -115,3 +119,19 @@ def test_best_checkpoint_and_early_stopping_follow_the_validation(tmp_path):
     trainer = fit(tmp_path, record, best, stop, max_epochs=9)
     assert trainer.current_epoch == len(scores) == 3
     assert best.best_model_score == max(scores)
+
+
+@pytest.mark.slow
+def test_max_steps_exports_the_average_and_saves_an_exact_checkpoint(tmp_path):
+    export = Export(tmp_path, load_tokenizer("tiny"))
+    saves = Checkpoint(tmp_path, every=None)
+    fit(tmp_path, export, callbacks.WeightAveraging(), saves, max_steps=2, limit_val_batches=0)
+    state = read_state(tmp_path / "checkpoints" / "last.ckpt")
+    policy = load_file(tmp_path / "policy" / "model.safetensors")
+
+    def is_exported(key):
+        return all(torch.equal(x, state[key][f"policy.{name}"]) for name, x in policy.items())
+
+    assert is_exported("state_dict") and not is_exported("current_model_state")
+    again = callbacks.WeightAveraging(), Checkpoint(tmp_path)
+    assert fit(tmp_path, *again, ckpt_path="last", limit_val_batches=0).global_step == 4

@@ -121,7 +121,8 @@ def test_saved_files_give_the_policy(
     second = tmp_path / "second"
     if target == "used":  # which `export` refuses
         shutil.copytree(used_folder, reserve(second, "policy"))
-        Export(second, tokenizer).on_train_end(SimpleNamespace(is_global_zero=True), algo)
+        trainer = SimpleNamespace(is_global_zero=True, callbacks=[])
+        Export(second, tokenizer).on_train_end(trainer, algo)
     else:
         export(checkpoint_of(algo, tmp_path / "last.ckpt"), second)
 
