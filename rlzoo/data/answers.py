@@ -33,8 +33,13 @@ _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 _BOX_DISTANCE = 200
 # Captures the rest of the line after "answer is". The lookahead finds every occurrence in a line.
 _SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)
-# From `parser_version=4`, the answer may also stand on a later line than "answer is".
-_WRAPPED_SENTENCE = re.compile(r"answer is\b[:\s]*+(?=([^\n]+))", re.IGNORECASE)
+# From `parser_version=4`, the answer may also stand on a later line than "answer is", after the
+# end of bold text, or after a line that opens a formula.
+_WRAPPED_SENTENCE = re.compile(
+    r"answer is\b(?:[:\s]|\*\*(?=[:\s])|(?:\\\[|\$\$)(?= *\r?\n))*+(?=([^\n]+))", re.IGNORECASE
+)
+# Matches the gap between a number or formula and a further sentence, as in "$5$. I hope so."
+_NEXT_SENTENCE = re.compile(r"(?<=[0-9$)}])\. +(?=[A-Z][a-z]*,? [a-z])")
 # `parser_version=1` uses this pattern, which finds only the first "answer is" of a line.
 _FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
 # Matches a serialized list of quoted answers. It does not match [1, 2], which is an interval.
@@ -90,11 +95,14 @@ def hashes(value: Any) -> str:
 
 
 def sentence(value: Any, pattern: re.Pattern[str] = _WRAPPED_SENTENCE) -> str:
-    """Extracts the rest of the line after the last "answer is" (MetaMath's format)."""
+    """Extracts the rest of the sentence after the last "answer is" (MetaMath's format)."""
     answers = pattern.findall(to_text(value))
     if not answers:
         raise InvalidRow('holds no "answer is"')
-    return plain(answers[-1].strip().removesuffix("."))
+    answer = answers[-1]
+    if pattern is _WRAPPED_SENTENCE:
+        answer = _NEXT_SENTENCE.split(answer)[0]
+    return plain(answer.strip().removesuffix("."))
 
 
 def first(value: Any) -> str:
@@ -185,7 +193,7 @@ def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: 
     if not has_sections(value, parser_version):
         return parse(value)
     if is_tagged(value):
-        return final_answer(value)
+        return final_answer(value, parser_version)
     section = final_section(value)
     if not section.strip():
         raise InvalidRow("has no answer after its thoughts")
@@ -204,6 +212,8 @@ def final_answer(text: str, parser_version: int = PARSER_VERSION) -> str:
         # Older parsers read the last `<answer>` element, even inside the reasoning.
         text = last_tag(text) or text
     answer_format = cell_format(text)
+    if answer_format == "sentence" and parser_version < 4:
+        return sentence(text, _SENTENCE)
     if answer_format in SOLUTION_FORMATS:
         return ANSWER_FORMATS[answer_format](text)
     return normalize_number(to_text(text))
@@ -263,10 +273,14 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
 
 
 def has_answer_mark(text: str) -> bool:
-    """Returns whether a text has ####, other than in a Markdown heading above a boxed answer."""
-    _, mark, rest = text.rpartition("####")
+    """Returns whether a text has ####, other than in a Markdown heading of a worked solution."""
+    above, mark, rest = text.rpartition("####")
     line, _, below = rest.partition("\n")
-    is_heading = any(map(str.isalpha, line)) and any(box in below for box in _BOXES)
+    has_answer = any(box in below for box in _BOXES)
+    # MetaMath repeats the answer below its mark.
+    if below.strip() and line.strip() not in below:
+        has_answer |= bool(_SENTENCE.search(below)) or any(box in above for box in _BOXES)
+    is_heading = has_answer and any(map(str.isalpha, line))
     return bool(mark) and (not is_heading or began_before(0, 9))
 
 

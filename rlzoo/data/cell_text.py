@@ -124,14 +124,24 @@ def decimal_text(number: Decimal) -> str:
     return text if decimals.strip("0") else integer
 
 
-def to_number(value: Any) -> Any:
-    """Converts each Decimal in a cell to int or float, and drops duplicate JSON keys."""
+def to_number(value: Any, keeps_floats: bool = False) -> Any:
+    """Converts each Decimal in a cell to int or float, and drops duplicate JSON keys.
+
+    Args:
+        keeps_floats: whether 2.0 stays a float, as in `json.loads`.
+    """
     if isinstance(value, Decimal):
         is_integer = value.is_finite() and value == value.to_integral_value()
+        if keeps_floats:
+            is_integer = value.as_tuple().exponent == 0
         return int(value) if is_integer and abs(value.adjusted()) < MAX_DIGITS else float(value)
     if isinstance(value, dict):
-        return {n: to_number(cell) for n, cell in value.items() if not isinstance(cell, InvalidRow)}
-    return [to_number(cell) for cell in value] if isinstance(value, list) else value
+        return {
+            n: to_number(cell, keeps_floats)
+            for n, cell in value.items()
+            if not isinstance(cell, InvalidRow)
+        }
+    return [to_number(cell, keeps_floats) for cell in value] if isinstance(value, list) else value
 
 
 def json_value(value: Any) -> Any:

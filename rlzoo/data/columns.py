@@ -11,6 +11,7 @@ from typing import NamedTuple
 from rlzoo.data.answers import ANY_OF, cell_format
 from rlzoo.data.cell_text import is_filled
 from rlzoo.data.formats import CHOICE_ANSWERS, PARSER_VERSION
+from rlzoo.data.options import count_matches
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
@@ -165,8 +166,15 @@ class Layout(NamedTuple):
             return self.variants[0]
         fitting = [columns for columns in self.variants if columns.fit(row)] or self.variants[:1]
         first = fitting[0]
-        if len(fitting) == 1 or first.answer is None or first.options or first.record:
+        if len(fitting) == 1 or first.answer is None or first.record:
             return first
+        if first.options:
+            answer = first.answer
+            alike = (x for x in fitting if (x.options, x.answer) == (first.options, answer))
+            matching = (
+                x for x in alike if count_matches([row], x.options, answer, x.answer_format)
+            )
+            return next(matching, first)
         wanted = first.question, first.answer, cell_format(get_cell(row, first.answer))
         same = (x for x in fitting if (x.question, x.answer, x.answer_format) == wanted)
         return next(same, first)

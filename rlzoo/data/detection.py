@@ -8,6 +8,7 @@ import logging
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from numbers import Number
 from typing import Any, NamedTuple
 
@@ -64,6 +65,7 @@ from rlzoo.data.options import (
     MIN_MATCHES,
     OPTION_LISTS,
     WRONG_OPTION,
+    count_matches,
     detect_choice_format,
     detect_options,
     read_marks,
@@ -173,10 +175,16 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         known = [proposal.columns for proposal in proposals]
         sampled = range(len(table))[file.start : file.start + NUM_SAMPLED]
         rows = dict_rows(table, sampled)
+        file_rows = dict_rows(table, sampled[: end - file.start]) if len(ends) > 1 else []
+        # The sample of a short file goes on into the next files, unless they are of another kind.
+        is_mixed = file_rows and main_columns(file_rows) != main_columns(rows)
+        if is_mixed and settings.parser_version > 3:
+            sampled = sampled[: end - file.start]
+            rows = [*file_rows]
         if not rows or any(columns.record and columns.fit(rows[0]) for columns in known):
             continue
-        file_rows = dict_rows(table, sampled[: end - file.start]) if len(ends) > 1 else []
-        if earlier := next((columns for columns in known if columns.fit(rows[0])), None):
+        earlier = next((columns for columns in known if columns.fit(rows[0])), None)
+        if earlier and not misses_answers(earlier, settings, file_rows):
             variant = in_format_of_file(earlier, settings, file_rows)
             proposals += [] if variant in known else [Proposal(variant)]
             continue
@@ -188,11 +196,39 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         rows += later_questions(table, LATER, chosen, rows, sampled)
         if missing := missing_names(chosen, rows):
             rows += later_questions(table, [*map(re.escape, missing)], chosen, rows, sampled)
+        if chosen.parser_version > 3 and chosen.answer in (AUTO, OPTIONAL):
+            rows[num_first:] = without_other_answers(rows[num_first:], file_rows)
         columns = resolve_columns(chosen, rows, name, file_rows)
-        proposals.append(Proposal(columns, name, chosen, rows, num_first))
+        # A row is read by the first columns that fit it.
+        position = known.index(earlier) if earlier else len(known)
+        proposals.insert(position, Proposal(columns, name, chosen, rows, num_first))
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
-        proposals += map(Proposal, columns_of_other_rows(columns, chosen, rows, name))
+        others = [*columns_of_other_rows(columns, chosen, rows, name)]
+        if columns.options and not others and settings.parser_version > 3:
+            spread = range(file.start, end, 1 + (end - file.start) // NUM_SAMPLED)
+            others += columns_of_other_rows(columns, chosen, dict_rows(table, spread), name)
+        proposals += map(Proposal, others)
     return proposals or [Proposal(NO_COLUMNS)]
+
+
+def main_columns(rows: Sequence[Row]) -> list[str]:
+    """Returns the usual question and answer columns that `rows` fill."""
+    return filled_columns([*QUESTIONS, *CHATS, *ANSWERS, "solution"], rows)
+
+
+def without_other_answers(rows: Sequence[Row], file_rows: Sequence[Row]) -> list[Row]:
+    """Leaves out the rows that keep their answers in another column than a file does."""
+    usual = [*ANSWERS, "solution"]
+    own = filled_columns(usual, file_rows)
+    filled = ((row, filled_columns(usual, [row])) for row in rows)
+    return [row for row, names in filled if not own or not names or own[0] in names]
+
+
+def misses_answers(columns: Columns, settings: Columns, rows: Sequence[Row]) -> bool:
+    """Returns whether `columns` takes answers from solutions, though `rows` have their own."""
+    is_detected = settings.answer in (AUTO, OPTIONAL) and settings.parser_version > 3
+    reads_solutions = str(columns.answer).lower() == "solution"
+    return is_detected and reads_solutions and bool(filled_columns(ANSWERS, rows))
 
 
 def missing_names(settings: Columns, rows: Sequence[Row]) -> list[str]:
@@ -307,7 +343,15 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
     The format changes if that file writes its answers differently. `rows` are rows of that file.
     """
     is_detected = settings.answer_format in (AUTO, ANY)
-    if not is_detected or columns.answer is None or columns.answer_format == ANY or columns.options:
+    if not is_detected or columns.answer is None or columns.answer_format == ANY:
+        return columns
+    if columns.options:
+        # Only letters and indices can be told apart in every single row.
+        other = {"letter": "index", "index": "letter"}.get(columns.answer_format)
+        if other and rows and columns.parser_version > 3:
+            count = partial(count_matches, rows, columns.options, columns.answer)
+            if not count(columns.answer_format) and count(other) == len(rows):
+                return columns._replace(answer_format=other)
         return columns
     cells = format_evidence([get_cell(row, columns.answer) for row in rows], columns.parser_version)
     formats = {cell_format(cell) for cell in cells if cell is not None}
@@ -354,7 +398,7 @@ def resolve_columns(
         UserError: no column fits a field, or several columns with different contents do.
     """
     columns = resolve_question(settings, rows, name)
-    columns = resolve_answer(columns, rows, name)
+    columns = resolve_answer_of_file(columns, rows, name, file_rows)
     if columns.answer_format in (AUTO, ANY):
         cells = [get_cell(row, columns.answer or "") for row in file_rows or rows]
         cells = format_evidence(cells, columns.parser_version)
@@ -417,6 +461,19 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
         return settings._replace(question=(column,))
     question = (column,) if is_prompt else join_parts(column, rows, settings.parser_version)
     return settings._replace(question=question, is_prompt=is_prompt)
+
+
+def resolve_answer_of_file(
+    columns: Columns, rows: Sequence[Row], name: str, file_rows: Sequence[Row]
+) -> Columns:
+    """Detects the answers from `rows`, or else from one file's multiple-choice rows."""
+    try:
+        return resolve_answer(columns, rows, name)
+    except UserError:
+        if not detect_options(file_rows):
+            raise
+        # The other files may name the correct option in another way.
+        return resolve_answer(columns, file_rows, name)
 
 
 def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns:

@@ -165,7 +165,9 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     # Silence the warning about a README that has no dataset card metadata.
     logging.getLogger("huggingface_hub.repocard").setLevel(logging.ERROR)
     try:
-        builder = datasets.load_dataset_builder(str(folder), subset)
+        # `datasets` would take a relative name such as `json` for one of its readers.
+        name = folder if began_before(0, 9) else folder.absolute()
+        builder = datasets.load_dataset_builder(str(name), subset)
     except (EmptyDatasetError, datasets.exceptions.DataFilesNotFoundError) as error:
         raise UserError(
             f"{setting}: the folder has no data files (JSON lines, parquet, CSV or Arrow)."
@@ -192,6 +194,11 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)
     if is_of_images:
         splits = splits_by_name(folder, tables, setting)
+    elif lacks_train and not began_before(0, 9):
+        assigned = {file.resolve() for files in splits.values() for file in files}
+        endings = {file.suffix for files in splits.values() for file in files}
+        if rest := [x for x in tables if x.suffix in endings and x.resolve() not in assigned]:
+            splits["train"] = rest
     used = {file_format(file) for files in splits.values() for file in files}
     formats = {kind for file in tables if (kind := file_format(file))}
     if subset is None and (formats - used or (is_of_images and len(formats) > 1)):

@@ -156,9 +156,11 @@ def detect_kind(path: Path, head: bytes, encoding: str) -> str:
     if head.startswith((b"ARROW1", b"FEA1", b"\xff\xff\xff\xff")):
         return "arrow"
     start = head.decode(encoding, errors="ignore").lstrip()
-    if JSON_START.match(start) or not start:
-        return "jsonl"
     is_text = ".txt" in map(str.lower, path.suffixes)
+    # A prompt may begin with a bracket too, as in [INST].
+    is_prompt = is_text and re.match(r"[\[{]\w", start)
+    if (JSON_START.match(start) and not is_prompt) or not start:
+        return "jsonl"
     return "text" if is_text and not is_table(start) else "csv"
 
 
@@ -345,10 +347,11 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
     """
 
     def has_question(row: Any) -> bool:
-        # Do not count `input` as a question column here, since the test cases of coding tasks have
-        # an `input` key too.
-        names = {*QUESTIONS} - {"input"}
-        return isinstance(row, dict) and any(name.lower() in names for name in row)
+        names = {name.lower() for name in row} if isinstance(row, dict) else set()
+        # `input` counts only beside an answer, since the test cases of coding tasks have it too.
+        if names.isdisjoint(ANSWERS):
+            names.discard("input")
+        return not names.isdisjoint((*QUESTIONS, "messages", "conversations"))
 
     # pandas' orient="split", with or without its index
     is_split = table.keys() >= {"columns", "data"} and not has_question(table)

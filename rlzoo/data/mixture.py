@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -187,9 +188,11 @@ class TemplateBySource(PromptTemplate):
         max_prompt_tokens: int,
         on_too_long: Literal["error", "drop", "keep"] = "error",
     ) -> list[Prompt]:
-        encoded: dict[str, Prompt] = {}
+        # In supervised data, the solutions of one question share an id.
+        encoded: dict[str, deque[Prompt]] = defaultdict(deque)
         for name in dict.fromkeys(prompt.source for prompt in prompts):
             own = [prompt for prompt in prompts if prompt.source == name]
             rendered = self.of_source(name).encode(own, tokenizer, max_prompt_tokens, on_too_long)
-            encoded |= {prompt.id: prompt for prompt in rendered}
-        return [encoded[prompt.id] for prompt in prompts if prompt.id in encoded]
+            for prompt in rendered:
+                encoded[prompt.id].append(prompt)
+        return [encoded[prompt.id].popleft() for prompt in prompts if encoded[prompt.id]]

@@ -4,6 +4,7 @@ import logging
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 import xxhash
@@ -256,7 +257,10 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
             filled = [name for name in filled if name not in lists]
     for name in filled:
         cells = (get_cell(row, name) for row in rows)
-        is_list = all(isinstance(cell, list | dict) for cell in cells if is_filled(cell))
+        others = [cell for cell in cells if is_filled(cell) and not isinstance(cell, list | dict)]
+        is_list = not others
+        if name not in lists and not began_before(0, 9):
+            is_list = all(isinstance(cell, str) and _SERIALIZED.match(cell) for cell in others)
         if name.lower() in OPTION_LISTS[: None if is_list else 2]:
             return (name,)
     for pattern in OPTION_COLUMNS:
@@ -266,7 +270,13 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
             # Include empty and missing columns in the range, so that later options keep their
             # letters.
             characters = map(chr, range(ord(first), ord(max(used)) + 1))
-            return tuple(group.get(x, f"{group[first][:-1]}{x}") for x in characters)
+            stem = group[first][:-1]
+            columns = [group.get(x, f"{stem}{x}") for x in characters]
+            if max(used) in "9j" and not began_before(0, 9):
+                letters = LETTERS if columns[-1].endswith("J") else LETTERS.lower()
+                endings = letters[10:] if first == "a" else range(10, 100)
+                columns += takewhile(filled.__contains__, (f"{stem}{x}" for x in endings))
+            return tuple(columns)
     if wrong := sorted(name for name in filled if WRONG_OPTION.fullmatch(name)):
         return tuple(wrong)
     return () if key else detect_marked_options(rows)
@@ -338,6 +348,12 @@ def detect_choice_format(
             " is the answer, set data.options_column=null."
         )
     if (len(options) > 1 and not are_named) or all(isinstance(value, dict) for value in values):
+        if len(options) > 1 and not is_letters:
+            log.warning(
+                f"{table}: the options in {', '.join(options)} are not part of the prompts, since"
+                f" column {answer!r} does not name one of them in each row. If the policy needs"
+                " them, write them into the question."
+            )
         return None
     example = str(values[0])[:80] if values else None
     raise UserError(

@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any, TypeVar
 
-from rlzoo.data.answers import ANY, ANY_OF, accepted_answers, answer_parser, hashes
+from rlzoo.data.answers import ANY, ANY_OF, accepted_answers, answer_parser, cell_format, hashes
 from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_number, to_text
 from rlzoo.data.chats import (
     Turns,
@@ -87,10 +87,12 @@ class RowReader:
         if not isinstance(row, dict):
             raise row or InvalidRow("is empty")
         columns = self.layout.columns_of(row)
+        if not self.searches_answers and has_unexpected_object(row, columns):
+            columns = columns._replace(answer_format=ANY)
         check_texts(row, columns, self.searches_answers)
         system = read_system(row, columns)
         row, stored, turns, question, media = self.split_row(row, columns, system)
-        source = plain_cells(stored)
+        source = plain_cells(stored, keeps_floats=columns.parser_version > 3)
         is_text = turns is None and (columns.is_prompt or system is not None)
         arguments = read_template_arguments(row, columns)
         row_hash = self.row_hash(row, system if is_text else None, arguments)
@@ -173,6 +175,14 @@ class RowReader:
         return 0 if system is None else text_hash(system)
 
 
+def has_unexpected_object(row: Row, columns: Columns) -> bool:
+    """Returns whether a row's answer is a list or dict, in a column that began with texts."""
+    if columns.options or columns.answer_format == ANY_OF or columns.parser_version < 4:
+        return False
+    cell = get_cell(row, columns.answer or "")
+    return isinstance(cell, dict) or cell_format(cell) == ANY_OF
+
+
 @lru_cache(256)
 def text_columns(columns: Columns, with_answer: bool) -> list[str]:
     """Lists the text columns whose cells must stay within the size limits.
@@ -201,12 +211,12 @@ def text_size(value: str | bytes) -> int:
     return 0 if len(value) > TEXT.values and is_embedded(value) else len(value)
 
 
-def plain_cells(row: Row) -> Row:
+def plain_cells(row: Row, keeps_floats: bool = False) -> Row:
     """Copies a row, and converts its Decimals to int or float.
 
     The copy omits the column that `rlzoo curate` adds.
     """
-    cells: Row = to_number(row)
+    cells: Row = to_number(row, keeps_floats)
     cells.pop(RECORDED, None)
     return cells
 

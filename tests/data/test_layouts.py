@@ -1,14 +1,18 @@
 """What a table's layout uses and leaves out, and rows that are more or less than questions."""
 
+import json
 import logging
+from itertools import permutations
 
 import pytest
 
+from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.types import Prompt
 from tests.data.loaded_rows import load
 
 
@@ -92,3 +96,110 @@ def test_transform_of_a_data_set_is_applied(tmp_path):
         ("Be brief. 1+1", "2"),
         ("Be brief. 1+2", "3"),
     ]
+
+
+def write_rows(path, rows):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("\n".join(map(json.dumps, rows)))
+    return str(path)
+
+
+def pairs_in(path, **options):
+    prompts = FilePrompts(path, val_fraction=0.0, **options).load("train")
+    return [(prompt.question, prompt.answer) for prompt in prompts]
+
+
+KINDS_OF_ROWS = [
+    ("question", {"answer": "7"}),
+    ("problem", {"answer": "7"}),
+    ("question", {"ground_truth": "7"}),
+    ("question", {"solution": r"So \boxed{7}."}),
+    ("question", {"solution": "Add them.", "answer": "7"}),
+    ("question", {"choices": ["red", "blue"], "answer": "B"}),
+    ("question", {"choices": ["red", "blue"], "answer": 0}),
+]
+
+
+@pytest.mark.parametrize("kinds", [*permutations(range(len(KINDS_OF_ROWS)), 2)], ids=str)
+def test_files_mean_together_what_they_mean_alone(tmp_path, kinds):
+    paths = []
+    for kind in kinds:
+        name, cells = KINDS_OF_ROWS[kind]
+        rows = [{name: f"Task {kind}.{i}?"} | cells for i in range(3)]
+        paths.append(write_rows(tmp_path / f"{kind}.jsonl", rows))
+    assert pairs_in(tuple(paths)) == pairs_in(paths[0]) + pairs_in(paths[1])
+
+
+@pytest.mark.parametrize("cells", [{"choices": ["x", "y"], "answer": "B"}, {"answer": {"sum": 7}}])
+def test_order_of_two_tasks_changes_no_row(tmp_path, cells):
+    rows = [{"question": f"{i}?"} | (cells if i < 200 else {"answer": "7"}) for i in range(400)]
+    forward = pairs_in(write_rows(tmp_path / "a.jsonl", rows), answer_format="any")
+    backward = pairs_in(write_rows(tmp_path / "b.jsonl", rows[::-1]), answer_format="any")
+    assert forward == backward[::-1]
+
+
+@pytest.mark.parametrize(
+    "solution",
+    [
+        "The final answer is $4.5$. I hope it is correct.",
+        "The answer is:\n\\[\n4.5\n\\]",
+        "The answer is:\n$$\n4.5\n$$",
+        "**The answer is:** 4.5",
+        "#### Step 1\nThe answer is 4.5.",
+        "So \\boxed{4.5}.\n#### Check\nIt fits.",
+    ],
+)
+def test_text_around_an_answer_is_left_out(tmp_path, solution):
+    (prompt,) = load(tmp_path, [{"question": "9/2?", "answer": solution}])
+    assert prompt.answer.strip("$") == "4.5"
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        {f"option_{i + 1}": f"text {i}" for i in range(12)},
+        {"answer_choices": str([f"text {i}" for i in range(12)])},
+    ],
+)
+def test_every_option_is_listed(tmp_path, cells):
+    (prompt,) = load(tmp_path, [{"question": "Which?", "answer": "B"} | cells])
+    assert prompt.question.endswith("K. text 10\nL. text 11")
+
+
+def test_options_that_no_answer_names_are_reported(tmp_path, caplog):
+    load(tmp_path, [{"question": "Which?", "option_a": "x", "option_b": "y", "answer": "A,B"}])
+    assert "not part of the prompts" in caplog.text
+
+
+def test_rewards_get_the_types_of_json(tmp_path):
+    row = {"question": "Half?", "answer": {"in": 4, "out": 2.0}, "mass": 1e30}
+    (prompt,) = load(tmp_path, [row], answer_format="any")
+    assert repr([prompt.row, prompt.ground_truth]) == repr([row, row["answer"]])
+
+
+@pytest.mark.parametrize("folder", ["mine", "json"])
+def test_folder_trains_on_the_file_beside_its_test_file(tmp_path, monkeypatch, folder):
+    for name in ("sums", "test", "../outside"):
+        write_rows(tmp_path / folder / f"{name}.jsonl", [{"question": name, "answer": "7"}])
+    monkeypatch.chdir(tmp_path)
+    assert pairs_in(folder) == [("sums", "7")]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.txt", "[1] Why?"),
+        ("a.json", '{"examples": [{"input": "[1] Why?", "target": "7"}]}'),
+        ("a.json", '{"data": [{"messages": [{"role": "user", "content": "[1] Why?"}]}]}'),
+    ],
+)
+def test_rows_are_found_in_a_file(tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    assert pairs_in(str(tmp_path / name), answer_column=None) == [("[1] Why?", "")]
+
+
+def test_mixture_renders_each_solution_of_a_question():
+    template = TemplateBySource(PromptTemplate(), {})
+    prompts = [Prompt("same", "1+1?", "", solution) for solution in ("2", "two")]
+    encoded = template.encode(prompts, load_tokenizer("tiny"), 1000)
+    assert [prompt.solution for prompt in encoded] == ["2", "two"]
