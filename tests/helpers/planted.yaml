@@ -179,7 +179,7 @@
 - ["a split by id", FilePrompts.split_indices, "uniform(rows.prompts.questions, derive_seed(self.seed, 'split'))", "uniform(rows.prompts.ids, derive_seed(self.seed, 'split'))", tests/data/test_leaks.py]
 - ["a replayed rollout has the first response's log-probs", from_columns, "to_tensor(cell)", "to_tensor(table[column][0])", tests/data/test_rollout_files.py]
 - ["a question under two ids is two questions", find_repeats, "(index.questions, index.ids)", "(index.ids, index.ids)", tests/data/test_leaks.py]
-- ["a look at a file outlives a change of it", table_scan.scan, "('rows', 'odd_answers', PromptIndex._fields, table.stamp, len(table), reader)", "('rows', 'odd_answers', PromptIndex._fields, len(table.files), reader)", tests/data/test_lazy.py]
+- ["a look at a file outlives a change of it", table_scan.scan, "(*contents, table.stamp, len(table), reader)", "(*contents, len(table.files), reader)", tests/data/test_lazy.py]
 - [equal rows with two answers are one prompt, find_repeats, "a == b", "True", tests/data/test_leaks.py]
 - ["a row without a solution trains", RowReader.prompt, "self.needs_solution and solution is None", "False", tests/data/test_prompts.py]
 - [raw prompts lose their last line break, read_prompt_question, "text = cell", "pass", tests/data/test_foreign_templates.py]
