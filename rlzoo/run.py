@@ -42,6 +42,7 @@ from rlzoo.config.sweeps import (
     read_failures,
     recording_failures,
 )
+from rlzoo.config.texts import text as quoted
 from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line, write_error
 from rlzoo.logs.details import is_for_terminal
 from rlzoo.logs.warning_files import recording_warnings
@@ -309,7 +310,15 @@ def go_on(cfg: DictConfig) -> str:
         return "Run the same command again."
     if OmegaConf.select(cfg, "callbacks.checkpoint", default=True) is None:
         return "With callbacks.checkpoint=null, a run saves nothing to resume from."
-    return f"Go on with run_dir={cfg.run_dir} ckpt_path=last added to the same command."
+    folder = str(cfg.run_dir)
+    checkpoint = "last"
+    if HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN:
+        # The command starts all jobs again, also those that have no checkpoint yet.
+        folder = str(Path(folder).parent)
+        checkpoint = "auto"
+    if not re.fullmatch(r"[\w./+@-]+", folder, re.ASCII):
+        folder = f'"{quoted(folder)}"'
+    return f"Go on with run_dir={folder} ckpt_path={checkpoint} added to the same command."
 
 
 def fail(message: str) -> NoReturn:

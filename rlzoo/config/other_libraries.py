@@ -102,7 +102,8 @@ def translated(row: dict[str, Any], value: str) -> str | None:
     """Translates a TRL or verl setting's value to rlzoo overrides; returns None if unsure."""
     chosen = row.get("values", {}).get(value.strip("'\"").lower())
     if chosen is not None:
-        return str(chosen) if "=" in str(chosen) else f"{row['to'].partition('=')[0]}={chosen}"
+        has_key = "=" in str(chosen).split()[0]
+        return str(chosen) if has_key else f"{row['to'].partition('=')[0]}={chosen}"
     return row["to"].replace("VALUE", value) if "=" in row["to"] else None
 
 

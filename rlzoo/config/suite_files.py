@@ -22,7 +22,8 @@ def expand_suite_files(overrides: Iterable[str]) -> Iterator[str]:
         is_choice = key == "eval" and not value.startswith("{")
         items = [unquoted(item) for item in ITEM.findall(value)] if is_choice else []
         files = [item for item in items if is_path(item)]
-        is_sweep = len(items) > 1 and not value.startswith("[")
+        is_one_list = value.startswith("[") and not re.search(r"\]\s*,", value)
+        is_sweep = len(items) > 1 and not is_one_list
         if not files or is_sweep:
             yield override
         elif len(files) == 1:
@@ -44,7 +45,12 @@ def is_path(item: str) -> bool:
 
 def several_files(files: list[str], suites: list[str]) -> Iterator[str]:
     """Yields Hydra overrides that select the built-in benchmarks `suites` and add `files`."""
-    names = [suite_name(file) for file in files]
+    stems = [suite_name(file) for file in files]
+    # Names in other scripts lose their letters, so their positions tell them apart.
+    names = [
+        f"{stem}{i}" if stems.count(stem) > 1 and not Path(file).name.isascii() else stem
+        for i, (stem, file) in enumerate(zip(stems, files, strict=True), start=1)
+    ]
     yield f"eval=[{','.join(suites)}]"
     for name, file in zip(names, files, strict=True):
         if [*names, *suites].count(name) > 1:

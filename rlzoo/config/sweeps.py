@@ -13,12 +13,12 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.plugins import Plugins
 from hydra.core.utils import JobReturn, JobStatus
-from hydra.errors import CompactHydraException
+from hydra.errors import CompactHydraException, HydraException
 from hydra.experimental.callback import Callback
 from hydra.plugins.config_source import ConfigLoadError
 from omegaconf import DictConfig, read_write
 
-from rlzoo.config.composition import expand_choices
+from rlzoo.config.composition import SEARCH_PATH, complete_keys, expand_choices
 from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.recipes import with_chosen_values
 from rlzoo.config.source_overrides import expand_source_overrides
@@ -42,6 +42,7 @@ class JobLoader(ConfigLoaderImpl):
     ) -> DictConfig:
         try:
             expanded = expand_source_overrides([*expand_choices(expand_rewards(sweep_overrides))])
+            expanded = complete_job_keys(expanded, master_config.hydra)
         except UserError as error:
             raise JobFailed(str(error)) from error
         cfg = super().load_sweep_config(master_config, with_chosen_values(expanded, self))
@@ -56,6 +57,17 @@ class JobLoader(ConfigLoaderImpl):
             if is_search(cfg.hydra.sweeper):
                 job.override_dirname = f"trial=${{hydra.job.num}},{job.override_dirname}"
         return cfg
+
+
+def complete_job_keys(overrides: list[str], hydra: DictConfig) -> list[str]:
+    """Expands the short names that only a job's own choices define, such as its data's columns."""
+    if not GlobalHydra.instance().is_initialized():
+        return overrides
+    search = [text for text in hydra.overrides.hydra if SEARCH_PATH.match(text)]
+    # Composing the job reports any mistake.
+    with suppress(HydraException, UserError):
+        return complete_keys([*search, *overrides], hydra.job.config_name)[len(search) :]
+    return overrides
 
 
 class SweepCallback(Callback):

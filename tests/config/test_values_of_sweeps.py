@@ -15,11 +15,14 @@ import yaml
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
-from rlzoo.config.composition import compose_config, hydra_config
+from rlzoo.config import other_libraries
+from rlzoo.config.composition import complete_arguments, compose_config, hydra_config
 from rlzoo.config.config_file import expand_config_file, text
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.config.settings import freeze
+from rlzoo.config.suite_files import expand_suite_files
+from rlzoo.config.sweeps import complete_job_keys
 from rlzoo.config.texts import escape
 from rlzoo.errors import UserError
 from rlzoo.utils.plain_values import ESCAPED
@@ -190,3 +193,23 @@ def test_plus_is_advised_only_for_keys_that_are_read(overrides, is_advised):
         assert (f"+{overrides[-1]}" in str(error)) == is_advised
     else:
         assert is_advised  # it needs no plus
+
+
+def test_job_of_a_sweep_takes_the_short_names_of_its_choices():
+    short = ["question_column=text", "val_prompts=8"]
+    *_, column, size = complete_arguments(["-m", "data=a.jsonl,b.jsonl", *short])
+    with hydra_config([]) as cfg:
+        complete = complete_job_keys(["data=file", column, size], cfg.hydra)
+    assert [x.lstrip("+") for x in complete[1:]] == [f"data.{x}" for x in short]
+
+
+def test_suites_stay_apart():
+    sweep = ["eval=[a.csv,gsm8k],[b.csv]"]
+    assert [*expand_suite_files(sweep)] == sweep
+    assert "eval.file__2.path='几何.csv'" in expand_suite_files(["eval=[代数.csv,几何.csv]"])
+
+
+def test_translated_values_are_overrides():
+    for row in other_libraries.names().values():
+        for value in row.get("values", ()):
+            assert all("=" in x for x in other_libraries.translated(row, value).split())
