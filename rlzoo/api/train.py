@@ -20,6 +20,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
 from rlzoo.compatibility.defaults import is_given
 from rlzoo.config import local
+from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
     algorithm_choice,
     choose_reward,
@@ -31,12 +32,20 @@ from rlzoo.config.choices import (
     sampler_choice,
     tool_choice,
 )
-from rlzoo.config.composition import UnknownKeys, compose_in_program, search_path_of, syntax_message
+from rlzoo.config.class_source import source_arguments
+from rlzoo.config.composition import (
+    UnknownKeys,
+    compose_in_program,
+    search_path_of,
+    setting_groups,
+    syntax_message,
+)
 from rlzoo.config.config_file import chosen_groups
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.program import configured_by, names_given, split_settings
 from rlzoo.config.schema import check_run_paths, check_settings
+from rlzoo.config.signatures import signature_of
 from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError, refuse_remote_run_dir
@@ -166,7 +175,7 @@ def train(
                 wait_for_results()
                 return trained_run(cfg, objects)
     except UserError as error:
-        if settings.get("debug"):
+        if settings.get("debug", "debug=true" in overrides):
             raise
         # Drop the chained exception: its stack frames hold the models, and a notebook keeps the
         # last error alive.
@@ -184,7 +193,7 @@ def train(
 def split_object_arguments(
     overrides: Sequence[str], chosen: Mapping[str, Any]
 ) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """Turns the overrides for a reward or sampler that was passed as an object into keywords.
+    """Turns the overrides for a component that was passed as an object into keywords.
 
     Its node is set after Hydra has applied the overrides, and would replace their values.
 
@@ -200,7 +209,8 @@ def split_object_arguments(
         is_choice = "." not in key
         # The math verifier's settings are dropped with the verifier that the object replaces.
         is_for_verifier = re.match(r"reward\.parts\.accuracy\b(?!\.weight$)", key)
-        if is_choice or is_for_verifier or not f"{key}.".startswith(nodes):
+        is_for_node = not is_choice and not is_for_verifier and f"{key}.".startswith(nodes)
+        if not is_for_node and not is_class_argument(key, values):
             remaining.append(text)
             continue
         try:
@@ -208,6 +218,20 @@ def split_object_arguments(
         except HydraException as error:
             raise UserError(syntax_message(text)) from error
     return tuple(remaining), keywords
+
+
+def is_class_argument(key: str, values: Mapping[str, Any]) -> bool:
+    """Returns whether a short or full key is an argument of a given algorithm or sampler class."""
+    if key in setting_groups():
+        return False
+    if "sampler" in values and key in signature_of(values["sampler"]).arguments:
+        return True
+    if "algo._target_" not in values:
+        return False
+    path = values["algo._target_"]
+    inherited = source_arguments(nearest_class(path))
+    name = key.removeprefix("algo.")
+    return name in signature_of({"_target_": path}).arguments and name not in inherited
 
 
 def asks_for_cpu(cfg: DictConfig) -> bool:
@@ -258,6 +282,7 @@ def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
     nodes = [cfg.algo, cfg.get("sampler"), *cfg.callbacks.values()]
     for_training = {node.get("_target_") for node in nodes if node}
     run._local_objects = {path: x for path, x in objects.items() if path not in for_training}
+    local.remember_run(run.path, run._local_objects)
     return run
 
 
@@ -358,14 +383,20 @@ def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> Path:
     if not path.exists() or folder_content(folder.parent) is not Content.RESUMABLE_RUN:
         tokenizer.save_pretrained(reserve(folder.parent, f"{folder.name}/{path.name}"))
         return path
-    saved = type(tokenizer).from_pretrained(path)
-    before, now = ((x.get_vocab(), x.chat_template, x.eos_token) for x in (saved, tokenizer))
-    if before != now:
+    if differs_from_saved(tokenizer, path):
         raise UserError(
             f"tokenizer= has other tokens or another chat template than {path}, which the run in"
             " this run_dir began with. Pass that directory, or choose a new run_dir."
         )
     return path
+
+
+def differs_from_saved(tokenizer: PreTrainedTokenizerBase, path: Path) -> bool:
+    pair = type(tokenizer).from_pretrained(path), tokenizer
+    # A processor, which TRL takes in place of a tokenizer, contains one.
+    tokenizers = (getattr(x, "tokenizer", x) for x in pair)
+    before, now = ((x.get_vocab(), x.chat_template, x.eos_token) for x in tokenizers)
+    return before != now
 
 
 def add_model(cfg: DictConfig, given: PreTrainedModel, tokenizer: Any, folder: Path) -> None:
@@ -429,6 +460,11 @@ def save_model(
                 f"model= has other weights than {path}, which the run in this run_dir began with"
                 " and keeps using. To train the given model, choose a new run_dir."
             )
+        if differs_from_saved(tokenizer, path):
+            log.warning(
+                f"The tokenizer has other tokens or another chat template than {path}, which the"
+                " run in this run_dir keeps using. To use the given one, choose a new run_dir."
+            )
         # The run already has checkpoints, so keep its previously saved model. The current `train`
         # call will either resume that run or be refused.
         return path
@@ -491,7 +527,7 @@ def fit(cfg: DictConfig) -> None:
             hint = f'rlzoo.train(..., run_dir="{cfg.run_dir}", ckpt_path="last")'
             is_saved = run.last_checkpoint(cfg).exists()
             if stopped_by == "SIGINT":
-                can_resume = OmegaConf.select(cfg, "callbacks.checkpoint") is not None
+                can_resume = OmegaConf.select(cfg, "callbacks.checkpoint") and not cfg.trial
                 advice = f"{hint} continues it." if can_resume else "No checkpoint is saved."
                 raise KeyboardInterrupt(f"The run was interrupted. {advice}")
             state = f"saved. {hint} continues the run." if is_saved else "no checkpoint is saved."

@@ -77,8 +77,8 @@ class TrainedRun:
         self.path = Path(run_dir).expanduser().absolute()
         self.untrusted = untrusted
         # The caller's tools and reward functions that have no import path, such as lambdas. Set
-        # only if this object was returned by `rlzoo.train`.
-        self._local_objects: local.Entries = {}
+        # only if this program has trained the run.
+        self._local_objects = local.entries_of_run(self.path)
         if not (self.path / "config.yaml").is_file():
             raise UserError(f"{self.path} is no run directory: it has no config.yaml.")
 
@@ -164,8 +164,8 @@ class TrainedRun:
         if not folder.is_dir():
             raise UserError(
                 f"{folder} does not exist: the run has not ended. Continue it with"
-                f' rlzoo.train(run_dir="{self.path}", ckpt_path="last"), or export a checkpoint:'
-                f" rlzoo export {self.path / 'checkpoints' / 'last.ckpt'} FOLDER."
+                f' rlzoo.train(..., run_dir="{self.path}", ckpt_path="last"), or export a'
+                f" checkpoint: rlzoo export {self.path / 'checkpoints' / 'last.ckpt'} FOLDER."
             )
         if resume_files(self.path) and not has_final_policy(self.path):
             log.warning(f"{self.path} has trained further: its policy/ is of an earlier end.")

@@ -278,7 +278,7 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
     locate_modules(settings, file.expanduser())
     referenced = re.findall(r"\$\{(?:oc\.select:)?(\w+)", f"{settings} {arguments}")
     overrides = []
-    for key, value in leaves(settings, whole="_target_"):
+    for key, value in leaves(with_classes_chosen(settings), whole="_target_"):
         if is_choice(key, value):
             overrides.append(f"{key.replace('.', '/')}={text(value)}")
         elif key.partition(".")[0] in referenced or may_be_added(key):
@@ -287,6 +287,22 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
             # Without `++`, an unknown key gives an error with suggestions, as on the command line.
             overrides.append(f"{key}={text(value)}")
     return [*without_groups(overrides, chosen_groups(arguments)), *arguments]
+
+
+def with_classes_chosen(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Rewrites an algorithm's or sampler's node as the choice of its class, and its arguments.
+
+    Hydra would merge the node with the arguments of the default class. It still merges with a
+    recipe's node, whose arguments are wanted.
+    """
+    chosen = {}
+    for key, value in settings.items():
+        if key in ("algo", "sampler") and is_node(value) and "experiment" not in settings:
+            chosen[key] = value["_target_"]
+            chosen |= {f"{key}.{name}": x for name, x in value.items() if name != "_target_"}
+        else:
+            chosen[key] = value
+    return chosen
 
 
 def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[str]:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from rlzoo.errors import UserError
@@ -74,6 +75,8 @@ Entries = dict[str, Entry]
 _owner: ContextVar[Sequence[Entries]] = ContextVar("rlzoo_local_objects", default=())
 # Maps each import path to a weak reference to the object that was last registered under it.
 _latest: dict[str, Callable[[], Entry | None]] = {}
+# Holds such references for each run of this program, since the paths of all runs are alike.
+_by_run: dict[Path, dict[str, Callable[[], Entry | None]]] = {}
 
 
 def __getattr__(name: str) -> Any:
@@ -110,6 +113,16 @@ def add_entry(name: str, entry: Entry) -> str:
     else:
         _latest[path] = lambda: entry
     return path
+
+
+def remember_run(run_dir: Path, entries: Entries) -> None:
+    """Lets `entries_of_run` find a run's objects for as long as they are alive."""
+    _by_run[run_dir.resolve()] = {path: entry.weak_reference() for path, entry in entries.items()}
+
+
+def entries_of_run(run_dir: Path) -> Entries:
+    references = _by_run.get(run_dir.resolve(), {})
+    return {path: entry for path, reference in references.items() if (entry := reference())}
 
 
 def names_another(name: str, thing: Any) -> bool:

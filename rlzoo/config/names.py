@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config.algorithm_nodes import class_files
+from rlzoo.config.algorithm_nodes import class_files, nearest_class
 from rlzoo.config.class_source import source_arguments
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import parse_placeholder
@@ -54,6 +54,8 @@ UNLISTED = (
 MISSPELT = 0.88
 # The nodes that may hold engine settings. engine=auto uses the last two.
 ENGINES = ("engine", "engine.vllm", "engine.transformers")
+# Hydra's own keys, such as `output_dir`, have no short names, except those of its plugins.
+HYDRA_KEY = re.compile(r"hydra\.(?!sweeper\.|launcher\.)")
 PADDING = "It is that of the tokenizer, which tokenizer=DIRECTORY replaces."
 END_TOKENS = "They are those of the model. Use stop=TEXT to end responses earlier."
 # rlzoo passes these constructor arguments itself. Each maps to advice on what the user should set
@@ -150,13 +152,14 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         for key in keys
         if key.endswith(f".{name}" if node is None else f".{last}")
         and (node is None or key.startswith(f"{parent}."))
+        and (parent or not HYDRA_KEY.match(key))
     ]
     # Keys under `sizes` only hold defaults, so prefer any other match.
     matches = [key for key in matches if not key.startswith("sizes.")] or matches
     matches = [key for key in matches if not follows_another(str(values.get(key)))] or matches
-    if not matches and not parent:
-        groups = [group for group in ("algo", "sampler") if takes(cfg.get(group), last)]
-        matches = [f"{group}.{name}" for group in groups]
+    if not parent:
+        arguments = added_argument_keys(cfg, name) if matches else argument_keys(cfg, name)
+        matches += [key for key in arguments if key not in keys]
     # The name may add a key to a config node that is still null. An example is `lora.r` while
     # `model.lora` is null. It may also add an argument, as `optimizer.eps` does.
     if not matches and parent:
@@ -168,6 +171,24 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     if len(matches) > 1:
         raise UserError(f"{name}= may be {' or '.join(matches)}. Give the full name.")
     return matches[0] if matches else None
+
+
+def argument_keys(cfg: DictConfig, name: str) -> Iterator[str]:
+    """Yields the key of `name` if the algorithm or the sampler takes that argument."""
+    return (f"{group}.{name}" for group in ("algo", "sampler") if takes(cfg.get(group), name))
+
+
+def added_argument_keys(cfg: DictConfig, name: str) -> Iterator[str]:
+    """Yields the key of `name` if a user's sampler takes it, or a user's algorithm adds it."""
+    try:
+        keys = {*class_keys(cfg)}
+    except UserError:
+        # The validation of all settings reports a class that cannot be imported.
+        return
+    if f"algo.{name}" in keys and name not in source_arguments(nearest_class(cfg.algo._target_)):
+        yield f"algo.{name}"
+    if f"sampler.{name}" in keys:
+        yield f"sampler.{name}"
 
 
 def may_add(cfg: DictConfig, key: str, name: str) -> bool:

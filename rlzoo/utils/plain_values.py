@@ -20,15 +20,21 @@ MAX_ITEMS = 16
 # Matches a placeholder such as `<function my_reward>`, which `described` writes in place of an
 # object.
 DESCRIPTION = re.compile(r"<\w+ \S+>")
+# Matches a key that keeps its meaning within a dotted name, unlike `v1.5` or `a[0]`.
+KEY_PART = re.compile(r"[^.\[\]]+(\.[^\W\d][^.\[\]]*)*")
 
 
 def leaves(node: Any, prefix: str = "", whole: str = "") -> Iterator[tuple[str, Any]]:
     """Yields (dotted key, value) for each leaf of nested mappings. Empty mappings are leaves.
 
     Args:
-        whole: a mapping that contains this key is yielded as one value, and not flattened.
+        whole: a mapping that contains this key is yielded as one value, and not flattened. If
+            it is given, so is an inner mapping with keys such as numbers, which would change.
     """
     if not isinstance(node, Mapping) or not node or whole in node:
+        yield prefix, node
+        return
+    if whole and prefix and not all(isinstance(x, str) and KEY_PART.fullmatch(x) for x in node):
         yield prefix, node
         return
     for name, child in node.items():

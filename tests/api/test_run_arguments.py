@@ -5,9 +5,13 @@ import pandas as pd
 import pytest
 import torch
 from lightning import Callback
+from omegaconf import OmegaConf
 from transformers import AutoModelForCausalLM
 
 import rlzoo
+from rlzoo.api.train import trained_run
+from rlzoo.config import local
+from rlzoo.config.config_file import expand_config_file
 from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
@@ -120,3 +124,40 @@ def test_evaluate_takes_the_values_of_the_command_and_of_train(settings_of, tmp_
     assert len(cfg.run_dir.rpartition("/")[2]) <= 255
     with pytest.raises(UserError, match="one column"):
         run.generate(pd.DataFrame({"question": ["1+1"]}))
+
+
+class Bonus(rlzoo.GRPO):
+    def __init__(self, *args, bonus=0.0, discount=1.0, verbose=False, table=None, **shared):
+        super().__init__(*args, **shared)
+
+
+@pytest.mark.slow
+def test_arguments_of_a_class_reach_it_unchanged(settings_of, tmp_path):
+    table = {1: 2, "v1.5": 3}
+    overrides = "algo.bonus=2", "verbose=true", "n_max=12"
+    from_objects = settings_of(rlzoo.train, *overrides, algo=Bonus, sampler=rlzoo.GVM, table=table)
+    (tmp_path / "run.yaml").write_text(
+        f"algo: {{_target_: {__name__}.Bonus, bonus: 2, table: {table}}}\n"
+        "sampler: {_target_: rlzoo.samplers.GVM, n_max: 12}\n"
+        "verbose: true\n"
+    )
+    from_file = settings_of(rlzoo.train, *expand_config_file(["--config", "run.yaml"]))
+    for cfg in (from_objects, from_file):
+        assert (cfg.algo.bonus, cfg.algo.verbose, cfg.algo.table) == (2, True, table)
+        assert cfg.sampler.n_max == 12
+    with pytest.raises(UserError, match=r"sampler\.discount or algo\.discount"):
+        rlzoo.train(algo=Bonus, discount=0.5)
+    with pytest.raises(UserError, match="run_dir=out"):
+        rlzoo.train("output_dir=out")
+
+
+def test_a_loaded_run_gets_its_own_lambda(tmp_path):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "config.yaml").touch()
+        with local.owned_by({}) as objects:
+            path = local.path_of(lambda name=name: name, "reward")
+        settings = {"run_dir": str(tmp_path / name), "trial": False, "algo": {}, "callbacks": {}}
+        trained_run(OmegaConf.create(settings), objects)
+    with local.owned_by(rlzoo.load(tmp_path / "a")._local_objects):
+        assert local.object_at(path)() == "a"
