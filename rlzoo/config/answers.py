@@ -1,15 +1,17 @@
 """Relaxes the data settings if the reward function needs no reference answers."""
 
 import logging
+from collections.abc import Mapping
 from typing import Any
 
 from omegaconf import DictConfig
 
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.signatures import signature_of
-from rlzoo.config.source_nodes import data_nodes, reward_nodes
+from rlzoo.config.source_nodes import data_nodes, reward_keys, reward_nodes
 from rlzoo.data.answers import ANY
 from rlzoo.data.columns import AUTO, OPTIONAL
+from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import ancestors
 
 log = logging.getLogger(__name__)
@@ -50,6 +52,25 @@ def adapt_to_rewards(cfg: DictConfig) -> None:
             # The user passed the reward as a Python object, so the config does not show whether the
             # reward needs reference answers.
             data.answer_column = OPTIONAL
+
+
+def adapt_suites(cfg: DictConfig, resumed: Mapping[str, Any] | None) -> None:
+    """Applies `accept_missing_answers` to the benchmarks of a run that has a single reward.
+
+    Args:
+        resumed: the configuration in the checkpoint. Its `auto` values stay, so that the scores
+            remain comparable.
+    """
+    if not cfg.get("eval") or cfg.get("reward") is None or reward_keys(cfg):
+        return
+    before = dict(leaves(resumed or {}))
+    for name, suite in cfg.eval.items():
+        if data := suite and suite.get("data"):
+            keys = [key for key in ("answer_column", "answer_format") if data.get(key) == AUTO]
+            accept_missing_answers(data, cfg.reward, cfg.get("environment"))
+            for key in keys:
+                if before.get(f"eval.{name}.data.{key}") == AUTO:
+                    data[key] = AUTO
 
 
 def accept_missing_answers(data: DictConfig, reward: DictConfig, environment: Any = None) -> None:

@@ -220,7 +220,7 @@ class Suite:
         These are the columns in `by`. Without `by`, the column `data_source` is used if it names
         several sources.
         """
-        has_sources = prompts[0].source is not None and SOURCE_COLUMN in prompts[0].row
+        has_sources = any(x.source is not None and SOURCE_COLUMN in x.row for x in prompts)
         return self.by or ((SOURCE_COLUMN,) if has_sources else ())
 
     def params(self, defaults: SamplingParams) -> SamplingParams:

@@ -6,6 +6,7 @@ import pytest
 from hydra.utils import instantiate
 
 from rlzoo.cli.evaluate import configuration, find_copy
+from rlzoo.config.answers import adapt_suites
 from rlzoo.config.folder import conf_dir
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
@@ -103,3 +104,12 @@ def test_a_local_copy_is_found_by_name_and_never_guessed(tmp_path):
     (tmp_path / "a" / "math500.jsonl").touch()
     with pytest.raises(UserError, match="several copies of math500"):
         find_copy("math500", str(tmp_path), ["math500"])
+
+
+@pytest.mark.parametrize(("before", "expected"), [(None, "any"), ("any", "any"), ("auto", "auto")])
+def test_suite_reads_answers_for_the_reward_unless_run_began_otherwise(before, expected):
+    cfg = configuration(["eval=mine.jsonl", "reward=tests.helpers.number_run.share_of_digits"])
+    (name,) = cfg.eval
+    adapt_suites(cfg, before and {"eval": {name: {"data": {"answer_format": before}}}})
+    data = cfg.eval[name].data
+    assert (data.answer_column, data.answer_format) == ("optional", expected)

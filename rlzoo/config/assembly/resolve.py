@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from transformers import PretrainedConfig
 
+from rlzoo.config.answers import adapt_suites
 from rlzoo.config.assembly.algorithm import (
     build_algorithm,
     build_policy_factory,
@@ -127,6 +128,7 @@ def resolve_data(
     reads_prompts = assumptions is None and cfg.data is not None
     model = read_config(cfg.model.path, cfg.model.trust_remote_code)
     resolve_image_columns(cfg, model, given, resumed)
+    adapt_suites(cfg, resumed)
     if reads_prompts:
         choose_template(cfg, resumed, given.trained_template)
     if assumptions is None:
