@@ -210,8 +210,9 @@ def difference(first: ArrayLike, second: ArrayLike) -> Difference:
             # Rewards have no known bounds, so their observed range sets the scale.
             half = undetected * max(1.0, float(np.ptp(values)))
             return Difference(value, value - half, value + half, p_value)
-        low = max(-1.0, value - undetected)
-        high = min(1.0, value + undetected)
+        # An undetected exception may have any difference from -1 to 1.
+        low = value - undetected * (1 + value)
+        high = value + undetected * (1 - value)
         return Difference(value, low, high, p_value)
     half = float(stdtrit(count - 1, QUANTILE)) * stderr
     p_value = 2 * float(stdtr(count - 1, -abs(value / stderr)))

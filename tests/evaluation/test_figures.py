@@ -238,3 +238,10 @@ def test_interval_of_equal_values_has_a_width_and_contains_them(function):
     for value, count in itertools.product((0.0, 1.0), range(2, 100)):
         found = function([value] * count)
         assert found.low <= value <= found.high and found.low < found.high
+
+
+def test_interval_of_equal_differences_agrees_with_sign_test():
+    for count in range(1, 10):
+        gain = difference([1] * count, [0] * count)
+        loss = difference([0] * count, [1] * count)
+        assert (gain.low > 0) == (loss.high < 0) == (gain.p_value < 0.05)
