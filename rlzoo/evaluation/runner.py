@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
+import yaml
 from lightning.fabric import Fabric
 from lightning.fabric.strategies.ddp import DDPStrategy
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -87,7 +88,7 @@ from rlzoo.logs.warning_files import (
     write_warnings,
 )
 from rlzoo.loop.launch.process_state import redirect_library_logs, restored_process, set_up_process
-from rlzoo.loop.launch.run_dir import describe, installed, lock_folder, make
+from rlzoo.loop.launch.run_dir import describe, installed, lock_folder, make, unlock
 from rlzoo.memory.fitting import resolve_engine_auto
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.policy import IMAGES_REFUSED
@@ -186,7 +187,7 @@ def evaluate_model(cfg: DictConfig, given: Collection[str] = ()) -> None:
             write_metrics(run_dir, reported, tokenizer, bars)
     finally:
         if lock is not None:
-            lock.close()
+            unlock(lock)
         if dist.is_initialized():
             dist.destroy_process_group()
 
@@ -420,7 +421,8 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
     """Rescores an evaluation's responses with `cfg.reward`, into another folder."""
     source = Path(cfg.rescore).expanduser()
     names = evaluated_suites(source)
-    target = Path(f"{source}-rescored" if cfg.run_dir == "auto" else cfg.run_dir)
+    named = source.resolve() if source.name in ("", "..") else source
+    target = Path(f"{named}-rescored" if cfg.run_dir == "auto" else cfg.run_dir)
     if unfinished := [name for name in names if not is_finished(source, name)]:
         raise UserError(
             f"rescore={source}: the evaluation of {', '.join(unfinished)} is unfinished. Repeat its"
@@ -433,7 +435,8 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
     cfg.run_dir = str(target)
     check_folder(target)
     tokenizer = read_tokenizer(str(source / TOKENIZER))
-    settings = (source / "config.yaml").read_text("utf-8")
+    settings = read_settings(source / "config.yaml")
+    settings = settings | {"reward": to_container(cfg.reward, resolve=True), "run_dir": cfg.run_dir}
     reported = {name: reported_before(cfg, source, name) for name in names}
     overlaps = [*filter(is_overlap_warning, read_warnings(source))]
     if has_default_reward:
@@ -445,14 +448,17 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
             move_evaluation_aside(target)
         Path(staging, "responses").rename(reserve(target, "responses"))
     tokenizer.save_pretrained(reserve(target, TOKENIZER))
-    write_text(target, "config.yaml", settings)
+    write_text(target, "config.yaml", yaml.safe_dump(settings, sort_keys=False))
     write_warnings(target, overlaps)
     write_metrics(target, reported, tokenizer, ProgressBars())
 
 
 def reported_before(cfg: DictConfig, source: Path, name: str) -> Reported:
     """Returns which scores the evaluation `source` has for a suite, with the user's changes."""
+    k = cfg.k
     if metrics := read_figures(source).get(name):
+        if k is None and is_finished(source, name, metrics["k"]):
+            k = metrics["k"]
         by = [*metrics.get("by", ())]
         math_verify = f"math_verify_avg_at_{metrics['k']}" in metrics
     else:
@@ -460,7 +466,7 @@ def reported_before(cfg: DictConfig, source: Path, name: str) -> Reported:
         stored = StoredRun(read_settings(source / "config.yaml"), source)
         by = stored.value(f"eval.{name}.by") or []
         math_verify = bool(stored.value(f"eval.{name}.math_verify"))
-    return Reported(cfg.k, by, math_verify if cfg.math_verify is None else cfg.math_verify)
+    return Reported(k, by, math_verify if cfg.math_verify is None else cfg.math_verify)
 
 
 def rescore_suites(

@@ -91,15 +91,17 @@ def test_what_was_drawn_is_judged_anew_beside_the_old_verdicts(whole, tmp_path):
     )
     found = json.loads((tmp_path / "none" / "figures.json").read_text())["arithmetic"]
     assert found["unverifiable"] > 0 and responses(whole) == before
+    assert "max_answer_chars: 1\n" in (tmp_path / "none" / "config.yaml").read_text()
     assert "k=5, but" in refused(f"rescore={whole}", f"run_dir={tmp_path / 'more'}", "k=5")
     assert not (tmp_path / "more").exists()
 
 
 @pytest.mark.slow
-def test_rescoring_keeps_the_groups_that_a_later_command_added(whole, tmp_path):
+def test_rescoring_keeps_groups_and_k_of_a_later_command(whole, tmp_path, monkeypatch):
     later = shutil.copytree(whole, tmp_path / "later")
-    passed(*ASKED, f"run_dir={later}", "eval.arithmetic.by=[level]")
-    passed(f"rescore={later}")
+    passed(*ASKED, f"run_dir={later}", "eval.arithmetic.by=[level]", "eval.arithmetic.k=2")
+    monkeypatch.chdir(later)
+    passed("rescore=.")
     rescored = tmp_path / "later-rescored"
     assert (rescored / "figures.json").read_text() == (later / "figures.json").read_text()
 
