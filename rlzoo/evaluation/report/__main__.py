@@ -28,7 +28,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     add = parser.add_argument
     add("runs", nargs="+", help="run directories, or folders with some")
-    add("--format", choices=FORMATS, default="html")
+    add("--format", choices=FORMATS, help="default: by the extension of --out, or html")
     add("--reference", help="the variant with which the others are compared; default: the first")
     add("--against", choices=COST_NAMES, help="the cost in table and figure; default: responses")
     add("--final-validations", type=int, help="last validations in the final score; default: 1")
@@ -38,6 +38,9 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     add("--watch", action="store_true", help="serve the page during the runs")
     add("--port", type=int, default=8321, help="for --watch")
     args = parser.parse_args(argv)
+    extension = args.out.suffix[1:].lower() if args.out else ""
+    by_extension = {SUFFIXES.get(kind, kind): kind for kind in FORMATS}
+    args.format = args.format or by_extension.get(extension, "html")
     args.figure = FigureOptions(args.columns, args.xlabel, args.ylabel, args.metric)
     if (args.panels or any(args.figure)) and args.format not in IMAGES:
         raise UserError(f"--format {args.format} is no figure. Choose png, svg or pdf.")
@@ -45,8 +48,8 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         raise UserError("--panels has its own size and labels. Leave it or the other flags out.")
     if args.watch and args.format != "html":
         raise UserError(f"--watch serves only the page. Leave it or --format {args.format} out.")
-    if args.format in IMAGES and args.out and args.out.suffix[1:] in IMAGES:
-        args.format = args.out.suffix[1:]
+    if args.format in IMAGES and extension in IMAGES:
+        args.format = extension
     return args
 
 

@@ -198,7 +198,7 @@ def endless_responses(run: Run) -> Iterator[Finding]:
 
 def few_correct(run: Run) -> Iterator[Finding]:
     accuracy = recent_mean(run, "accept_rate", default=1.0)
-    if accuracy >= 0.01 or never_ends(run):
+    if accuracy >= 0.01 or not run.has_verdicts or never_ends(run):
         return
     verdicts, num_unanswered = last_verdicts(run)
     total = verdicts.total()

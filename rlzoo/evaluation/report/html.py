@@ -5,6 +5,7 @@ import functools
 import gzip
 import json
 import math
+import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
@@ -249,7 +250,7 @@ def provenance(runs: Sequence[Run]) -> list[str]:
         f"commit {str(environment.get('commit') or 'unknown')[:9]}",
         f"written {datetime.now():%Y-%m-%d %H:%M}",
     ]
-    command = " ".join(map(str, environment.get("command", [])[1:]))
+    command = shlex.join(map(str, environment.get("command", [])[1:]))
     return [" · ".join(parts), *([command] if command and len(runs) == 1 else [])]
 
 
@@ -359,7 +360,9 @@ def count_by_reward(paths: Sequence[Path]) -> dict[str, list[int]]:
         return {}
     quartiles = np.quantile(np.concatenate(steps), [0.25, 0.5, 0.75])
     edges = list(dict.fromkeys(float(f"{edge:.3g}") for edge in quartiles))
-    bins = [np.bincount(np.digitize(rewards, edges), minlength=len(edges) + 1) for rewards in steps]
+    # Rewards are stored as float32, in which 0.7 is slightly below 0.7.
+    limits = np.minimum(edges, np.array(edges, np.float32))
+    bins = [np.bincount(np.digitize(x, limits), minlength=len(edges) + 1) for x in steps]
     names = [f"{low:g} to {high:g}" for low, high in pairwise(edges)]
     names = [f"below {edges[0]:g}", *names, f"{edges[-1]:g} or more"]
     return dict(zip(names, np.transpose(bins).tolist(), strict=True))

@@ -84,7 +84,7 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     validated = list[Row]()
     validations = numbered_files(run.folder / "validation")
     for step, path in [validations[0], validations[-1]] if len(validations) > 1 else []:
-        validated += reader.rows(pq.read_table(path), step)
+        validated += reader.rows(with_distinct_ids(pq.read_table(path), reader.prompts), step)
     description = f"{len(rows):,} of {total:,} responses"
     if len(rows) < total:
         description += ": all responses to a random sample of prompts"
@@ -100,6 +100,19 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
         "validated": [{name: row.get(name) for name in VALIDATED} for row in validated],
         "vocabulary": {id_: decode([id_]) for id_ in token_ids} if decode else None,
     }
+
+
+def with_distinct_ids(validation: pyarrow.Table, prompts: Mapping[str, Row]) -> pyarrow.Table:
+    """Renames the validation prompts whose id belongs to another question in `prompts`.
+
+    With `data.id_column`, the files of two splits may use the same ids.
+    """
+    ids = []
+    for row in validation.select(["prompt_id", "question"]).to_pylist():
+        is_taken = prompts.get(row["prompt_id"], row)["question"] != row["question"]
+        ids.append(f"val/{row['prompt_id']}" if is_taken else row["prompt_id"])
+    position = validation.column_names.index("prompt_id")
+    return validation.set_column(position, "prompt_id", pyarrow.array(ids, pyarrow.string()))
 
 
 def file_size(path: Path) -> tuple[int, int]:

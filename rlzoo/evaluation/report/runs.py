@@ -118,7 +118,7 @@ class Run(NamedTuple):
         if not fork:
             return None
         checkpoint = Path(fork["checkpoint"])
-        is_in_run = checkpoint.parent.name == "checkpoints"
+        is_in_run = checkpoint.parent.name == "checkpoints" and len(checkpoint.parts) > 2
         return Fork(checkpoint.parts[-3 if is_in_run else -1], fork["rollout_step"])
 
     @property
@@ -153,10 +153,15 @@ class Run(NamedTuple):
     def has_verdicts(self) -> bool:
         """Whether the reward marks responses as correct or wrong, besides giving a number.
 
-        It is also True if the run has logged no reward.
+        It is also True if the run has logged no reward. If a resume has replaced the reward, the
+        latest one counts.
         """
-        has_accuracy = "accept_rate" in self.metrics or bool(validated_ks(self.metrics))
-        return has_accuracy or not self.metrics.keys() & {"reward", VAL_REWARD}
+        names = {*self.metrics}
+        if first := first_comparable_row(self.metrics, VAL_REWARD):
+            latest = {name for name in names if {*self.metrics[name][first:]} - {None}}
+            names = latest if latest & {"reward", VAL_REWARD} else names
+        has_accuracy = "accept_rate" in names or bool(validated_ks(names))
+        return has_accuracy or not names & {"reward", VAL_REWARD}
 
     @property
     def k(self) -> int | None:
@@ -167,7 +172,7 @@ class Run(NamedTuple):
             for row, score in enumerate(self.metrics[f"{AVG}{k}"])
             if score is not None
         }
-        return by_row[max(by_row)] if by_row else None
+        return by_row[max(by_row)] if by_row and self.has_verdicts else None
 
     def values(self, name: str, k: int | str = "") -> list[float]:
         """Returns the values of a column in order, skipping empty cells."""
@@ -288,6 +293,9 @@ def differing_settings(runs: Sequence[Run]) -> dict[str, list[Any]]:
         if key.rpartition(".")[2] in IGNORED_KEYS:
             continue
         values = [config.get(key) for config in configs]
+        # Equal values, such as 0 and 0.0, get one spelling. False may mean something else than 0.
+        if not any(isinstance(value, bool) for value in values):
+            values = [values[values.index(value)] for value in values]
         choice = choices.get(choice_of_key(key), [""] * len(runs))
         if (part := PART_KEY.match(key)) and key != (target := f"{part[0]}._target_"):
             choice = [str(config.get(target)) for config in configs]
@@ -322,12 +330,7 @@ def used_settings(run: Run) -> dict[str, Any]:
     the top-level settings, as `READ_BY` lists. Paths inside the run directory become relative to
     it. A default of an earlier version that behaves like "auto" becomes "auto".
     """
-    run_dir = f"{run.config.get('run_dir', '')}/"
-    config = {
-        key: f"{value}/".removeprefix(run_dir)[:-1] if f"{value}/".startswith(run_dir) else value
-        for key, value in run.config.items()
-        if not key.startswith("sizes.")
-    }
+    config = {key: without_run_dir(run, key) for key in run.config if not key.startswith("sizes.")}
     for reader, key in READ_BY.items():
         if (value := config.pop(reader, None)) is not None:
             config[key] = value
@@ -335,6 +338,18 @@ def used_settings(run: Run) -> dict[str, Any]:
         if config.get(key, released) == released:
             config[key] = "auto"
     return {key: EQUIVALENTS.get(str(value), value) for key, value in config.items()}
+
+
+def without_run_dir(run: Run, key: str) -> Any:
+    """Returns a setting's value, relative to the run directory if it is a path in there."""
+    value = run.config[key]
+    run_dir = f"{run.config.get('run_dir', '')}/"
+    # A run directory may be named after a value that is no path, such as `cosine` or `1`.
+    is_declared = key in run.environment.get("follow_run_dir", ())
+    is_path = is_declared or key.endswith("_dir") or "/" in str(value)
+    if is_path and f"{value}/".startswith(run_dir):
+        return f"{value}/".removeprefix(run_dir)[:-1]
+    return value
 
 
 def choice_of_key(key: str) -> str:

@@ -3,6 +3,7 @@
 import csv
 import json
 import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -12,6 +13,8 @@ import pytest
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report import __main__ as command
+from rlzoo.evaluation.report.comparison.metrics import benchmark_metrics
+from rlzoo.evaluation.report.comparison.results import Benchmark, Result
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.html import (
     accuracy_bin,
@@ -19,6 +22,7 @@ from rlzoo.evaluation.report.html import (
     count_by_reward,
     explained_budgets,
     page_title,
+    provenance,
 )
 from rlzoo.evaluation.report.objective import objective
 from rlzoo.evaluation.report.responses import token_decoder
@@ -28,7 +32,7 @@ from rlzoo.evaluation.report.runs import (
     read_run,
     run_labels,
 )
-from rlzoo.logs.loggers import REWARD_RESTARTED
+from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
 from rlzoo.logs.panels import filled_panels
 from rlzoo.models.loading import TINY
 from tests.evaluation.report.generated import page_data, write_run
@@ -481,3 +485,58 @@ def test_panels_follow_the_flags(tmp_path, monkeypatch):
 def test_only_a_page_can_be_watched():
     with pytest.raises(UserError, match="--watch"):
         command.parse_arguments(["run", "--watch", "--format", "png"])
+
+
+def test_extension_of_output_chooses_default_format():
+    kinds = {"a.png": "png", "a.PDF": "pdf", "a.tex": "latex", "a.md": "markdown", "lr0.1": "html"}
+    for out, kind in kinds.items():
+        assert command.parse_arguments(["run", "--out", out]).format == kind
+        assert command.parse_arguments(["run", "--out", out, "--format", "csv"]).format == "csv"
+
+
+@pytest.mark.parametrize("folders", [("0", "1"), ("cosine", "linear"), ("runs/a", "runs/b")])
+def test_names_of_folders_do_not_change_differing_settings(folders):
+    runs = [
+        make_run()._replace(
+            config={"run_dir": x, "save_dir": x, "out": x, "devices": 1, "schedule": schedule},
+            environment={"follow_run_dir": ["out"]},
+        )
+        for x, schedule in zip(folders, ("cosine", "linear"), strict=True)
+    ]
+    assert differing_settings(runs) == {"schedule": ["cosine", "linear"]}
+
+
+def test_equal_numbers_are_one_setting():
+    assert make_labels(*(("grpo", {"kl": x}) for x in (0, 0.0, 0.1))) == ["kl=0", "kl=0", "kl=0.1"]
+
+
+def test_fork_may_name_its_checkpoint_from_inside_the_trunk():
+    fork = {"checkpoint": "checkpoints/last.ckpt", "rollout_step": 2}
+    assert make_run()._replace(environment={"fork": fork}).fork == ("last.ckpt", 2)
+
+
+@pytest.mark.parametrize("mark", [RESTARTED, REWARD_RESTARTED])
+def test_score_is_reward_after_resume_without_verdicts(mark):
+    columns = {"val/avg_at_8": [0.1, 0.2, None, None], "val/reward": [0.1, 0.2, 3.0, 4.0]}
+    run = make_run(**columns, **{mark: [None, None, 1, None]})
+    assert run.history().scores == [3.0, 4.0]
+    assert run.result(("a",)).k is None
+
+
+def test_float32_reward_on_an_edge_is_not_below_it(tmp_path):
+    columns = {"reward": pa.array([0.7] * 4, pa.float32()), "verdict": [None] * 4}
+    pq.write_table(pa.table(columns), tmp_path / "0.parquet")
+    assert count_by_reward([tmp_path / "0.parquet"]) == {"below 0.7": [0], "0.7 or more": [4]}
+
+
+def test_command_on_page_can_be_pasted():
+    words = ["data.path=my data.jsonl", "eval=[a,b]", "out=${run_dir}"]
+    run = make_run()._replace(environment={"command": ["rlzoo", *words]})
+    assert shlex.split(provenance([run])[1]) == words
+
+
+def test_average_of_some_suites_names_them():
+    suites = {name: Benchmark(k, {"avg": 0.5}, {}) for name, k in {"a": 4, "b": 4, "c": 1}.items()}
+    notes = []
+    benchmark_metrics([Result(("model",), 0, benchmarks=suites)], notes)
+    assert notes == ["The average pass@4 covers only a, b."]

@@ -4,6 +4,7 @@ import random
 from math import nan
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 import torch
 
@@ -142,3 +143,15 @@ def test_penalty_stands_out_where_it_spares_a_response(tmp_path, settings, part,
     run.config.update(settings)
     parts = [x for row in rollout_data(run)["rows"] for x in row["parts"] if x["name"] == part]
     assert [(x["weight"], x["is_above"]) for x in parts] == [(-1.0, False), (-1.0, True)]
+
+
+def test_validation_keeps_its_question_if_training_has_the_same_id(tmp_path):
+    folder = write_episodes(tmp_path / "run", [[Call(0, "", "12")]])
+    table = pq.read_table(next(folder.glob("rollouts/step_*")))
+    table = table.drop_columns("question").append_column("question", [["held out"]])
+    (folder / "validation").mkdir(exist_ok=True)
+    for step in (0, 1):
+        pq.write_table(table, folder / f"validation/step_{step}.parquet")
+    page = rollout_data(read_run(folder))
+    questions = [page["prompts"][row["prompt_id"]]["question"] for row in page["validated"]]
+    assert questions == ["held out"] * 2

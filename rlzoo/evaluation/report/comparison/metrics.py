@@ -109,6 +109,8 @@ def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metri
         if len(metrics) > 1 and kind != "reward":
             suites = tuple(metric.source for metric in metrics)
             metrics.append(Metric(kind, common_k(metric.k for metric in metrics), suites))
+            if len(suites) < len(suite_names(results)):
+                notes.append(f"The average {metrics[-1].name} covers only {', '.join(suites)}.")
     return [metric for metrics in by_kind.values() for metric in metrics]
 
 
