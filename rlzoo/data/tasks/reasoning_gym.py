@@ -76,6 +76,12 @@ class ReasoningGymPrompts:
             tasks = plain_value(tasks, lossless=True)
         tasks = USUAL if tasks is None else tasks
         named = tasks if isinstance(tasks, Mapping) else dict.fromkeys(tasks)
+        for name, settings in named.items():
+            if settings and not isinstance(settings, Mapping):
+                raise UserError(
+                    f"data.tasks.{name}={settings} must hold the task's settings, as"
+                    " {NAME: VALUE}, or be null."
+                )
         self.tasks = {name: dict(settings or {}) for name, settings in named.items()}
         if not self.tasks:
             raise UserError("data.tasks is empty. Name tasks: data.tasks=[chain_sum,leg_counting].")
@@ -130,7 +136,8 @@ class ReasoningGymPrompts:
                         questions.add(entry["question"])
                         prompts[cell].append(self.to_prompt(*cell, entry))
             for cell in incomplete:
-                if sizes[cell] - len(prompts[cell]) == num_missing[cell]:
+                # A small request may find nothing new by chance.
+                if size == MAX_SIZE and sizes[cell] - len(prompts[cell]) == num_missing[cell]:
                     raise too_few_questions(split, cell, sizes[cell], len(prompts[cell]))
             seed += size * -(-max(num_missing.values()) // size)
         return [prompts[cells[i % len(cells)]][i // len(cells)] for i in range(count)]
@@ -160,7 +167,7 @@ def too_few_questions(split: str, cell: Cell, size: int, available: int) -> User
     at_level = "" if level is None else f" at level {level}"
     outside = other = ""
     if split != "test":
-        outside = " outside of the test split"
+        outside = " outside of the other splits"
         other = "data.num_test or "
     return UserError(
         f"data.num_{split} asks for {size} questions of {task}{at_level}, but only {available}"

@@ -171,3 +171,13 @@ def test_missing_package_is_an_error_with_the_install_command(monkeypatch):
 
 def test_level_that_is_listed_twice_counts_once():
     assert source(["chain_sum"], levels=[1, 0, 1]).levels == [1, 0]
+
+
+def test_small_split_survives_a_first_question_that_is_taken():
+    tasks = {"chain_sum": {"max_terms": 2, "max_digits": 1}}  # 200 different questions
+    assert len(source(tasks, train=1, val=1, test=170).load("train")) == 1
+
+
+def test_settings_of_a_task_must_be_a_mapping():
+    with pytest.raises(UserError, match="data.tasks.gcd=0.5 must"):
+        source({"gcd": 0.5})
