@@ -79,13 +79,22 @@ def scan(
     path = table.name
     contents = ("rows", "odd_answers", "caseless_texts", PromptIndex._fields)
     key: object = (*contents, table.stamp, len(table), reader)
+    is_fresh = False
+
+    def scan_now() -> dict[str, Array]:
+        nonlocal is_fresh
+        is_fresh = True
+        return scan_table(table, reader)
+
     # A cached validation result is stale if the table's image files have changed since it was
     # saved. Retry with a new cache key until the result matches the current files.
     while True:
-        arrays = cached_arrays(key, len(table), lambda: scan_table(table, reader))
+        arrays = cached_arrays(key, len(table), scan_now)
         image_paths = arrays.pop("image_paths").tobytes()
         stamp = stamp_of_files(image_paths)
-        if stamp == arrays.pop("image_stamp"):
+        # A download that has stopped an earlier run is tried again.
+        has_stopped = reader.fetch_images and on_bad_row == "error" and bool(arrays["problems"][1])
+        if stamp == arrays.pop("image_stamp") and (is_fresh or not has_stopped):
             break
         key = key, stamp
     has_images = bool(arrays.pop("has_images"))

@@ -171,6 +171,9 @@ def download(url: str, path: Path) -> None:
     except requests.RequestException as error:
         problem = f"has the image {url:.200}, which was not fetched ({first_line(error)})"
         raise InvalidImage(problem) from None
+    # A server may send an error page in place of the image, which must stay out of the cache.
+    with opened(path.read_bytes(), None):
+        pass
 
 
 def store(content: bytes) -> ImageFile:

@@ -245,7 +245,7 @@ def test_changed_file_is_an_error_when_it_is_read(tmp_path):
 
 
 def test_address_is_fetched_only_if_allowed(tmp_path):
-    PICTURES[0].save(tmp_path / "a.png")
+    (tmp_path / "a.png").write_text("Try again later.")
     requested = []
 
     class Handler(http.server.SimpleHTTPRequestHandler):
@@ -265,6 +265,10 @@ def test_address_is_fetched_only_if_allowed(tmp_path):
             with pytest.raises(UserError, match="data.fetch_images=true"):
                 load(path)
             assert not requested
+            with pytest.raises(UserError, match="cannot be decoded"):
+                load(path, fetch_images=True)
+            requested.clear()
+            PICTURES[0].save(tmp_path / "a.png")
             assert pixels(load(path, fetch_images=True)[0]) == [PICTURES[0].tobytes()]
         finally:
             server.shutdown()
