@@ -1,6 +1,7 @@
 """Logs the training data sets and an example prompt at the start of a run."""
 
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby
 
@@ -63,11 +64,13 @@ def log_first_prompt(prompt: Prompt, tokenizer: PreTrainedTokenizerBase, source:
 
 def prompt_text(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> str:
     """Decodes a prompt's tokens, and shortens repeated image placeholders to `<image>[x 64]`."""
+    unexpanded = prompt.images.unexpanded_ids if prompt.images else prompt.token_ids
+    placeholders = Counter(prompt.token_ids) - Counter(unexpanded)
     parts = []
     pending: list[int] = []
     for token, run in groupby(prompt.token_ids):
         repeats = len([*run])
-        if prompt.images is None or repeats <= MAX_REPEATS:
+        if token not in placeholders or repeats <= MAX_REPEATS:
             pending += [token] * repeats
         else:
             parts.append(f"{tokenizer.decode([*pending, token])}[x {repeats}]")
