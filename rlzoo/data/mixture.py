@@ -181,6 +181,10 @@ class TemplateBySource(PromptTemplate):
         for template in (self.main, *self.templates.values()):
             template.add_tools(*arguments, **keywords)
 
+    def remove_tools(self) -> None:
+        for template in (self.main, *self.templates.values()):
+            template.remove_tools()
+
     def encode(
         self,
         prompts: Sequence[Prompt],

@@ -359,7 +359,7 @@ class FilePrompts:
                     f"data.{split}_split={name}: a file such as data.path={path_text(path)} has no"
                     f" splits. Set data.{split}_path=FILE."
                 )
-        elif self.paths["train"] != path:
+        elif self.paths["train"] not in (None, path):
             options = {}
         # Without a split name, a folder or hub data set has other files for each purpose.
         has_own_files = name is None and has_splits(path) and not began_before(0, 9)

@@ -7,6 +7,7 @@ run.
 """
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +17,7 @@ import pyarrow
 import pyarrow.parquet as pq
 
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, index_prompts
-from rlzoo.data.rollout_files import MEDIA
+from rlzoo.data.rollout_files import DETAILS, MEDIA, without_observation
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_key
 from rlzoo.utils.atomic_files import atomic_write
@@ -60,10 +61,14 @@ def keys_of_rollouts(paths: Iterable[Path]) -> Array:
 
 
 def read_row_keys(path: Path) -> set[int]:
-    with pq.ParquetFile(path) as file:
-        columns = [name for name in ("question", MEDIA) if name in file.schema_arrow.names]
+    with pq.ParquetFile(path.absolute()) as file:
+        columns = [name for name in ("question", MEDIA, DETAILS) if name in file.schema_arrow.names]
         rows = file.read(columns).to_pylist()
     questions = {(row["question"], row.get(MEDIA) or "") for row in rows}
+    # A question that comes with several observations is an instruction, such as "Play the game".
+    details = {row["question"]: row.get(DETAILS) for row in rows}
+    counts = Counter((without_observation(text, details[text]), media) for text, media in questions)
+    questions |= {question for question, count in counts.items() if count == 1}
     # `Prompt.text_key` leaves out the system message, and the role of a single remaining message.
     for question, media_hash in [*questions]:
         if system := SYSTEM_MESSAGE.match(question):

@@ -23,6 +23,7 @@ from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.image_columns import BASE64_IMAGE
 from rlzoo.data.json_text import json_excess
+from rlzoo.data.saved_rows import array_values
 from rlzoo.errors import UserError
 from rlzoo.logs.early_ends import abort_cause
 from rlzoo.models.loading import limits_of
@@ -87,7 +88,7 @@ GRADER = "grader"
 # This column holds, as JSON, further fields of the prompt that rewards read under `rescore=`. It is
 # written only if some prompt has one of them.
 DETAILS = "prompt_details"
-DETAIL_FIELDS = ("turns", "is_text", "opens_think", "ground_truth")
+DETAIL_FIELDS = ("turns", "is_text", "opens_think", "ground_truth", "observation")
 # A rollout file stores `Rollouts.training_record` as JSON under this metadata key. `replay=` needs
 # that data to repeat the training step.
 TRAINING_RECORD = b"training_record"
@@ -242,6 +243,12 @@ def read_details(text: str | None) -> dict[str, Any]:
     return {name: values[name] for name in DETAIL_FIELDS if name in values}
 
 
+def without_observation(question: str, details: str | None) -> str:
+    """Returns `Prompt.question` from the column `question`, which ends in any observation."""
+    observation = read_details(details).get("observation")
+    return question.removesuffix(observation) if observation else question
+
+
 def for_json(cell: Any) -> Any:
     """Converts NumPy's values to Python's, and the keys that JSON rejects to text."""
     if isinstance(cell, Mapping):
@@ -249,7 +256,7 @@ def for_json(cell: Any) -> Any:
         return dict(zip(keys, map(for_json, cell.values()), strict=True))
     if isinstance(cell, list | tuple):
         return [*map(for_json, cell)]
-    return cell.tolist() if isinstance(cell, np.generic | np.ndarray) else cell
+    return array_values(cell) if isinstance(cell, np.generic | np.ndarray) else cell
 
 
 def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
@@ -333,7 +340,8 @@ def read_rollouts(
     """
     names = column_names(path)
     try:
-        table = pyarrow.parquet.read_table(path, columns=[name for name in names if name != GAP])
+        columns = [name for name in names if name != GAP]
+        table = pyarrow.parquet.read_table(Path(path).absolute(), columns=columns)
     except (pyarrow.ArrowInvalid, OSError) as error:
         raise invalid_file(path, error) from error
     try:
@@ -362,7 +370,7 @@ def table_rollouts(
         if (prompt_id := row["prompt_id"]) not in prompts:
             prompts[prompt_id] = Prompt(
                 prompt_id,
-                row["question"],
+                without_observation(row["question"], row.get(DETAILS)),
                 row["answer"],
                 row=json.loads(row.get(ROW) or "{}"),
                 token_ids=tuple(token_ids.as_py()),
@@ -463,7 +471,7 @@ def column_names(path: Path) -> list[str]:
         UserError: the file is damaged, or lacks a column that a replay needs.
     """
     try:
-        names: list[str] = pyarrow.parquet.read_schema(path).names
+        names: list[str] = pyarrow.parquet.read_schema(Path(path).absolute()).names
     except (pyarrow.ArrowException, OSError) as error:
         raise invalid_file(path, error) from error
     if missing := [name for name in REQUIRED if name not in names]:

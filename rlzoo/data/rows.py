@@ -115,6 +115,8 @@ class RowReader:
         name = columns.tolerance
         if name is not None and has_tolerance(get_cell(row, name)):
             source[TOLERANCE] = convert_cell(row, name, "tolerance_column", read_tolerance)
+        elif TOLERANCE in source and not is_filled(source[TOLERANCE]):
+            source[TOLERANCE] = None
         return Prompt(
             prompt_id,
             question,

@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow
 import pyarrow.parquet
 
+from rlzoo.data.lazy import Array
 from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.types.images import vision
@@ -100,6 +101,9 @@ def table_of_frame(frame: Any) -> pyarrow.Table:
     for name, cells in frame.items():
         if cells.dtype == object:
             columns.append(to_column(str(name), cells.where(cells.notna(), None).tolist()))
+        elif cells.dtype == "category" and cells.cat.categories.inferred_type == "interval":
+            # Parquet cannot store the bins of `pandas.cut`.
+            columns.append(pyarrow.array(cells.cat.rename_categories(str), from_pandas=True))
         else:
             columns.append(pyarrow.array(cells, from_pandas=True))
     return pyarrow.table(columns, names=[*map(str, frame.columns)])
@@ -131,30 +135,67 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     for i in deep:
         if excess := find_excess([cells[i]], ROW):
             raise UserError(f"data=: column {name!r} of row {i} {excess.description}. Remove it.")
-    # pandas writes NaN for a missing text.
-    if not nested and any(isinstance(cell, str) for cell in cells):
-        cells = [None if isinstance(cell, float) and np.isnan(cell) else cell for cell in cells]
     has_huge_integer = any(isinstance(cell, int) and abs(cell) > 2**53 for cell in cells)
     if (nested or has_huge_integer) and has_text_keys(cells):
-        # JSON cannot hold dates, bytes or arrays. A column with such cells is stored with Arrow's
+        # JSON cannot hold dates, bytes or sets. A column with such cells is stored with Arrow's
         # own types instead.
         with suppress(TypeError):
             texts = [None if cell is None else to_json(cell) for cell in cells]
             if deep or not survives_arrow(name, cells, texts):
                 return pyarrow.array(texts, pyarrow.json_(pyarrow.large_string()))
     try:
-        return pyarrow.array(cells)
+        return pyarrow.array(with_sorted_sets(cells))
+    except UnicodeError as error:
+        raise UserError(
+            f"data=: column {name!r} has text that is not valid Unicode ({error}). Remove it."
+        ) from error
     except (pyarrow.ArrowException, OverflowError) as error:
         if has_image_objects(cells):
             return to_column(name, vision("rows").storable(cells))
+        plain = [*map(plain_cell, cells)]
+        if any(new is not old for new, old in zip(plain, cells, strict=True)):
+            return to_column(name, plain)
         raise UserError(
             f"data=: column {name!r} has values of different types ({error}). Convert them to text."
         ) from error
 
 
+def plain_cell(cell: Any) -> Any:
+    """Converts a missing value of pandas to None, and an array or a tensor to lists."""
+    is_nan = isinstance(cell, float) and np.isnan(cell)
+    if is_nan or cell is getattr(sys.modules.get("pandas"), "NA", None):
+        return None
+    # An array with more axes may be an image, which must not pass for a list of numbers.
+    if hasattr(cell, "__array__") and getattr(cell, "ndim", None) in (0, 1, 2):
+        return array_values(np.asarray(cell))
+    return cell
+
+
+def array_values(array: np.generic | Array) -> Any:
+    """Converts NumPy's values to Python's. The float32 0.1 becomes 0.1, and not 0.1000000015."""
+    if array.dtype.kind == "f" and array.dtype != np.float64:
+        return np.asarray(array).astype(str).astype(float).tolist()
+    return array.tolist()
+
+
+def with_sorted_sets(value: Any) -> Any:
+    """Sorts the sets of texts in a value, since their order differs between processes."""
+    if isinstance(value, set) and all(isinstance(item, str) for item in value):
+        return sorted(value)
+    if isinstance(value, dict):
+        return {key: with_sorted_sets(cell) for key, cell in value.items()}
+    return [*map(with_sorted_sets, value)] if isinstance(value, list | tuple) else value
+
+
 def to_json(cell: Any) -> str:
-    """Writes a cell as JSON, including NumPy's scalars; raises a TypeError for other objects."""
-    return json.dumps(cell, default=None if began_before(0, 9) else np.generic.item)
+    """Writes a cell as JSON, including NumPy's values; raises a TypeError for other objects."""
+
+    def convert(value: Any) -> Any:
+        if isinstance(value, np.generic | np.ndarray) and value.dtype != object:
+            return array_values(value)
+        raise TypeError(f"JSON cannot hold a {type(value).__name__}.")
+
+    return json.dumps(cell, default=None if began_before(0, 9) else convert)
 
 
 def has_image_objects(value: Any) -> bool:

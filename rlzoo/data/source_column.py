@@ -117,13 +117,20 @@ def scan_column(table: Table, column: str) -> dict[str, Array]:
     for batch in table.batches:
         # Release the memory-mapped pages of the row batch that was already read.
         table.free_memory()
-        cells = [str(cell) if is_filled(cell) else UNKNOWN for cell in read_cells(batch, column)]
+        cells = [*map(source_name, read_cells(batch, column))]
         names = {cell: " ".join(cell.split()) for cell in dict.fromkeys(cells)}
         by_cell = {cell: numbers.setdefault(name, len(numbers)) for cell, name in names.items()}
         if len(numbers) > MAX_SOURCES:
             break
         codes.append(np.array([by_cell[cell] for cell in cells], np.int16))
     return {"names": np.array([*numbers]), "codes": np.concatenate(codes)}
+
+
+def source_name(cell: Any) -> str:
+    # Some Parquet writers store text as bytes.
+    if isinstance(cell, bytes) and not began_before(0, 9):
+        cell = cell.decode(errors="replace")
+    return str(cell) if is_filled(cell) else UNKNOWN
 
 
 def read_cells(batch: pyarrow.RecordBatch, column: str) -> list[Any]:

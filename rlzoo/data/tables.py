@@ -30,6 +30,7 @@ from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
 from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
+from rlzoo.utils.open_files import allow_open_files
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
 MISSING = object()
@@ -43,6 +44,9 @@ NUM_SAMPLED = 200
 # SAMPLE_VALUES items at each end of a huge list.
 SAMPLE_CHARS = 4096
 SAMPLE_VALUES = 8
+# Each memory map counts as an open file, and a run opens its data several times. So the limit on
+# open files is raised to this many for each data file.
+OPEN_FILES_PER_FILE = 16
 
 
 class InvalidRow(ValueError):
@@ -272,6 +276,7 @@ def open_table(
         UserError: there are no such files, or they cannot be read.
     """
     files = find_files(path, key, **options)
+    allow_open_files(OPEN_FILES_PER_FILE * len(files))
     stamp = file_stamps(files)
     streams = []
     sheets = []

@@ -157,6 +157,9 @@ class PromptTemplate:
         self._checked: PreTrainedTokenizerBase | None = None
         self.warn_once = WarnOnce(log)
         self._seen_keys = set[str]()  # message keys that `warn_of_unread_keys` has checked
+        self.remove_tools()
+
+    def remove_tools(self) -> None:
         self.add_tools([])
         self.has_environment = False
 

@@ -109,8 +109,8 @@ Columns of rollout files:
     grader: >-
       with [reasoning-gym](tasks.md#reasoning-gym): the name of the class that scores the answers
     prompt_details: >-
-      for `rescore=`, as JSON: the messages of a chat, an answer that is an object, and whether the
-      prompt ends in `<think>`
+      for `rescore=`, as JSON: the messages of a chat, an answer that is an object, an environment's
+      observation, and whether the prompt ends in `<think>`
     media_hash: >-
       with [images](vision.md): a hash that distinguishes prompts with equal tokens but other images
     images: path, digest and size of each image, as JSON

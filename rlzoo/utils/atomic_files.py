@@ -21,7 +21,8 @@ def atomic_write(path: Path, writer: int | str = 0) -> Iterator[Path]:
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     suffix = f".{writer}.partial" if writer else ".partial"
-    temporary = path.with_name(path.name + suffix)
+    # Arrow would take a relative path with a colon for a URI.
+    temporary = path.absolute().with_name(path.name + suffix)
     try:
         yield temporary
         os.replace(temporary, path)

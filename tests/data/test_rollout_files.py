@@ -292,11 +292,11 @@ def test_ignored_clean_up_of_spaces_keeps_batched_decoding(kind, is_forced):
 
 def test_row_with_numpy_values_and_any_keys_is_saved(tmp_path: Path) -> None:
     rollouts = recorded()
-    row = {"weight": np.float32(0.5), "board": {(0, 1): np.int64(2)}}
+    row = {"weight": np.float32(0.1), "board": {(0, 1): np.int64(2)}}
     rollouts.prompts = [dataclasses.replace(prompt, row=row) for prompt in rollouts.prompts]
     write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
     saved = read_rollouts(tmp_path / "a.parquet", 0).prompts[0].row
-    assert saved == {"weight": 0.5, "board": {"(0, 1)": 2}}
+    assert saved == {"weight": 0.1, "board": {"(0, 1)": 2}}
 
 
 def test_system_message_hides_no_question_of_a_file(tmp_path: Path) -> None:
@@ -310,7 +310,12 @@ def test_system_message_hides_no_question_of_a_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "fields",
-    [{"turns": ({"role": "user", "content": "q"},)}, {"ground_truth": []}, {"opens_think": True}],
+    [
+        {"turns": ({"role": "user", "content": "q"},)},
+        {"ground_truth": []},
+        {"opens_think": True},
+        {"observation": " Go."},
+    ],
 )
 def test_prompt_keeps_what_rewards_read(tmp_path: Path, fields: dict[str, Any]) -> None:
     rollouts = recorded()
@@ -318,3 +323,23 @@ def test_prompt_keeps_what_rewards_read(tmp_path: Path, fields: dict[str, Any]) 
     rollouts.prompts = [dataclasses.replace(first, **fields), *others]
     write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
     assert read_rollouts(tmp_path / "a.parquet", 0).prompts == rollouts.prompts
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_observation_hides_only_a_shared_question(tmp_path: Path, is_shared: bool) -> None:
+    rollouts = recorded()
+    rollouts.prompts = [
+        dataclasses.replace(x, question="Play." if is_shared else f"{i}+1", observation=f" {i}")
+        for i, x in enumerate(rollouts.prompts)
+    ]
+    write_rollouts(tmp_path / "a.parquet", rollouts, TOKENIZER)
+    found = is_trained_on(rollouts.prompts, keys_of_rollouts([tmp_path / "a.parquet"]))
+    assert {*found} == {not is_shared}
+
+
+def test_folder_with_a_colon_is_no_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    path = Path("grpo-12:30/a.parquet")
+    path.parent.mkdir()
+    write_rollouts(path, recorded(), TOKENIZER)
+    assert read_rollouts(path, 0).prompts == recorded().prompts

@@ -1,11 +1,17 @@
 """Every part of a row that belongs to its prompt is used, or named in a warning."""
 
+import resource
+
 import numpy as np
 import pandas as pd
 import pyarrow
 import pyarrow.feather
 import pytest
+import torch
+from omegaconf import OmegaConf
 
+from rlzoo.config.assembly.given import Given
+from rlzoo.config.assembly.parts import build_source
 from rlzoo.data.lazy import hash_prompts, index_prompts, prompt_changes
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows
@@ -48,6 +54,7 @@ def test_list_may_hold_texts_chats_and_dicts(tmp_path):
     [
         (["1+1", None], "row 1 is a NoneType"),
         ([], "has no rows"),
+        (["\ud800"], "column 'prompt' has text that is not valid Unicode"),
         ([{"info": {1: 2}}], "column 'info' .*dict key"),
         ([{"answer": 1}, {"answer": "x"}], "column 'answer' has values of different types"),
     ],
@@ -266,6 +273,14 @@ def test_options_that_need_no_setting_get_no_warning(tmp_path, row, options, cap
     [
         ([1, 10**30], [1, 10**30]),
         (["a", np.nan], ["a", None]),
+        (["a", pd.NA], ["a", None]),
+        ([True, np.nan], [True, None]),
+        ([np.array([1]), np.nan], [[1], None]),
+        ([np.array([]), np.array(["a"])], [[], ["a"]]),
+        ([np.eye(2)], [[[1, 0], [0, 1]]]),
+        ([*torch.arange(2)], [0, 1]),
+        ([{"a": {*"abcdefgh"}}], [{"a": [*"abcdefgh"]}]),
+        ([{"a": np.arange(2)}, {"b": np.float32(0.1)}], [{"a": [0, 1]}, {"b": 0.1}]),
         ([{"a": np.int64(1)}, {"b": np.bool_(True)}], [{"a": 1}, {"b": True}]),
     ],
 )
@@ -314,3 +329,44 @@ def test_one_source_serves_supervised_training_and_rl_in_turn(tmp_path):
         assert len(source.load("train")) == 2
         prompts = encode_split(source, "train", load_tokenizer("tiny"), 99, "error")
         assert [prompt.answer for prompt in prompts] == ["2"]
+
+
+def test_bins_bytes_and_gaps_of_a_frame_are_read(tmp_path):
+    cells = {
+        "question": ["1+1", "2+2"],
+        "level": pd.cut([1, 2], [0, 1, 2]),
+        "data_source": [b"a", b"b"],
+        "answer_tolerance": ["1", " "],
+    }
+    frame = pd.DataFrame(cells)
+    prompts = saved(tmp_path, frame, val_fraction=0.0, tolerance_column="answer_tolerance")
+    found = [(p.row["level"], p.source, p.tolerance) for p in prompts]
+    assert found == [("(0, 1]", "a", 1), ("(1, 2]", "b", 0)]
+
+
+def test_data_may_have_more_files_than_the_limit_on_open_files(tmp_path):
+    path = str(save_rows([{"question": "1+1", "answer": "2"}], tmp_path))
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, limits[1]))
+    try:
+        table, _ = FilePrompts((path,) * 65).open_split("train")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert len(table) == 65
+
+
+@pytest.mark.slow
+def test_subset_applies_to_test_data_without_training_data(tmp_path):
+    configs = [{"config_name": name, "data_files": f"{name}.csv"} for name in "ab"]
+    (tmp_path / "README.md").write_text(f"---\nconfigs: {configs}\n---\n")
+    for name in "ab":
+        (tmp_path / f"{name}.csv").write_text(f"question,answer\nSay {name}.,{name}\n")
+    (prompt,) = FilePrompts(None, test_path=str(tmp_path), subset="b").load("test")
+    assert prompt.answer == "b"
+
+
+def test_source_keeps_no_tools_of_an_earlier_run(tmp_path):
+    source = FilePrompts(str(save_rows(["1+1"], tmp_path)), answer_column=None, val_fraction=0.0)
+    source.template.add_tools([], "Tools. ")
+    source = build_source(OmegaConf.create({"datamodule": {}}), Given(source=source))
+    assert source.template.messages(source.load("train")[0]) == [USER]

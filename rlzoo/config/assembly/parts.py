@@ -13,7 +13,7 @@ from rlzoo.config.settings import Settings
 from rlzoo.config.source_nodes import reward_nodes
 from rlzoo.data.environment import Environment, make_environment
 from rlzoo.data.long_rows import apply_on_too_long
-from rlzoo.data.templates import PromptSource
+from rlzoo.data.templates import PromptSource, PromptTemplate
 from rlzoo.engines.base import Engine
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
@@ -63,6 +63,10 @@ def build_tokenizer(cfg: Settings, given: Given = SETTINGS_ONLY) -> PreTrainedTo
 def build_source(cfg: Settings, given: Given = SETTINGS_ONLY) -> PromptSource:
     source: PromptSource = build(cfg.data) if given.source is None else given.source
     apply_on_too_long(source, cfg.datamodule.get("on_too_long"))
+    if given.source is not None and given.environment is None and not cfg.get("environment"):
+        # An earlier run with an environment may have used the same object.
+        if isinstance(source.template, PromptTemplate):
+            source.template.remove_tools()
     return source
 
 
