@@ -1,9 +1,11 @@
 """Ctrl-C and other signals, and when a SLURM job is requeued; whole jobs: tests/multinode."""
 
 import io
+import multiprocessing
 import os
 import signal
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -184,3 +186,19 @@ def test_signal_during_a_write_to_stderr_is_announced(monkeypatch, capfd):
         patch.setattr("sys.stderr", stream)
         print("progress", file=stream, flush=True)
     assert "then stopping" in capfd.readouterr().err
+
+
+def test_process_that_a_reward_forks_can_be_terminated():
+    context = multiprocessing.get_context("fork")
+    started = context.Event()
+    process = context.Process(target=lambda: (started.set(), time.sleep(5)))
+    handler = partial(preemption.request_stop, SimpleNamespace(received_signal=None), True)
+    before = signal.signal(signal.SIGTERM, handler)
+    try:
+        process.start()
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert started.wait(30)
+    process.terminate()
+    process.join()
+    assert process.exitcode == -signal.SIGTERM

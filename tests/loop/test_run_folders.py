@@ -262,8 +262,11 @@ def test_supervised_run_restarts_and_keeps_its_smallest_loss(tmp_path):
 def test_pool_that_a_run_has_forked_does_not_keep_its_lock(tmp_path):
     with claim(tmp_path, None):
         pool = multiprocessing.get_context("fork").Pool(1)
-    with pool:
+    try:
         lock_folder(tmp_path).close()
+    finally:
+        pool.close()
+        pool.join()
 
 
 @pytest.mark.slow
