@@ -98,8 +98,8 @@ def test_a_local_copy_is_found_by_name_and_never_guessed(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
     assert find_copy("gsm8k", str(tmp_path), ["gsm8k/test"]).endswith("a/gsm8k/test.jsonl")
-    for name in ("svamp.jsonl", "svamp.md", "svamp.py", "svamp.jsonl.metadata"):
-        (tmp_path / "b" / name).touch()
+    for suffix in ("jsonl", "md", "py", "jsonl.metadata"):
+        (tmp_path / "b" / f"svamp.{suffix}").touch()
     assert find_copy("svamp", str(tmp_path), ["SVAMP/test"]).endswith("b/svamp.jsonl")
     (tmp_path / "a" / "math500.jsonl").touch()
     with pytest.raises(UserError, match="several copies of math500"):
