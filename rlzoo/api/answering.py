@@ -13,7 +13,7 @@ from rlzoo.data.chats import has_image_parts, is_answer, read_question
 from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
-from rlzoo.engines.base import Request, Response, SamplingParams, cut_at_stop
+from rlzoo.engines.base import Request, Response, SamplingParams, cut_at_stop, stop_strings_of
 from rlzoo.engines.stop_strings import StopStrings, make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.models.loading import longest_sequence
@@ -22,6 +22,9 @@ from rlzoo.rewards.inputs import without_stop
 from rlzoo.types import Prompt
 from rlzoo.types.images import vision
 from rlzoo.utils.targets import build
+
+# At most this many responses are generated at once, which bounds the memory.
+BATCH_SIZE = 64
 
 
 def answer_questions(
@@ -54,7 +57,8 @@ def answer_questions(
         stop_ids = torch.as_tensor(end_ids).flatten().tolist()
     # Padding is cut off, so the choice of its token changes no response.
     options["pad_token_id"] = tokenizer.pad_token_id
-    context = longest_sequence(model.config)
+    max_lengths = (longest_sequence(model.config), options.pop("max_length", None))
+    context = min(filter(None, max_lengths), default=None)
     strings = options.pop("stop_strings", run.value("datamodule.stop"))
     stop = make_stop_strings(options.pop("stop", strings), tokenizer, path)
     stop_strings = () if stop is None else stop.strings
@@ -89,7 +93,8 @@ def answer_questions(
             limit = room_after(width, context)
         if any(request.images for request in requests):
             batch.update(vision("engines").generate_arguments(model, requests, batch["input_ids"]))
-        at_stop = [] if stop is None else [StopAtString(stop, width)]
+        stops = [stop_strings_of(request, SamplingParams(stop=stop)) for request in requests]
+        at_stop = [StopAtString(stops, width)] if any(stops) else []
         with plain_sampling(model):
             ids = model.generate(
                 **batch,
@@ -99,12 +104,13 @@ def answer_questions(
             )
         new = ids[:, width:].cpu()
         return [
-            cut_at_stop(cut(row, stop_ids, request.max_tokens), stop)
-            for row, request in zip(new, requests, strict=True)
+            cut_at_stop(cut(row, stop_ids, request.max_tokens), own_stop)
+            for row, request, own_stop in zip(new, requests, stops, strict=True)
         ]
 
     if environment is None:
-        texts = [response_text(tokenizer, r.token_ids, stop_ids) for r in respond(requests)]
+        responses = in_batches(respond, requests)
+        texts = [response_text(tokenizer, r.token_ids, stop_ids) for r in responses]
         return [without_stop(text, stop_strings) for text in texts]
     params = SamplingParams(max_response_tokens=options["max_new_tokens"], stop=stop)
     lengths = (run.value("datamodule.max_prompt_tokens"), params.max_response_tokens)
@@ -114,6 +120,13 @@ def answer_questions(
     finally:
         environment.close()
     return [without_stop(answer, stop_strings) for answer in answers]
+
+
+def in_batches(
+    respond: Callable[[Sequence[Request]], list[Response]], requests: Sequence[Request]
+) -> list[Response]:
+    batches = (requests[i : i + BATCH_SIZE] for i in range(0, len(requests), BATCH_SIZE))
+    return [response for batch in batches for response in respond(batch)]
 
 
 def check_one_text(options: Mapping[str, Any]) -> None:
@@ -129,8 +142,8 @@ def room_after(prompt_tokens: int, context: int) -> int:
     """Returns how many tokens fit after a prompt. Raises a UserError if none does."""
     if prompt_tokens >= context:
         raise UserError(
-            f"generate: a prompt of {prompt_tokens:,} tokens leaves no room in the model's context"
-            f" of {context:,}. Shorten the question."
+            f"generate: a prompt of {prompt_tokens:,} tokens leaves no room within {context:,}"
+            " tokens (the model's context, or max_length). Shorten the question."
         )
     return context - prompt_tokens
 
@@ -152,7 +165,7 @@ def run_episodes(
         start = 0
         while requests:
             keys = [(i, k) for i, request in enumerate(requests) for k in range(len(request.seeds))]
-            responses = respond([requests[i] for i, _ in keys])
+            responses = in_batches(respond, [requests[i] for i, _ in keys])
             for (i, k), response in zip(keys, responses, strict=True):
                 episodes.add(start + i, k, response)
             start += len(requests)
@@ -216,19 +229,24 @@ def run_template(run: StoredRun) -> PromptTemplate:
 
 
 class StopAtString(StoppingCriteria):
-    """Stops each row of `generate` once its generated tokens contain a stop string.
+    """Stops each row of `generate` once its generated tokens contain one of its stop strings.
 
     transformers' own criterion is not used, since it also matches a string that begins in the
     prompt.
     """
 
-    def __init__(self, stop: StopStrings, prompt_width: int) -> None:
-        self.stop = stop
+    def __init__(self, stops: Sequence[StopStrings | None], prompt_width: int) -> None:
+        self.stops = stops
+        self.max_bytes = max(stop.max_bytes for stop in stops if stop is not None)
         self.prompt_width = prompt_width
 
     def __call__(self, input_ids: Any, scores: Any, **kwargs: Any) -> Any:
-        rows = input_ids[:, self.prompt_width :][:, -self.stop.max_bytes :].tolist()
-        return torch.tensor([self.stop.end(row) is not None for row in rows]).to(input_ids.device)
+        rows = input_ids[:, self.prompt_width :][:, -self.max_bytes :].tolist()
+        # Beam search has several consecutive rows for each request.
+        stops = [stop for stop in self.stops for _ in range(len(rows) // len(self.stops))]
+        pairs = zip(stops, rows, strict=True)
+        has_ended = [stop is not None and stop.end(row) is not None for stop, row in pairs]
+        return torch.tensor(has_ended, device=input_ids.device)
 
 
 @contextmanager

@@ -189,7 +189,9 @@ class TrainedRun:
         if hasattr(questions, "columns"):
             raise UserError('generate got a table. Pass one column, such as table["question"].')
         limit = self._stored.value("datamodule.max_response_tokens") or 1024
-        options = {"do_sample": False, "max_new_tokens": limit} | options
+        config = options.get("generation_config")
+        for name, default in {"do_sample": False, "max_new_tokens": limit}.items():
+            options.setdefault(name, getattr(config, name, None) or default)
         items: list[Any] = [questions] if isinstance(questions, str | Mapping) else list(questions)
         is_chat = bool(items) and isinstance(items[0], Mapping)
         items = [items] if is_chat else items
