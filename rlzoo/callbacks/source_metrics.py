@@ -144,13 +144,15 @@ def accept_rate(rollouts: Rollouts) -> Metrics:
 
 
 def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]) -> Metrics:
-    """Averages each validation score over the data sets that report it, by their weights.
+    """Averages each validation score over the data sets that have it, by their weights.
 
     `stderr` is the standard error of avg@k, or of the reward if no source has verdicts.
     """
 
     def shares(name: str) -> dict[str, float]:
-        own = {source: weights[source] for source in metrics if name in metrics[source]}
+        sources = [source for source in metrics if name in metrics[source]]
+        with_number = [source for source in sources if not math.isnan(metrics[source][name])]
+        own = {source: weights[source] for source in with_number or sources}
         return {source: weight / sum(own.values()) for source, weight in own.items()}
 
     names = {name for own in metrics.values() for name in own if not name.endswith("_share")}

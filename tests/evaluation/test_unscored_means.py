@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from rlzoo.callbacks.rollout_log import rollout_metrics
-from rlzoo.callbacks.source_metrics import training_scores
+from rlzoo.callbacks.source_metrics import training_scores, weighted_scores
 from rlzoo.callbacks.validation import Validation, mean_scores
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.evaluation.metrics import metrics_tables, suite_metrics
@@ -151,5 +151,18 @@ def test_validation_names_what_it_leaves_out_and_has_no_score_beyond_the_limit(c
 
 def test_interval_and_tasks_are_withheld_with_their_accuracy():
     scores = dict.fromkeys(["val/avg_at_4", "val/low", "val/high", "val/task/a", "val/reward"], 1.0)
+    scores |= {"val/subject/algebra/avg_at_4": 1.0, "val/subject/poems/reward": 1.0}
     row = scores | {"val/ungraded": 0.9, "val/unverifiable": 0.9, "val/length": 3.0}
+    row |= {"val/aime/ungraded": 0.0, "val/aime/avg_at_4": 1.0, "val/aime/year/1/avg_at_4": 1.0}
     assert Validation().check_unscored(row, "val/", 0.5).keys() == scores.keys()
+
+
+def test_source_without_scores_is_left_out_of_a_weighted_mean():
+    groups = {"a": ["1100", "1000"], "b": ["EEEE", "EEEE"]}
+    by_source = {name: mean_scores(with_outcomes(own), K) for name, own in groups.items()}
+    means = weighted_scores(by_source, {"a": 3, "b": 1})
+    alone = weighted_scores({"b": by_source["b"]}, {"b": 1})
+    assert means["ungraded"] == 0.25
+    for name in ("avg_at_4", "pass_at_2", "reward", "stderr"):
+        assert means[name] == by_source["a"][name]
+        assert math.isnan(alone[name])
