@@ -84,9 +84,8 @@ def test_hooks_are_called_as_for_lightnings_own_example(tmp_path):
 
     expected = trace(tmp_path / "boring", BoringModel, BoringDataModule, build, build)
     calls = trace(tmp_path / "rlzoo", Predicts, WithPredictions, make_algo, make_data)
-    # rlzoo calls these once more: to check the subclass, to load weights, and after an error.
-    again = {"LightningDataModule.state_dict", "LightningModule.configure_model"}
-    again.add("LightningDataModule.teardown")
+    # rlzoo calls these once more: to check the subclass, and after an error.
+    again = {"LightningDataModule.state_dict", "LightningDataModule.teardown"}
     assert [x for x in calls if x not in again] == [x for x in expected if x not in again]
     assert all(calls.count(name) >= expected.count(name) > 0 for name in again)
     # Lightning prefers the data module's hooks of the transfer to those of the module.

@@ -117,9 +117,8 @@ def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..
 class PolicyModule(lightning.LightningModule):
     """A LightningModule that holds the policy, its optimizer and any frozen models.
 
-    It works on a single device, with DDP, and with rlzoo's FSDP and DeepSpeed.
-
-    `PolicyAlgorithm` explains the arguments.
+    It works on a single device, with DDP, and with rlzoo's FSDP and DeepSpeed. `PolicyAlgorithm`
+    explains the arguments.
 
     Attributes:
         policy_source: builds the policy and its copies.
@@ -432,7 +431,8 @@ class PolicyModule(lightning.LightningModule):
 
     def load_state_dict(self, state_dict: Any, *args: Any, **kwargs: Any) -> Any:
         # A program may load weights before the Trainer has built the models.
-        self.configure_model()
+        if not self.is_built:
+            self.configure_model()
         if FROZEN_WEIGHTS in state_dict:
             state_dict = with_frozen_weights(state_dict, self.state_dict())
         return super().load_state_dict(state_dict, *args, **kwargs)
