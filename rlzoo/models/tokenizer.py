@@ -5,6 +5,7 @@ import logging
 import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from copy import copy
 from pathlib import Path
 
 from jinja2 import TemplateError
@@ -87,7 +88,14 @@ def load_tokenizer(
         )
     if tokenizer.pad_token_id is None or (rows is not None and tokenizer.pad_token_id >= rows):
         tokenizer.pad_token = tokenizer.eos_token
+    tokenizer.loaded_settings = editable_settings(tokenizer)
     return tokenizer
+
+
+def editable_settings(tokenizer: PreTrainedTokenizerBase) -> list[object]:
+    """Returns a copy of a tokenizer's template and tokens, which a program may change."""
+    names = ("chat_template", "eos_token", "added_tokens_encoder")
+    return [copy(getattr(tokenizer, name, None)) for name in names]
 
 
 def adopt_processor_template(

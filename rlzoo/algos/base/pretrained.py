@@ -18,7 +18,7 @@ from rlzoo.models.origin import ORIGIN, Origin, read_files, tokenizer_files, tra
 from rlzoo.models.paths import model_directory
 from rlzoo.models.saving import save_policy
 from rlzoo.models.source import PolicySource
-from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.models.tokenizer import editable_settings, load_tokenizer
 from rlzoo.models.trained_template import NO_TEXTS, SOURCES, trained_template
 from rlzoo.utils.ranks import all_gather, world
 
@@ -65,12 +65,14 @@ def policy_origin(source: PolicySource, data: Any) -> Origin:
 
 def is_changed(tokenizer: PreTrainedTokenizerBase, path: str, trust_remote_code: bool) -> bool:
     """Returns whether a model's tokenizer has other tokens or another template than its files."""
-    try:
-        stored = load_tokenizer(path, trust_remote_code)
-    except UserError:
-        return True
-    names = ("chat_template", "eos_token", "added_tokens_encoder")
-    return any(getattr(tokenizer, name, None) != getattr(stored, name, None) for name in names)
+    stored: list[object] | None = getattr(tokenizer, "loaded_settings", None)
+    if stored is None:
+        # The user's program has loaded this tokenizer without `load_tokenizer`.
+        try:
+            stored = editable_settings(load_tokenizer(path, trust_remote_code))
+        except UserError:
+            return True
+    return editable_settings(tokenizer) != stored
 
 
 def applied_template(data: Any) -> dict[str, Any] | None:
