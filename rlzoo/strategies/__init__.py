@@ -4,7 +4,7 @@ This file has DDP and FSDP, and `deepspeed.py` has ZeRO.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -79,9 +79,9 @@ class FSDP(ModelParallelStrategy):
         for model in [*module.children(), *getattr(module, "frozen", {}).values()]:
             shard(model, mesh, policy, self.root_device)
         super().setup(trainer)
-        # FSDP does not shard parameters that sit directly on the LightningModule, and so does not
-        # average their gradients. Register a hook that averages them.
-        for parameter in module.parameters(recurse=False):
+        # FSDP does not shard parameters that sit directly on the LightningModule or in a container,
+        # and so does not average their gradients. Register a hook that averages them.
+        for parameter in unsharded_parameters(module):
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)
 
@@ -117,6 +117,14 @@ class FSDP(ModelParallelStrategy):
         load_file_weights(self.lightning_module, checkpoint, strict)
 
 
+def unsharded_parameters(module: nn.Module) -> Iterator[nn.Parameter]:
+    if isinstance(module, FSDPModule):
+        return
+    yield from module.parameters(recurse=False)
+    for child in module.children():
+        yield from unsharded_parameters(child)
+
+
 def mean_over_ranks(gradient: Tensor) -> Tensor:
     num_ranks = world()[1]
     share = gradient / num_ranks
@@ -137,10 +145,8 @@ def shard(
         # There is nothing to shard, or an earlier run of the same Trainer has already sharded the
         # model.
         return
-    if (
-        isinstance(model, nn.ModuleList | nn.ModuleDict)
-        and type(model).forward is nn.Module.forward
-    ):
+    containers = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)
+    if isinstance(model, containers) and type(model).forward is nn.Module.forward:
         # FSDP gathers a module's weights when it is called, and a container is never called.
         for child in model.children():
             shard(child, mesh, policy, device)

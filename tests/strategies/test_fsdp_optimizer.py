@@ -12,13 +12,14 @@ from tests.simulated_gpu.short_runs import by_parity
 
 class EmptyAtFirst(GRPO):
     def build_models(self):
-        """Adds two things that FSDP must shard too: a container, and blocks within blocks."""
+        """Adds what FSDP must handle too: containers, and blocks within blocks."""
         super().build_models()
         self.heads = torch.nn.ModuleList([torch.nn.Linear(2, 2)]).requires_grad_(False)
+        self.scales = torch.nn.ParameterList([torch.ones(1)])
         self.policy._no_split_modules = ["Qwen2DecoderLayer", "Qwen2MLP"]
 
     def compute_advantages(self, rollouts):
-        return torch.full((len(rollouts),), float(rollouts.rollout_step))
+        return torch.full((len(rollouts),), float(rollouts.rollout_step)) * self.scales[0].detach()
 
 
 class SaveFirstEpoch(Callback):
