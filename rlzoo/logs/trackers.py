@@ -363,15 +363,23 @@ class MLflow(Tracker):
         if run_id is not None:
             client.update_run(run_id, status="RUNNING")
             return client, run_id
-        if experiment := client.get_experiment_by_name(self.experiment_name):
-            experiment_id = experiment.experiment_id
-        else:
-            # MLflow stores the tables of responses as artifacts. Without an MLflow server, the
-            # artifacts go into the run directory, as MLflow's database does.
-            folder = (self.run_dir / "mlartifacts").resolve().as_uri()
-            location = None if self.server else folder
-            experiment_id = client.create_experiment(self.experiment_name, location)
+        experiment_id = self._open_experiment(client)
         return client, client.create_run(experiment_id, run_name=self.title).info.run_id
+
+    def _open_experiment(self, client: Any) -> str:
+        """Returns the id of the experiment, which is created if it does not exist."""
+        if experiment := client.get_experiment_by_name(self.experiment_name):
+            return str(experiment.experiment_id)
+        # MLflow stores the tables of responses as artifacts. Without an MLflow server, the
+        # artifacts go into the run directory, as MLflow's database does.
+        location = None if self.server else (self.run_dir / "mlartifacts").resolve().as_uri()
+        try:
+            return str(client.create_experiment(self.experiment_name, location))
+        except Exception:
+            # A run that starts at the same time may have created it meanwhile.
+            if experiment := client.get_experiment_by_name(self.experiment_name):
+                return str(experiment.experiment_id)
+            raise
 
     def _check_exists(self, client: Any, run_id: str) -> None:
         from mlflow.exceptions import MlflowException

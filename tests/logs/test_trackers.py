@@ -225,6 +225,18 @@ class FakeClient:
         return types.SimpleNamespace(info=types.SimpleNamespace(run_id="new-id"))
 
 
+def test_mlflow_joins_an_experiment_that_another_run_has_just_created(tmp_path, monkeypatch):
+    client = mock.Mock()
+    client.get_experiment_by_name.side_effect = [None, mock.Mock(experiment_id="7"), None, None]
+    client.create_experiment.side_effect = KeyError("refused")
+    monkeypatch.setitem(sys.modules, "mlflow", types.SimpleNamespace(MlflowClient=lambda _: client))
+    monkeypatch.setattr(rlzoo.logs.trackers, "find_spec", lambda name: name)
+    MLflow(tmp_path).start_run(None)
+    assert client.create_run.call_args.args == ("7",)
+    with pytest.raises(KeyError, match="refused"):
+        MLflow(tmp_path).start_run(None)
+
+
 def test_mlflow_logs_to_the_run_of_its_variable(tmp_path, monkeypatch):
     class Client(FakeClient):
         get_run = {"named": None}.__getitem__
