@@ -62,7 +62,7 @@ Run directory:
       log messages of rlzoo and its libraries, from rank 0 and from the other ranks
     vllm.log vllm.serverN.log: messages of vLLM, and of each of the run's own servers
     judge/: the replies of a judge, so that a resumed run gets the same ones
-    tensorboard/ wandb/ mlflow.db mlruns/: files of the [loggers](output.md#loggers)
+    tensorboard/ wandb/ mlflow.db mlruns/ mlartifacts/: files of the [loggers](output.md#loggers)
     wandb.json mlflow.json: the id of the run in that tracker
 
 Columns of rollout files:
