@@ -488,7 +488,13 @@ def test_only_a_page_can_be_watched():
 
 
 def test_extension_of_output_chooses_default_format():
-    kinds = {"a.png": "png", "a.PDF": "pdf", "a.tex": "latex", "a.md": "markdown", "lr0.1": "html"}
+    kinds = {
+        "a.png": "png",
+        "a.PDF": "pdf",
+        "a.tex": "latex",
+        "table.md": "markdown",
+        "lr0.1": "html",
+    }
     for out, kind in kinds.items():
         assert command.parse_arguments(["run", "--out", out]).format == kind
         assert command.parse_arguments(["run", "--out", out, "--format", "csv"]).format == "csv"
