@@ -38,7 +38,7 @@ def texts_last(argv: Sequence[str]) -> list[str]:
     texts: list[str] = []
     arguments = iter(argv)
     for argument in arguments:
-        if argument == "--" and not texts:
+        if argument == "--":
             texts += arguments
         elif argument == "--question":
             options.append(f"--question={next(arguments, '')}")

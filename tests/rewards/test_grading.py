@@ -210,6 +210,7 @@ def test_a_sentence_as_reference_answer_is_read_or_unusable():
     [
         (["7", "<think>3</think> 7 km"], ["correct", "reference answer: 7", "answer: 7 km"]),
         (["-1/2", "The answer is 2."], ["wrong", "reference answer: -1/2", "answer: 2"]),
+        (["-5", "--", "-5"], ["correct", "reference answer: -5", "answer: -5"]),
         (["7", ""], ["wrong", "reference answer: 7", "answer: (none)"]),
         (
             ["proof", "proof"],
