@@ -59,8 +59,8 @@ NUM_BACKGROUND = 20_000
 
 # Matches LaTeX commands that affect only appearance or grouping.
 _LAYOUT = re.compile(
-    r"\\(?:left|right|[bB]igg?[lrm]?|displaystyle|text(?:bf|it|rm)?|math(?:rm|bf|it)|mbox|q?quad"
-    r"|begin\{\w+\*?\}|end\{\w+\*?\})(?![a-z])|\\[,;:! \\]|[${}~]"
+    r"\\(?:left|right|[bB]igg?[lrm]?|displaystyle|text(?:bf|it|rm)?|math(?:rm|bf|it)|mbox|q?quad)"
+    r"(?![a-z])|\\(?:begin|end)\{\w+\*?\}|\\[,;:! \\]|[${}~]"
 )
 _THOUSANDS = re.compile(r"(?<=\d)(?:,|\{,\}|\\,|,\\!)(?=\d{3}(?!\d))")
 _ZEROS = re.compile(r"(?<=\d)\.0+(?!\d)")
@@ -92,8 +92,8 @@ def words(question: str) -> list[str]:
     Pictures, dollar signs, braces and spacing are removed.
     """
     text = unicodedata.normalize("NFKC", FIGURE.sub(" ", question)).lower().replace("\u2212", "-")
-    text = _LAYOUT.sub(" ", _THOUSANDS.sub("", text))
-    text = _SHORT_FRACTION.sub(r"\1 \2 \3", _ZEROS.sub("", text))
+    text = _SHORT_FRACTION.sub(r"\1 \2 \3", _THOUSANDS.sub("", text))
+    text = _ZEROS.sub("", _LAYOUT.sub(" ", text))
     tokens = [_SPELLINGS.get(token, token) for token in _TOKEN.findall(text)]
     if not _NUMBERS.keys().isdisjoint(tokens):
         tokens = list(numbers_in_digits(tokens))

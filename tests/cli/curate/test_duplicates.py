@@ -228,6 +228,8 @@ def test_the_first_of_a_chain_of_similar_questions_stays():
     [
         (r"What is $\dfrac{1}{2} \times 12{,}000$?", "what is frac 1 2 * 12000"),
         (r"Add \frac12 and 5.00", "add frac 1 2 and 5"),
+        (r"\frac{12}{5} + \frac1{2}", "frac 12 5 + frac 1 2"),
+        (r"\begin{cases}x=1\end{cases}", "x = 1"),
         ("Two hundred five, ninety-three and ten", "205 93 and 10"),
         ("two, three; three hundred. One of them", "2 3 300 one of them"),
         ("2×3 ≤ x ≠ 4·5 ≥ y", "2 * 3 le x ne 4 * 5 ge y"),
