@@ -12,23 +12,26 @@ from omegaconf import DictConfig, OmegaConf
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.stored import StoredRun
+from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.rollout_files import read_rollouts
-from rlzoo.engines.base import Request
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.evaluation.model import sampling_params
 from rlzoo.evaluation.provenance import is_of_latest_weights, training_conditions, weight_conditions
 from rlzoo.evaluation.report.comparison.measurements import DRIFT
 from rlzoo.evaluation.report.runs import read_run
+from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.cpu import has_bfloat16_products
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_frozen, load_policy
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
+from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import BatchRow, collate
 from rlzoo.utils.atomic_files import write_json
-from rlzoo.utils.rng import response_seed
 from rlzoo.utils.targets import build
 
 # The entropy and KL of the final policy are measured on at most this many validation prompts.
@@ -78,7 +81,8 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     """
     transformers.utils.logging.disable_progress_bar()
     run = StoredRun.of_directory(run_dir)
-    config = OmegaConf.create({**run.settings, "data": run.component("data")})
+    components = {key: run.component(key) for key in ("data", "environment")}
+    config = OmegaConf.create({**run.settings, **components})
     if is_supervised(config):
         config.datamodule.update(SUPERVISED_SAMPLING)
     trust = run.trust_remote_code
@@ -106,7 +110,7 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
 
 
 def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
-    """Samples one response per validation prompt from the final policy.
+    """Samples one response per validation prompt from the final policy, in its environment.
 
     Only the first NUM_PROMPTS prompts are used.
     """
@@ -119,6 +123,12 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     # they were in training.
     if is_supervised(config) and hasattr(source, "require"):
         source.require(solution=sizes.get("corpus") is None and sizes.get("rollouts") is None)
+    # The end tokens are read from the trained policy, since supervised training may add some.
+    stop_ids = eos_token_ids(str(run_dir / "policy"), tokenizer)
+    environment = make_environment(config.get("environment"), [source], tokenizer, stop_ids)
+    if environment is not None:
+        lengths = sizes.max_prompt_tokens, sizes.max_response_tokens
+        environment.max_context_tokens = context_tokens(*lengths, tokenizer)
     apply_on_too_long(source, sizes.on_too_long)
     questions = source.load("val")
     encoded = source.template.encode(
@@ -128,29 +138,26 @@ def validation_rows(run_dir: Path, config: DictConfig) -> list[BatchRow]:
     images = config.model.get("images", "auto")
     engine = TransformersEngine(
         lambda: load_frozen(str(run_dir / "policy"), trust_remote_code=trust, images=images),
-        # The end tokens are read from the trained policy, since supervised training may add some.
-        eos_token_ids(str(run_dir / "policy"), tokenizer),
+        stop_ids,
         tokenizer.pad_token_id,
         precision=config.trainer.precision,
     )
     engine.load_weights(engine.weights.items(), version=0)
-    requests = [
-        Request(
-            p.token_ids,
-            (response_seed(0, "val", 0, 0, p.id, 0),),
-            media_hash=p.media_hash,
-            images=p.images,
-        )
-        for p in prompts
-    ]
     params = sampling_params(sizes, tokenizer)
-    pairs = zip(prompts, engine.generate(requests, params, 0), strict=True)
-    return [
-        BatchRow(
-            prompt.token_ids, response.token_ids, media_hash=prompt.media_hash, images=prompt.images
-        )
-        for prompt, (response,) in pairs
-    ]
+    reward = as_reward(zero_reward)
+    bars = ProgressBars(enabled=False)
+    generator = RolloutGenerator(engine, reward, tokenizer, params, Ledger(), bars, 0, environment)
+    try:
+        return generator.generate(prompts, [1] * len(prompts), "val", 0).rows()
+    finally:
+        reward.close()
+        if environment is not None:
+            environment.close()
+
+
+def zero_reward(completions: Sequence[Any], **_: Any) -> list[float]:
+    """Stands in for the run's reward, which may be costly and does not affect the drift."""
+    return [0.0] * len(completions)
 
 
 def score_rows(

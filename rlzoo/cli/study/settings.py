@@ -17,6 +17,7 @@ from rlzoo.errors import UserError, first_line
 from rlzoo.loop.launch.run_dir import locate_checkpoint
 from rlzoo.run import expand_arguments
 from rlzoo.utils.plain_values import value_at
+from rlzoo.utils.server_split import configured_split
 
 RUN_DIR = "RUN_DIR"
 # Only one thread at a time may compose settings, because Hydra's state is global.
@@ -60,15 +61,19 @@ def valid_configs(variants: Iterable[Variant]) -> dict[Variant, DictConfig]:
 
 
 def variant_devices(variant: Variant) -> int:
-    """Returns the number of GPUs per machine that each run of a variant uses.
+    """Returns the number of GPUs per machine that a run of a variant and its servers use.
 
     Returns 1 if the settings are invalid; the run itself reports that error.
     """
     try:
-        devices = value_at(variant_settings(variant), "trainer.devices")
+        settings = variant_settings(variant)
+        split = configured_split(settings.get("engine"))
     except UserError:
         return 1
-    return max(1, devices) if isinstance(devices, int) else 1
+    devices = value_at(settings, "trainer.devices")
+    if not all(isinstance(number, int) for number in (devices, *(split or ()))):
+        return 1
+    return max(1, devices + (split.num_gpus if split else 0))
 
 
 def is_branch(settings: Mapping[str, Any]) -> bool:

@@ -211,6 +211,8 @@ def test_runs_share_the_gpus_that_the_study_may_use(tmp_path, monkeypatch):
     one, two = jobs_of(tmp_path, one=["algo=grpo"], two=["trainer=gpu", "trainer.devices=2"])
     assert study.default_parallel([one.variant]) == 4
     assert study.default_parallel([one.variant, two.variant]) == 2
+    servers = ["engine=vllm_server", "engine.servers=1", "engine.tensor_parallel=2"]
+    assert study.max_devices([two.variant._replace(overrides=("trainer=gpu", *servers))]) == 3
     assert [study.slot_gpus(slot, 2, 2) for slot in (0, 1, 2)] == ["0,1", "2,3", "0,1"]
     assert study.slot_gpus(1, 2, 1) == "2"  # beside a run that has two
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
@@ -462,6 +464,25 @@ def test_drift_leaves_out_steps_without_a_rollout_file(tmp_path, every, steps):
     drift = study_drift.read_drift(run)
     assert [*drift["along"]] == steps
     assert read_result(run, ("A",)).totals["entropy"] == drift["final"]["entropy"] > 0
+
+
+class Greeter:
+    def reset(self, **row):
+        return " hello"
+
+    def greet(self) -> str:
+        """Greets."""
+        return "hello"
+
+
+@pytest.mark.slow
+def test_final_drift_is_sampled_in_the_environment(tmp_path):
+    settings = {"environment.describe": False, "max_responses": 16, "max_response_tokens": 4}
+    settings |= {"reward": study_drift.zero_reward}
+    run = number_run.train(tmp_path / "run", environment=Greeter, **settings)
+    rows = study_drift.validation_rows(run, OmegaConf.create(latest_settings(run)))
+    tokenizer = load_tokenizer("tiny")
+    assert {"hello" in tokenizer.decode(row.prompt_ids) for row in rows} == {True}
 
 
 @pytest.mark.slow
