@@ -27,6 +27,11 @@ def is_training_run(folder: Path) -> bool:
     return (folder / "config.yaml").is_file() and (folder / "metrics.csv").is_file()
 
 
+def has_ledger(folder: Path) -> bool:
+    """Recognizes a run with `logger=none`, which has no metrics.csv."""
+    return (folder / "config.yaml").is_file() and (folder / "ledger.csv").is_file()
+
+
 def run_around(weights: Path) -> Path | None:
     """Returns the run directory that contains a model folder or a checkpoint, if any."""
     return next(filter(is_training_run, weights.absolute().parents[:2]), None)
@@ -46,8 +51,9 @@ def checkpoint_step(checkpoint: Path) -> int | None:
 
 def training_conditions(weights: Path) -> dict[str, Any]:
     """Records the directory, seed and rollout step of the run that saved `weights`, if any."""
-    run_dir = run_around(weights) if weights.exists() else None
-    if run_dir is None:
+    folders = weights.absolute().parents[:2]
+    run_dir = run_around(weights) or next(filter(has_ledger, folders), None)
+    if run_dir is None or not weights.exists():
         return {TRAINING: {}}
     step = policy_step(run_dir) if weights.name == "policy" else checkpoint_step(weights)
     seed = latest_settings(run_dir).get("seed")

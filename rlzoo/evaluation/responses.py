@@ -32,6 +32,7 @@ from rlzoo.data.rollout_files import (
     RolloutWriter,
     answer_spans,
     column_names,
+    for_json,
     read_rollouts,
     rollouts_table,
     write_rollouts,
@@ -110,13 +111,17 @@ class SuiteResponses(NamedTuple):
     def scores(self) -> Tensor:
         """Each question's accuracy, or its mean reward if correctness is not graded.
 
-        The tensor is [Q] float64.
-
-        A question without any scored response gets NaN.
+        The tensor is [Q] float64. A question without any scored response gets NaN.
         """
         if self.rewards is None:
             return self.grades.nanmean(1)
         return prompt_rewards(self.rewards, self.verdicts)
+
+    def with_columns_of(self, prompts: Iterable[Prompt]) -> "SuiteResponses":
+        """Adds the columns that the questions have gained since their responses were stored."""
+        current = {prompt.id: prompt.row for prompt in prompts}
+        pairs = zip(self.ids, self.rows, strict=True)
+        return self._replace(rows=[{**current.get(id_, {}), **row} for id_, row in pairs])
 
 
 class StoredResponses(NamedTuple):
@@ -545,11 +550,14 @@ def changed_column(stored_row: str, prompt: Prompt) -> str | None:
     if not stored_row or prompt.grader is not None:
         return None
     old = json.loads(stored_row)
-    new = json.loads(json.dumps(dict(prompt.row), default=str))
+    new = json.loads(json.dumps(for_json(prompt.row), default=str))
+    # Up to rlzoo 0.8.0, NumPy's values were stored as text.
+    released = json.loads(json.dumps(dict(prompt.row), default=str, skipkeys=True))
     for name in sorted((old.keys() & new.keys()) | {ACCEPTED, TOLERANCE}):
         if prompt.images and IMAGE in json.dumps(old.get(name)):
             continue  # Earlier rlzoo versions stored placeholders instead of images.
-        if json.dumps(old.get(name), sort_keys=True) != json.dumps(new.get(name), sort_keys=True):
+        stored, *current = (json.dumps(x.get(name), sort_keys=True) for x in (old, new, released))
+        if stored not in current:
             return str(name)
     return None
 

@@ -96,6 +96,7 @@ from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
 from rlzoo.rewards.math.verifier import VerifierPool
+from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.cluster import cluster_plugins, is_first
 from rlzoo.utils.cuda_driver import why_no_cuda
@@ -116,6 +117,8 @@ class Reported(NamedTuple):
     k: int | None
     by: Sequence[str]
     math_verify: bool
+    # The current questions. Their rows may have more columns than those of stored responses.
+    prompts: Sequence[Prompt] = ()
 
 
 @restored_process()
@@ -183,7 +186,9 @@ def evaluate_model(cfg: DictConfig, given: Collection[str] = ()) -> None:
         else:
             bars.print_line("All responses exist already.")
         if is_first():
-            reported = {name: Reported(s.k, s.by, s.math_verify) for name, s in suites.items()}
+            reported = {
+                name: Reported(s.k, s.by, s.math_verify, s.prompts) for name, s in suites.items()
+            }
             write_metrics(run_dir, reported, tokenizer, bars)
     finally:
         if lock is not None:
@@ -389,7 +394,7 @@ def write_metrics(
     with VerifierPool() as pool:
         for name, suite in suites.items():
             folder = suite_folder(run_dir, name)
-            responses = read_responses(folder, suite.k)
+            responses = read_responses(folder, suite.k).with_columns_of(suite.prompts)
             metrics[name] = suite_metrics(responses, pool.verify, suite.by)
             if suite.math_verify:
                 bars.print_line(f"{name}: grading the responses with math-verify.")

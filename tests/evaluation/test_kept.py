@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pyarrow
 import pyarrow.parquet as pq
 import pytest
@@ -129,6 +130,13 @@ def test_prompt_with_equal_tokens_and_other_media_is_refused(tmp_path):
     ):
         with pytest.raises(UserError, match=f"'{other.id}' with other prompt tokens"):
             ask(tmp_path, prompts=[other])
+
+
+def test_unchanged_values_of_any_type_are_accepted(tmp_path):
+    row = {"level": np.int64(3), "tests": np.arange(2), "board": {(0, 1): "x"}}
+    prompts = [replace(PROMPTS[0], row=row)]
+    ask(tmp_path, prompts=prompts)
+    assert ask(tmp_path, prompts=prompts) == 0
 
 
 def test_other_value_of_a_column_is_refused(tmp_path):

@@ -228,3 +228,21 @@ def test_continued_run_is_measured_again_with_the_named_reward():
     assert (folder / "earlier_2/figures.json").read_text() == figures
     refused = evaluations.run(*evaluations.ASKED, f"run_dir={folder}")
     assert "has other weights" in refused.output and not suite_folder(folder, "arithmetic").exists()
+
+
+def test_seed_of_a_run_without_logger_is_recorded(tmp_path):
+    (tmp_path / "config.yaml").write_text("seed: 3\n")
+    (tmp_path / "ledger.csv").touch()
+    (training,) = training_conditions(write_model(tmp_path / "policy", 1)).values()
+    assert training["seed"] == 3
+
+
+@pytest.mark.slow
+def test_stored_responses_are_grouped_by_a_column_added_later():
+    for level in ("", ', "level": "easy"'):
+        Path("own.jsonl").write_text(f'{{"question": "1+1=", "answer": "2"{level}}}\n')
+        by = ["eval.file.by=[level]"] if level else []
+        output = evaluations.passed(
+            "model=tiny", "eval=own.jsonl", "k=1", "max_response_tokens=4", "num_threads=1", *by
+        )
+    assert "easy" in output
