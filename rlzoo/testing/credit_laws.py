@@ -218,6 +218,8 @@ def check_follows_rewards(probe: Probe) -> None:
     results. Terms that do not depend on rewards, such as a critic's values or a teacher, cancel.
     """
     groups = [group for group in members_of_groups(probe.rollouts) if len(group) > 1]
+    if not groups:
+        raise Undecided("No prompt has two responses to compare.")
     is_even = torch.zeros(len(probe.rollouts), dtype=torch.bool)
     is_even[[i for group in groups for i in group[0::2]]] = True
     steps = [probe.step_with(graded(probe.rollouts, correct)) for correct in (is_even, ~is_even)]

@@ -6,6 +6,7 @@ import pkgutil
 import re
 import traceback
 from functools import partial
+from types import SimpleNamespace
 from typing import Annotated
 
 import pytest
@@ -17,7 +18,8 @@ from rlzoo.algos.base.needs import Needs
 from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from rlzoo.testing import LAWS, LawWarning, UncheckedWarning, check_algorithm
-from rlzoo.testing.findings import ADVISORY
+from rlzoo.testing.credit_laws import check_follows_rewards
+from rlzoo.testing.findings import ADVISORY, Undecided
 from tests.helpers.doc_pages import ROOT
 from tests.testing import methods, mistakes
 
@@ -259,3 +261,9 @@ def test_hinge_loss_has_a_gradient():
             return (batch.weights * torch.relu(1 - margins)).sum()
 
     assert check_algorithm(Hinge, skip=LAWS.keys() - {"gradient"}) == {}
+
+
+def test_direction_is_undecided_with_one_response_per_prompt():
+    probe = SimpleNamespace(rollouts=SimpleNamespace(group_ids=torch.arange(3)))
+    with pytest.raises(Undecided, match="two responses"):
+        check_follows_rewards(probe)
