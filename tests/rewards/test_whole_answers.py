@@ -267,12 +267,63 @@ def test_name_or_unit_does_not_change_a_number(form):
         ("The answer is Rs. 500.", "500", "50"),
         ("The answer is The Hague.", "The Hague", "The Gambia"),
         ("So the result is $i$.", "i", "e"),
+        (r"**\boxed{-5}**, or 6.", "-5, 6", "-5"),
+        (r"\boxed{5} \text{ or more}", "5 or more", "5"),
+        ("\\boxed{-5}\nThe answer is 5.", "5", "-5"),
+        ("\\boxed{2/3}\nThe answer is 3/2.", "1.5", "2/3"),
+        (r"\boxed{3 \text{ or } \boxed{5}}", "3, 5", "5"),
+        (r"x = 2 \\\boxed{5} in 3 cases", "5", "3"),
+        (r"\\boxed{\\{1, 2\\}}", r"\{1, 2\}", "2"),
+        ("The answer is 5. As 2 + 5 = 7, the answer is correct.", "5", "7"),
+        (r'{"answer": 3} No, the answer is \frac{1}{2}', "0.5", "3"),
+        ("The answer is n! + 1.", "n!+1", "n"),
+        ("The answer is x, xy + 1", "x, xy+1", "x"),
+        ("Negative $5$ degrees.", "-5", "5"),
     ],
 )
 def test_whole_final_answer_is_read(response, right, wrong, newline):
     response = response.replace("\n", newline)
     assert accepts(right, response)
     assert not accepts(wrong, response)
+
+
+@pytest.mark.parametrize(
+    ("answer", "right", "wrong"),
+    [
+        ("f(n) = 1 + n", "f(n)=n+1", "f(x)=n+1"),
+        (r"2^\mathbf{x+1}", "2^{x+1}", "2^x+1"),
+        (r"\frac{1 \pm 3}{2} \mp 1", "1, 0", "3, -2"),
+        (r"\frac{1}{2^{st}}", r"\frac{1}{2^{t s}}", "0.5"),
+        ("√π", r"\sqrt{\pi}", r"\pi"),
+        ("y''", "$y''$", "y'"),
+        ("b+am", "am+b", "am"),
+        ("15.0 pm", "15 pm", "150 pm"),
+        ("x=101_2", "x=0101_2", "x=101_3"),
+    ],
+)
+def test_normalized_answer_keeps_its_meaning(answer, right, wrong):
+    assert accepts_box(right, answer)
+    assert not accepts_box(wrong, answer)
+
+
+@pytest.mark.parametrize(
+    ("reference", "response"),
+    [
+        ("12", r"\boxed{1 \text{ dozen or more}}"),
+        ("2000000", r"\boxed{2 \text{ million and a half}}"),
+        ("5", r"\boxed{5\% \text{ per year or more}}"),
+        ("5", "The answer is 5 percent or more."),
+        ("5", "The answer is **NOT** 5."),
+        ("12", "The answer is 12 feet 3.5 inches."),
+        ("1, 2", "The answer is 1, 2, ... 9"),
+        ("B", r"\boxed{(B) or A}"),
+        ("B", r"\boxed{B)5 C)6}"),
+        ("x=3", r"\boxed{x = 1 \quad 2}"),
+        (r"(0, \infty)", r"\boxed{x>0 \text{ and } x>2}"),
+    ],
+)
+def test_answer_does_not_count_without_a_part_that_changes_it(reference, response):
+    assert not accepts(reference, response)
 
 
 @pytest.mark.parametrize(

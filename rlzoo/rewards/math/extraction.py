@@ -28,7 +28,7 @@ from rlzoo.rewards.math.languages import (
     in_english,
     with_spaces,
 )
-from rlzoo.rewards.math.spelling import changes_number, unwrap_text
+from rlzoo.rewards.math.spelling import changes_number, number, unwrap_text
 
 # If a response has no \boxed answer, at most this many characters are searched for its answer. They
 # are taken from after a phrase such as "the answer is", or else from the end of the response.
@@ -130,9 +130,9 @@ def without_thoughts(text: str) -> str:
 
     Thinking that never ends is removed too, so the result may be "".
     """
-    # Undo the double escaping of LaTeX commands.
-    if r"\\boxed" in text:
-        text = re.sub(r"\\\\(?=[A-Za-z])", r"\\", text)
+    # Undo the double escaping of LaTeX commands. Three backslashes are a line break and a command.
+    if text.count(r"\\boxed") > text.count(r"\\\boxed"):
+        text = re.sub(r"\\\\(\\\\)|\\(\\)(?=[A-Za-z{}%$])", r"\1\2", text)
     # GLM models mark the answer with special tokens instead of \boxed{}.
     if "<|begin_of_box|>" in text:
         text = text.replace("<|begin_of_box|>", r"\boxed{").replace("<|end_of_box|>", "}")
@@ -254,14 +254,16 @@ def _continuation(rest: str, content: str) -> str:
         rest: the text after the box.
         content: the content of the box.
     """
-    after = rest[:40].lstrip("$\\)] ")
+    after = unwrap_text(rest[:40]).lstrip("$\\)]* ")
+    after = re.sub(r"^, (?=or )", "", after)
     if not after[:1].isalpha() or not _BOXED_NUMBER.fullmatch(content):
         return ""
     after = with_spaces(in_english(f"0 {after}"))
     if words := _BOUND_OR_SCALE.match(after):
         return rf"\text{{ {words[1] or words[2]}}}"
     guess = _OTHER_INTEGER.match(after)
-    return f", {guess[1]}" if guess and content.isdigit() and guess[1] != content else ""
+    is_integer = content.removeprefix("-").isdigit()
+    return f", {guess[1]}" if guess and is_integer and guess[1] != content else ""
 
 
 def _later_answer(rest: str, boxed: str) -> str | None:
@@ -288,6 +290,9 @@ def _later_answer(rest: str, boxed: str) -> str | None:
         answer = (statement.expression or "") if has_work else ""
     is_restated = set(numbers) <= set(re.findall(r"\d+", re.sub(r"\{,\}|,|\\[,!]", "", boxed)))
     is_restated = is_restated and answer.strip("$") != f"-{boxed}"
+    old, new = number(boxed), number(answer.strip("$"))
+    if old is not None and new is not None:
+        is_restated = old == new
     may_be_rounded = re.search(r"\d\.\d|%|≈|approx", answer) and not boxed.isdigit()
     return None if is_restated or may_be_rounded else answer
 
@@ -334,7 +339,7 @@ def _has_joined_boxes(text: str, answer: str) -> bool:
 
 
 def closed_boxes(text: str) -> list[Box]:
-    """Returns the closed, non-empty boxes of a text. Nested boxes give the innermost content."""
+    """Returns the closed, non-empty boxes of a text. A box within a box counts once."""
     # A stack of the braces that are still open. Each is stored with the number of \boxed answers
     # found before it.
     opened: list[tuple[re.Match[str], int]] = []
@@ -349,11 +354,24 @@ def closed_boxes(text: str) -> list[Box]:
             # Several boxes within another stay separate, since they may be parts or guesses.
             if start["brace"] and len(boxes) - num_before < 2:
                 inner = boxes[num_before:]
-                content = inner[-1].content if inner else text[start.end() : token.start()].strip()
+                content = _box_content(text, start.end(), token.start(), inner)
                 del boxes[num_before:]
                 if content:
                     boxes.append(Box(start.start(), token.end(), content))
     return boxes
+
+
+def _box_content(text: str, start: int, end: int, inner: list[Box]) -> str:
+    """Returns the content of a box, or of its inner box if the rest adds no number or sign."""
+    if not inner:
+        return text[start:end].strip()
+    (box,) = inner
+    before = text[start : box.start]
+    after = text[box.end : end]
+    rest = unwrap_text(f"{before} {after}")
+    if re.search(r"[-\d]", rest) and not PROSE.search(rest) and "=" not in rest:
+        return f"{before}{box.content}{after}".strip()
+    return box.content
 
 
 def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]:
@@ -449,15 +467,21 @@ _SECOND_GUESS = re.compile(r"\bor +(?:the )?(?:final )?$", re.IGNORECASE)
 _DISOWNED = re.compile(
     rf"(?:\b(?:wrong|incorrect)|(?:\bif|{NEGATION} (?:think|believe)) the) \Z", re.IGNORECASE
 )
+# Matches the end of a remark on an earlier answer, such as "so the answer is correct".
+_REMARK = re.compile(r"(?<=is )(?:indeed )?(?:correct|helpful)(?:[.!]|$)", re.MULTILINE)
 _FILLER = re.compile(
     r"(?:(?:therefore|thus|hence|then|simply|just|now|approximately|about|roughly|exactly|indeed"
     r"|equal to|given by|option|choice|the)\b[,:]?\s*)+",
     re.IGNORECASE,
 )
-_SENTENCE_END = re.compile(r"(?<!\\)(?<!\bRs)(?<!\bapprox)[.!?](?=[\s*\"]|$)|[。।]|\n")
+# An exclamation mark before an operator is a factorial, and an ellipsis continues a list.
+_SENTENCE_END = re.compile(
+    r"(?<!\\)(?<!\bRs)(?<!\bapprox)(?<!, \.\.)(?!! (?:[-+*/=×] |\\cdot|\\times))"
+    r"[.!?](?=[\s*\"]|$)|[。।]|\n"
+)
 _CLAUSE = re.compile(
     r",?(?<!\s)\s+(?:because|since|as|so|which|therefore|hence|but|given that|(?:and\s)?not)\s"
-    r"|,\s+(?!and\b|or\b)[a-z]{2,}\s"
+    r"|,\s+(?!and\b|or\b)[a-z]{2,}\s(?![-+] )"
     rf"|[,，] ?(?!{OR}|{AND})(?=[a-z]{{0,20}}[{FOREIGN}])"
 )
 _PAIRS = (("{", "}"), (r"\begin", r"\end"), (r"\[", r"\]"), (r"\(", r"\)"))
@@ -510,7 +534,7 @@ _REWRITES = (
     (re.compile(r"(?<=\d) and(?= \d/\d\d? [a-z]{3,12}s\b)"), ""),
     (re.compile(r"(?<=\d) x (?=10\^)"), r" \\times "),
     (re.compile(r"(\d(?: [a-z]{1,12})?), not -?\d+(?:[.,/]\d+)*(?=[a-z ]{0,12}\.?$)"), r"\1"),
-    (re.compile(r"\bnegative (?=\d)"), "-"),
+    (re.compile(r"\b[Nn]egative (\$|\\\(|)(?=\d)"), r"\1-"),
 )
 _OPERATOR_COMMANDS = (r"\times", r"\cdot", r"\div", r"\pm", r"\over")
 _FRACTION = r"(?:\d{1,9} ?[/⁄] ?\d|\\[dt]?frac|[¼-¾⅐-⅞])"
@@ -525,7 +549,7 @@ _SPACE_IN_VALUE = re.compile(
 _BINDS_NUMBER = re.compile(
     r"(?:(?<!\S)(?:[\d./]+ (?:plus|minus|times|over|out of|(?:divided|multiplied) by)"
     r"|(?<!from )\d+ to|(?:square|cube) root of)"
-    rf"|\w*(?!no ){NEGATION}(?: be| equal(?: to)?)?)\s+\Z"
+    rf"|(?i:\w*(?!no\b){NEGATION})\*{{0,2}}(?: be| equal(?: to)?)?)\s+\Z"
 )
 _CALLED_INCORRECT = re.compile(rf"(?: [a-z]+)? (?:is |(?=isn)){INCORRECT}(?:[.,]|$)")
 
@@ -563,8 +587,9 @@ def explicit_statement(text: str) -> Statement | None:
     """
     markers = sorted([*_STATED.finditer(text), *_STATED_ABROAD.finditer(text)], key=re.Match.end)
     markers = [x for x in markers if not _DISOWNED.search(text, max(0, x.start() - 40), x.start())]
+    markers = [x for x in markers if not _REMARK.match(text, x.end())] or markers
     fields = [*_FIELD.finditer(text)]
-    if fields and (not markers or markers[-1].start() < text.rfind("}")):
+    if fields and (not markers or _is_before_end_of_object(markers[-1], fields[-1])):
         return _read_statement(_field_value(fields[-1]))
     if not markers:
         return None
@@ -573,6 +598,12 @@ def explicit_statement(text: str) -> Statement | None:
     if len(markers) > 1 and _SECOND_GUESS.search(in_english(before)):
         marker = markers[-2]
     return _read_statement(text[marker.end() :])
+
+
+def _is_before_end_of_object(marker: re.Match[str], field: re.Match[str]) -> bool:
+    """Returns whether a marker stands before the brace that closes the object of a JSON field."""
+    rest = marker.string[max(marker.start(), field.end()) :]
+    return rest.count("}") > rest.count("{")
 
 
 def _field_value(field: re.Match[str]) -> str:
@@ -648,6 +679,8 @@ def _find_expression(text: str, last: bool) -> str | None:
     prefix = _binding_words(text[: matches[start].start()], text[matches[end - 1].end() :])
     if percent := _PERCENT.match(" ".join(tokens[end : end + 2])):
         end += 1 + percent[0].count(" ")
+        if " ".join(tokens[end : end + 2]).startswith(("or more", "or less")):
+            end += 2
     elif changes_number(tokens[end : end + 2], several="and" in tokens[start:end]):
         end = len(tokens)
     return prefix + " ".join(tokens[start:end])

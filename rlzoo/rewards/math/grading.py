@@ -116,7 +116,7 @@ _NAMED_VALUE = re.compile(
     r"(?P<value>[-\d\\(\[].*)|(?P<first>[-\d./]+) is the (?:least|most|next) [a-z ]+)"
 )
 
-_BASE = re.compile(r"([0-9A-F]+)_\{?(\d+)\}?")
+_BASE = re.compile(r"(?:[a-z] ?= ?)?(-?[0-9A-F.]+)_\{?(\d+)\}?")
 _RELATION = re.compile(r"(?:[<>]=?|\\(?:[lg](?:eq?|t)|neq?)(?![a-z]))\s*")
 _NOON = re.compile(r"(?<![A-Za-z\\])([ap])(?:m|\.\s?m)\b\.?", re.IGNORECASE)
 _NOON_AT_END = re.compile(
@@ -129,13 +129,16 @@ _OPEN_ENDED = (
     re.compile(r"\bor (?:more|greater|higher|above|over)\b"),
     re.compile(r"\bor (?:less|fewer|lower|below|under)\b"),
 )
+# Rules out words after "million" or "dozen" that add to the value: "or more", "and a half".
+_NOTHING_ADDED = r"(?!.{0,170}\bor\b|[ }]{0,3}(?:and\b|[-+] ))"
 _SCALE = re.compile(
     rf"(?<=\d)[\s~\\,]*(?:\\(?:text\w*|mbox)\s*\{{\s*)?"
-    rf"((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}})"
-    r"(?!.{0,170}\bor\b)[^{}\d]{0,80}(?:\{[^{}\d]{0,80})?\}?[\s.]{0,9}$"
+    rf"((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}}){_NOTHING_ADDED}"
+    r"[^{}\d]{0,80}(?:\{[^{}\d]{0,80})?\}?[\s.]{0,9}$"
 )
 _DOZENS = re.compile(
-    r"^(\d{1,9})[\s~\\,]*(?:\\(?:text\w*|mbox)\s*\{\s*)?dozens?\b[^{}\d]*\}?[\s.]{0,9}$"
+    r"^(\d{1,9})[\s~\\,]*(?:\\(?:text\w*|mbox)\s*\{\s*)?dozens?\b"
+    rf"{_NOTHING_ADDED}[^{{}}\d]*\}}?[\s.]{{0,9}}$"
 )
 # Matches spaces that carry no meaning. Spaces between two words or two numbers are kept.
 _SPACE = re.compile(r"(?<![A-Za-z0-9]) | (?![A-Za-z0-9])|(?<=[0-9]) (?=[A-Za-z])")
@@ -587,7 +590,8 @@ def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> V
         return Verdict.RIGHT
     if _has_second_value(answer) and wanted.count("=") < 2 and not DOUBT.search(wanted):
         return Verdict.WRONG
-    if _NOON.search(wanted) and _NOON.search(answer):
+    # In a formula, "am" is a product.
+    if _NOON.search(wanted) and _NOON.search(answer) and not re.search(r"[+^]|frac", wanted):
         wanted, answer = _without_name(wanted, answer)
         return Verdict(_clock(wanted) == _clock(answer))
     wanted_letters = choice_set(wanted)
@@ -853,6 +857,8 @@ def _differ_in_text(wanted: str, answer: str) -> bool:
     if (_RELATION.match(wanted) is None) != (_RELATION.match(answer) is None):
         # Only one answer starts with a comparison sign, as with "5" and "> 5".
         return True
+    if "'" in (wanted[-1:], answer[-1:]) and wanted.count("'") != answer.count("'"):
+        return True
     if bool(FUNCTION_OF_DEGREES.search(wanted)) != bool(FUNCTION_OF_DEGREES.search(answer)):
         return True
     # The answers also differ if only one is open-ended, as with "5" and "5 or more".
@@ -862,4 +868,5 @@ def _differ_in_text(wanted: str, answer: str) -> bool:
 
 
 def _clock(text: str) -> str:
-    return re.sub(r"[}. ]|:00", "", _NOON.sub(r"\1m", unwrap_text(text))).lower().lstrip("0")
+    text = _NOON.sub(r"\1m", unwrap_text(text))
+    return re.sub(r"[} ]|\.0*(?!\d)|(?::00){1,2}(?!:)", "", text).lower().lstrip("0")

@@ -28,7 +28,9 @@ _OPTION_PREFIX = re.compile(
 )
 _LABELLED_OPTION = re.compile(r"\(([A-J])\)[:.]?\s*\S|([A-J])[).:]+\s*\S")
 _LABEL_AT_END = re.compile(r"(-?\d[^()]*) \((?:[Oo]ption )?([A-J])\)")
-_SECOND_LABEL = re.compile(r"\([A-J]\)|(?<![A-Za-z])[A-J][).:](?:\s|$)|\b(?:and|or) [B-J]\b")
+_SECOND_LABEL = re.compile(
+    r"\([A-J]\)|(?<![A-Za-z])[A-J][).:](?:\s|$)|\s[A-J][).]\d|\b(?:and|or) (?:[B-J]\b|A$)"
+)
 # Matches a line in a list of options: "B. dog", "- **(B)** dog", or the letter alone.
 _LISTED_OPTION = re.compile(r"[-*•\s]{0,9}[(\[]?([A-J])(?:\*{0,2}[).:\]].*|[*\s]*)")
 # Matches a remark or a check mark that marks a listed option as correct.

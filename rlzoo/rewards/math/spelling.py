@@ -93,7 +93,8 @@ def _percent_sign(match: re.Match[str]) -> str:
 
 def _without_remark(match: re.Match[str]) -> str:
     """Removes words after a percentage, such as "increase", unless they change its value."""
-    return match[0] if changes_number(re.findall(r"\w+", match[1])[:2]) else ""
+    has_alternative = re.search(r"\bor (?:more|less|\d)", match[1])
+    return match[0] if has_alternative or changes_number(re.findall(r"\w+", match[1])[:2]) else ""
 
 
 def _without_degrees(match: re.Match[str]) -> str:
@@ -161,14 +162,18 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
             rf"(?=\s*(?:\.?$|[,;)\]}}]|{TEXT}\{{|(?:and|or)\b))",
             _without_degrees,
         ),
-        (rf"(?<=[0-9])\^\s*\{{?\s*(?:{TEXT}\{{)?\s*(?:st|nd|rd|th)\s*\}}?\s*\}}?$", ""),
+        (rf"(?<=[0-9])\^\s*(\{{\s*)?({TEXT}\{{\s*)?(?:st|nd|rd|th)\s*(?(1)\}}\s*)(?(2)\}})$", ""),
         # Normalize the words and signs around a number.
         (r"\\equiv(?![a-z])", "="),
         (r"\\not\s?=", r"\\ne "),
         (r"(?<=[\d)}\]])(?:and|or)(?=[-A-Z(\\\d])", ", "),
         # Rewrite a constant function such as f(t) = 3 as f(x) = 3, because the name of its argument
         # does not matter.
-        (r"(?<![A-Za-z])([A-Za-z])\([a-z]\)(?=\s*=\s*-?[\d./]+(?![\w(^*/+-]))", r"\1(x)"),
+        (
+            r"(?<![A-Za-z])([A-Za-z])\([a-z]\)(?=\s*=\s*-?[\d./]+(?:\\pi|\\sqrt\{\d+\})?\s*"
+            rf"(?:$|[,;)]|\\?\}}|\(?(?:{TEXT}|\\forall|(?:and|or|for)\b)))",
+            r"\1(x)",
+        ),
         (r"^\s*=\s*", ""),
         (r"^(-?[0-9./]+)\s*=\s*([A-Za-z])$", r"\2=\1"),
         (rf"^{TEXT}\{{\s*(?i:(?:the )?(?:final )?answer(?: is)?)\s*:?\s*\}}\s*(?=\S)", ""),
@@ -246,7 +251,7 @@ def with_units(answer: str) -> str:
     if "%" in answer or "p" in answer or "P" in answer:
         answer = _PERCENT.sub(_percent_sign, answer)
         answer = re.sub(rf"(?<=%)\s*{TEXT}\{{([^{{}}]*)\}}$", _without_remark, answer)
-    answer = re.sub(r"\s+", " ", answer).strip(" `'\"")
+    answer = _without_quotes(re.sub(r"\s+", " ", answer))
     answer = answer.rstrip(".,;: 。।").rstrip("\\ ").rstrip()
     if text := re.fullmatch(rf"{TEXT}\{{([^{{}}]*)\}}", answer):
         answer = text[1].lstrip().rstrip(" .")
@@ -254,8 +259,17 @@ def with_units(answer: str) -> str:
     if sign and before.count("{") > before.count("}") and not re.search(r",|\\\{", answer):
         # Write out both values, because math-verify does not read a \pm within braces, as in
         # \frac{3 \pm \sqrt{5}}{2}.
-        answer = ", ".join(answer.replace(sign, operator) for operator in "+-")
+        upper = answer.replace(sign, "+").replace(r"\mp", "-")
+        lower = answer.replace(sign, "-").replace(r"\mp", "+")
+        answer = f"{upper}, {lower}"
     return answer
+
+
+def _without_quotes(answer: str) -> str:
+    """Removes the quotation marks around an answer, but not the primes of a variable, as in y''."""
+    answer = answer.strip(' `"')
+    has_prime = re.search(r"(?<![A-Za-z'])[a-z]'{1,3}$", answer) and not answer.startswith("'")
+    return answer if has_prime else answer.strip(" `'\"")
 
 
 def number(text: str) -> Fraction | None:
@@ -329,7 +343,10 @@ def _unwrapped(answer: str) -> str:
         # Without a space, \cdot\mathbf{x} would become the command \cdotx.
         if re.search(r"\\[A-Za-z]+\Z", before[-20:]) and answer[begin].isalpha():
             before += " "
-        answer = before + answer[begin:end] + answer[end + 1 :]
+        content = answer[begin:end]
+        if before.endswith(("^", "_")):
+            content = f"{{{content}}}"
+        answer = before + content + answer[end + 1 :]
     return answer
 
 
@@ -340,7 +357,7 @@ def _ascii(answer: str) -> str:
         answer = answer.translate(str.maketrans(names))
     answer = re.sub("[¼½¾⅐-⅞]", _vulgar, answer)
     answer = re.sub(rf"{TEXT}\{{\s*([°º˚])\s*\}}", r"\1", answer)
-    answer = re.sub(r"√\s*(?:(\d+(?:\.\d+)?|[A-Za-z])|\(([^()]*)\))", r"\\sqrt{\1\2}", answer)
+    answer = re.sub(r"√\s*(?:(\d+(?:\.\d+)?|[A-Za-zπ])|\(([^()]*)\))", r"\\sqrt{\1\2}", answer)
     answer = answer.replace("√", r"\sqrt")
     answer = unicodedata.normalize("NFKC", answer.translate(_SIGNS))
     return answer.translate(_SIGNS).translate(_GREEK_SIGNS)
@@ -442,7 +459,8 @@ def changes_number(words: Sequence[str], several: bool = False) -> bool:
     qualifiers = _IN_SENTENCES | _COMPARISONS if several else _IN_SENTENCES
     if words and len(words[0]) > 2 and _may_be_product(words[0]) and not _has_only_units(words[0]):
         return True  # The word is a product of variables, as in "3 abc".
-    return any(word in qualifiers or (i and word.isdigit()) for i, word in enumerate(words))
+    has_number = any(word.replace(".", "").isdigit() for word in words[1:])
+    return has_number or not qualifiers.isdisjoint(words)
 
 
 def _has_only_units(word: str) -> bool:

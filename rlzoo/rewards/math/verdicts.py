@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from fractions import Fraction
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, combinations
 from typing import Any
 
 from antlr4 import Parser, ParserRuleContext
@@ -86,6 +86,8 @@ _COMPARISONS = {
 }
 _DIFFERENTIAL = r"\{ ?d ?([A-Za-z]|\\[A-Za-z]+) ?\}"
 _DERIVATIVE = re.compile(rf"\\[dt]?frac ?{_DIFFERENTIAL} ?{_DIFFERENTIAL}")
+# Matches numbers with only spaces between them, as a whole answer, a side or an item of a list.
+_SPACED_NUMBERS = re.compile(r"(?:^|[=,(\[] ?)[0-9.]+(?: [0-9.]+)+(?:$| ?[,)\]]|\\%)")
 EXACT = Fraction(0)
 # These expressions are parsed before the first worker process is forked. The parser builds its
 # tables on first use, so the workers inherit the finished tables.
@@ -266,7 +268,7 @@ def _solution_set(parsed: Parsed) -> Parsed:
     """Converts `x < 2` to an interval, and `x < 2, x > 3` to a union of two intervals.
 
     Inequalities that are not solved for the variable are kept, because they may repeat the
-    question.
+    question. So are those that overlap, because `x > 1, x < 2` means that both hold.
     """
     parts: Any = parsed[0].args if parsed and isinstance(parsed[0], FiniteSet) else parsed[:1]
     if not parts or not all(isinstance(part, Boolean) for part in parts):
@@ -276,7 +278,8 @@ def _solution_set(parsed: Parsed) -> Parsed:
     if len(names) != 1 or not names.pop().is_Symbol:
         return parsed
     solutions = [part.as_set() for part in parts]
-    return parsed if S.EmptySet in solutions else [Union(*solutions)]
+    overlap = any(not (a & b).is_finite_set for a, b in combinations(solutions, 2))
+    return parsed if overlap or S.EmptySet in solutions else [Union(*solutions)]
 
 
 def _differ_in_value(wanted: Any, answer: Any) -> bool:
@@ -303,7 +306,7 @@ def parse_answer(answer: str) -> Parsed:
     """
     if not answer:
         return []
-    if re.fullmatch(r"[0-9.]+(?: [0-9.]+)+", answer):
+    if _SPACED_NUMBERS.search(answer):
         # Compare as text, because math-verify would add the numbers up: "12 34" would be 46.
         return [answer]
     if _closes_box(answer):
