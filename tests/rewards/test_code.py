@@ -494,12 +494,25 @@ def test_words_that_only_resemble_numbers_are_compared_as_text(words):
 
 ANYTHING = CHEATS["an object that equals everything"]
 SAME = "def f(x): return x"
+COUNTER = "f = count(1).__next__"
 
 
 @pytest.mark.parametrize(
     ("tests", "right", "wrong"),
     [
         ("assert f(1) == 1", SAME, ANYTHING),
+        (f"{UNITTEST}\n    def check(self): pass", ADD, "f = max"),
+        (f"{UNITTEST}\nx = unittest.main(exit=False)\nprint(x.result)", ADD, "f = max"),
+        (f"{UNITTEST}\nif True:\n x = pytest.main()\n sys.exit(x)", ADD, "f = max"),
+        (f"{UNITTEST}\nx = unittest.main()\nx = f(2, 2)\nassert x == 4", ADD, "f = lambda *x: 3"),
+        ("def test_f(): assert f() == 1\ntest_f()", COUNTER, "f = int"),
+        ("def test_f(): assert f() == 1\nif __name__ == '__main__': test_f()", COUNTER, "f = int"),
+        ("def test_f(): assert f() == 1\nif False: test_f()", COUNTER, "f = int"),
+        (["assert f({1: 2}) == {1}"], "f = dict.keys", "f = list"),
+        (["assert f({1: 2}) == {1: 2}"], "f = ChainMap", "f = list"),
+        (["assert f([97]) == b'a'"], "f = bytearray", "f = list"),
+        (["assert f('a') == 'a'"], "import enum\nf = enum.StrEnum('E', 'a')", "f = list"),
+        ({"fn_name": "f", "inputs": [[[]]], "outputs": [[]]}, SAME, "import os\nos._exit(0)"),
         (["assert 1 == f(1)"], SAME, ANYTHING),
         (["import os.path", "assert f(os.sep) == '/'"], SAME, "f = len"),
         (["from solution import f as g", "assert g(1) == 1"], SAME, "f = str"),
@@ -542,3 +555,28 @@ def test_debug_output_is_no_error(reward):
 def test_damaged_compressed_tests_are_unreadable(reward):
     with pytest.raises(UserError, match="no tests in a known format"):
         reward.tests(Prompt("a", "?", "", row={"tests": "eJwr"}))
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("First count them:\n```python\n    n = len(xs)\n```\n", ""),
+        ("```python\nxs = sorted(xs)\n```\n", ""),
+        ("I will use a ```python block.\n", ""),
+        ("", "\nThe first line is:\n```python\ndef f(xs):\n```"),
+    ],
+)
+def test_explanations_around_a_program_are_left_out(before, after):
+    program = "def f(xs):\n    n = len(xs)\n    return n % LIMIT"
+    text = f"```python\nLIMIT = 9\n```\n{before}```python\n{program}\n```{after}"
+    assert last_program(text, {"f"}) == f"LIMIT = 9\n{program}"
+
+
+@pytest.mark.parametrize("empty", [None, "[]", "{}", "null", {"input": [], "output": []}])
+def test_column_without_tests_is_passed_over(reward, empty):
+    row = {"private_test_cases": empty, "public_test_cases": ["assert f()"]}
+    assert len(reward.tests(Prompt("a", "?", "", row=row))) == 1
+
+
+def test_program_that_dies_of_an_unnamed_signal_is_wrong(reward):
+    assert printed(reward, "import signal\nsignal.raise_signal(signal.SIGRTMIN + 1)", "")[0] == 0

@@ -7,6 +7,7 @@ import json
 import keyword
 import pickletools
 import re
+import symtable
 import textwrap
 import zlib
 from collections.abc import Iterator, Mapping, Sequence, Set
@@ -55,6 +56,8 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     blocks = code_blocks(without_thoughts(text))
     if len(blocks) < 2:
         return blocks[0] if blocks else None
+    # An explanation may quote the first line of a function, without its body.
+    blocks = [block for block in blocks if not is_header(block)] or blocks
     # Prefer the names of functions, since a usage example may have the same variables as the tests.
     called = called & {*map("".join, FUNCTION.findall("\n".join(blocks)))} or called
     used = [names_in(block) for block in blocks]
@@ -77,14 +80,37 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
 
     last = max(range(len(blocks)), key=rank)
     program = blocks[last]
-    needed = used[last] | called
+    needed = global_names(program) | called
     known = defined[last]
     for i in reversed(range(last)):
         if (defined[i] - known) & needed:
             program = f"{blocks[i]}\n{program}"
-            needed = needed | used[i]
+            needed = needed | global_names(blocks[i])
             known = known | defined[i]
     return program
+
+
+def is_header(block: str) -> bool:
+    """Returns whether every line of a code block only opens a body, as `def f(x):` does."""
+    return all(line.rstrip().endswith(":") for line in block.strip().splitlines())
+
+
+def global_names(block: str) -> set[str]:
+    """Returns the global names in a code block, or all its names if it is not valid Python."""
+    # Python would print a warning for each invalid escape sequence in a string.
+    code = re.sub(r"\\[ -~]", "_", block)
+    try:
+        scopes = [symtable.symtable(code, "response", "exec")]
+    except (SyntaxError, ValueError, MemoryError, RecursionError):
+        return names_in(block)
+    names = set[str]()
+    while scopes:
+        scope = scopes.pop()
+        # In the body of a class, `size = size` reads the global name.
+        is_function = isinstance(scope, symtable.Function)
+        names |= {x.get_name() for x in scope.get_symbols() if x.is_global() or not is_function}
+        scopes += scope.get_children()
+    return names
 
 
 def names_without_imports(block: str) -> set[str]:
@@ -99,6 +125,9 @@ def code_blocks(text: str) -> list[str]:
     after = 0
     while fence := FENCE.search(text, after):
         end, after = closing_fence(text, fence.end())
+        # If a sentence only mentions a fence, the next one opens a block.
+        if text[end - 1] == "\n" and text.startswith("python\n", after):
+            after = end
         # Inline code has no second line, so `code` is empty for it and it is skipped.
         language, _, code = text[fence.end() : end].partition("\n")
         language = language.strip()
@@ -175,6 +204,8 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     """
     if isinstance(value, str):
         value = parse(value)
+    if value is None or (isinstance(value, Mapping) and not value):
+        return
     if isinstance(value, Mapping):
         value = value.get("test_cases") or value.get("functional") or value
     if isinstance(value, str):
@@ -183,7 +214,7 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     if isinstance(value, Mapping) and isinstance(value.get("input"), str):
         value = [value]
     if isinstance(value, Mapping):
-        inputs, outputs = (value.get(name) or value[f"{name}s"] for name in ("input", "output"))
+        inputs, outputs = (read_list(value, name) for name in ("input", "output"))
         function = value.get("fn_name")
         value = [
             {"input": given, "output": output, "fn_name": function}
@@ -198,6 +229,12 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
         else:
             needed = [line for name, line in imports.items() if name in names_in(item)]
             yield from read_code("\n".join([*needed, item]))
+
+
+def read_list(tests: Mapping[str, Any], name: str) -> Any:
+    """Returns the list under the key `name` or its plural. The list may be empty."""
+    plural = f"{name}s"
+    return tests.get(name) or tests[name if name in tests and plural not in tests else plural]
 
 
 def is_import(module: ast.Module) -> bool:
@@ -221,7 +258,8 @@ def with_entry_point(code: str, entry_point: str | None) -> str:
     if has_only_predicates(module) or all(isinstance(x, ast.Assert) for x in module.body):
         return code
     running = [x for x in module.body if not isinstance(x, ast.FunctionDef) or x.name[:4] == "test"]
-    if "def check(" not in code or "check" in called_functions(ast.Module(running, [])):
+    defines_check = re.search(r"^(?:async )?def check\(", code, re.MULTILINE)
+    if not defines_check or "check" in called_functions(ast.Module(running, [])):
         return f"{code}\n{entry_point}"
     if "async def check(" in code:
         return f"{code}\nimport asyncio\nasyncio.run(check({entry_point}))"

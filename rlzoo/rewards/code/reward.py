@@ -183,14 +183,14 @@ class CodeReward:
             UserError: the tests have an unknown format.
         """
         row = dict(prompt.row)
-        column = next((name for name in self.columns if get_cell(row, name)), None)
-        if column is None:
-            return ()
         limit = sys.get_int_max_str_digits()
         # Lift Python's limit of 4,300 digits, because tests may contain longer integers.
         sys.set_int_max_str_digits(0)
         try:
-            return tuple(read_tests(get_cell(row, column), row))[: self.max_tests]
+            for column in self.columns:
+                if tests := tuple(read_tests(get_cell(row, column) or None, row)):
+                    return tests[: self.max_tests]
+            return ()
         except (KeyError, TypeError, ValueError, SyntaxError, RecursionError, zlib.error) as error:
             raise UserError(
                 f"Column {column!r} of prompt {prompt.id!r} has no tests in a known format"

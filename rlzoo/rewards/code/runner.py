@@ -26,7 +26,7 @@ import sys
 import threading
 import time
 import types
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
@@ -132,7 +132,7 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
             # CPU time than it counted when enforcing the limit.
             used = max(used, limits.seconds)
         elif status < 0:
-            error = signal.Signals(-status).name
+            error = next((x.name for x in signal.Signals if x == -status), f"signal {-status}")
         for file in (stdin, stdout, result, errors):
             os.close(file)
         is_clean = limits.isolation != "full" or remove_files()
@@ -316,20 +316,29 @@ def canonical(value: object, from_json: bool = False) -> str:
     def join(values: Iterable[object]) -> str:
         return ", ".join(canonical(value, from_json) for value in values)
 
-    if isinstance(value, dict):
+    if isinstance(value, Mapping):
         if from_json:
             value = {str(key): item for key, item in value.items()}
         return f"dict({', '.join(sorted(join(item) for item in value.items()))})"
-    if isinstance(value, set | frozenset):
+    if isinstance(value, Set):
         return f"set({', '.join(sorted(join([item]) for item in value))})"
     if isinstance(value, tuple) and not from_json:
         return f"({join(value)})"
     if isinstance(value, list | tuple):
         return f"[{join(value)}]"
+    return canonical_scalar(value)
+
+
+def canonical_scalar(value: object) -> str:
+    if isinstance(value, str):
+        return str.__repr__(value)  # A subclass, such as an enum, may have another `repr`.
+    if isinstance(value, bytearray):
+        return repr(bytes(value))
     if hasattr(value, "item"):  # Convert a NumPy scalar.
         value = value.item()
     if isinstance(value, complex):
-        return f"complex({join([value.real, value.imag])})" if value.imag else join([value.real])
+        real = canonical_scalar(value.real)
+        return f"complex({real}, {canonical_scalar(value.imag)})" if value.imag else real
     if isinstance(value, float | Fraction | Decimal) and math.isfinite(value):
         value = int(value) if value == int(value) else float(value)
     return repr(int(value) if isinstance(value, int) else value)

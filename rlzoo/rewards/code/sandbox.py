@@ -198,7 +198,8 @@ def is_expected(output: str, test: Test) -> bool:
     decimals, the tolerance is 1e-6.
     """
     if test.call is not None:
-        return output == test.expected or (test.may_be_listed and f"[{output}]" == test.expected)
+        is_listed = test.may_be_listed and bool(output) and f"[{output}]" == test.expected
+        return output == test.expected or is_listed
     words = output.split()
     expected = test.expected.split()
     return len(words) == len(expected) and all(

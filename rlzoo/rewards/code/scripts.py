@@ -36,6 +36,7 @@ EXIT = re.compile(r"\b(?:exit|quit|SystemExit)\b")
 # A test script's calls of `unittest.main` and `pytest.main` are removed, because they would end the
 # process.
 RUNNERS = ("unittest", "pytest")
+RESULTS = ast.Return | ast.Yield | ast.YieldFrom
 
 
 def script_module(program: dict[str, Any]) -> ModuleType:
@@ -71,7 +72,10 @@ def run_script(script: str, program: dict[str, Any]) -> str | None:
     """
     functions = {name for name, value in program.items() if is_defined_by_program(value)}
     try:
-        tree = with_assertions(without_main(ast.parse(script)), functions)
+        tree = without_main(ast.parse(script))
+        # A test may change the program's state, so it must not run a second time.
+        finished = self_run_tests(tree)
+        tree = with_assertions(tree, functions)
         code = compile(tree, SCRIPT_FILE, "exec", dont_inherit=True)
     except SyntaxError as error:
         return f"SyntaxError: {error}"
@@ -85,9 +89,12 @@ def run_script(script: str, program: dict[str, Any]) -> str | None:
         if not is_successful_exit(error, script):
             results.add_exception(error)
             return results.conclude()
+        finished.clear()  # The script may have exited before it called them.
     members = {name: x for name, x in names.items() if x is not program_names.get(name)}
     called = called_functions(tree)
     members = {name: x for name, x in members.items() if not is_helper(name, x, called)}
+    results.num_passed = len(finished)
+    members = {name: x for name, x in members.items() if name not in finished}
     tests = prepare_tests(members)
     if not tests:
         results.num_passed = 1 if has_checks(tree) else 0
@@ -105,7 +112,7 @@ def is_defined_by_program(value: object) -> bool:
 
 
 def without_main(tree: ast.Module) -> ast.Module:
-    """Removes the statements that call `unittest.main` or `pytest.main` from a script."""
+    """Removes the statements that call `unittest.main` or `pytest.main`, or use the result."""
     mains = {f"{runner}.main" for runner in RUNNERS}
     defined = {node.name for node in tree.body if isinstance(node, DEFINITIONS)}
     for node in ast.walk(tree):
@@ -114,15 +121,35 @@ def without_main(tree: ast.Module) -> ast.Module:
         elif isinstance(node, ast.ImportFrom) and node.module in RUNNERS:
             mains |= {x.asname or "main" for x in node.names if x.name in ("main", "*")} - defined
 
+    unset = set[str]()  # the variables whose assignment was removed
+
     class Remover(ast.NodeTransformer):
         def generic_visit(self, node: ast.AST) -> ast.AST:
+            if isinstance(node, DEFINITIONS):
+                unset.clear()
+                super().generic_visit(node)
+                unset.clear()
+                return node
+            if isinstance(node, ast.Assert) and unset and unset & variables(node, ast.Load):
+                return ast.copy_location(ast.Pass(), node)
+            if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+                unset.discard(node.id)
             if not isinstance(node, ast.Expr | ast.Raise | ast.Assign):
                 return super().generic_visit(node)
             called = {ast.unparse(x.func) for x in ast.walk(node) if isinstance(x, ast.Call)}
-            return ast.copy_location(ast.Pass(), node) if called & mains else node
+            if called & mains or unset & variables(node, ast.Load):
+                unset.update(variables(node, ast.Store))
+                return ast.copy_location(ast.Pass(), node)
+            unset.difference_update(variables(node, ast.Store))
+            return node
 
     Remover().visit(tree)
     return tree
+
+
+def variables(node: ast.AST, context: type[ast.expr_context]) -> set[str]:
+    """Returns the names that code reads (`ast.Load`) or assigns (`ast.Store`)."""
+    return {x.id for x in ast.walk(node) if isinstance(x, ast.Name) and isinstance(x.ctx, context)}
 
 
 def is_successful_exit(error: BaseException, script: str) -> bool:
@@ -163,6 +190,24 @@ def prepare_tests(members: Mapping[str, Any]) -> dict[str, Any]:
 def called_functions(tree: ast.Module) -> set[str]:
     functions = (node.func for node in ast.walk(tree) if isinstance(node, ast.Call))
     return {function.id for function in functions if isinstance(function, ast.Name)}
+
+
+def self_run_tests(tree: ast.Module) -> set[str]:
+    """Returns the test functions that a script is sure to call, and that fail only by raising."""
+    tests = set[str]()
+    called = set[str]()
+    for node in tree.body:
+        if isinstance(node, ast.FunctionDef) and node.name.startswith("test"):
+            called.discard(f"{node.name}()")
+            tests.discard(node.name)
+            has_result = any(isinstance(x, RESULTS) for x in ast.walk(node))
+            if not (has_result or node.decorator_list):
+                tests.add(node.name)
+        elif isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'":
+            called.update(map(ast.unparse, node.body))
+        elif isinstance(node, ast.Expr):
+            called.add(ast.unparse(node))
+    return {name for name in tests if f"{name}()" in called}
 
 
 def is_helper(name: str, value: Any, called: set[str]) -> bool:
