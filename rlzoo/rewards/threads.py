@@ -14,9 +14,12 @@ blocking call such as `time.sleep` finishes before the alarm's exception is rais
 import asyncio
 import ctypes
 import inspect
+import math
+import os
 import random
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
@@ -40,6 +43,7 @@ class State(threading.local):
     in_background = False
     handler: Any = None  # this thread's handler for SIGALRM; None uses that of the process
     timer: threading.Timer | None = None
+    deadline = 0.0  # when the timer fires, by `time.monotonic`
 
 
 class Replacements:
@@ -57,7 +61,7 @@ class Replacements:
             self.calls.add(call)
             if self.originals:
                 return
-            for name, function in (("signal", handle), ("alarm", ring_in), ("setitimer", ring_in)):
+            for name, function in (("signal", handle), ("alarm", alarm), ("setitimer", setitimer)):
                 self.set(signal, name, by_thread(signal, name, function))
             for name in RANDOM:
                 replacement = by_thread(random._inst, name)
@@ -186,16 +190,38 @@ def handle(number: int, handler: Any) -> Any:
     return previous
 
 
-def ring_in(*arguments: float) -> int:
-    """Emulates `signal.alarm(seconds)` and `signal.setitimer(which, seconds)` in a thread."""
+def use_real_signals() -> None:
+    """Ends the emulation in a forked process, where the forking thread is the main thread."""
+    if _state.in_background:
+        _state.in_background = False
+        if _state.handler is not None:
+            signal.signal(signal.SIGALRM, _state.handler)
+
+
+os.register_at_fork(after_in_child=use_real_signals)
+
+
+def alarm(seconds: int) -> int:
+    """Emulates `signal.alarm` in a background thread."""
+    return math.ceil(ring_in(seconds))
+
+
+def setitimer(which: int, seconds: float, interval: float = 0.0) -> tuple[float, float]:
+    """Emulates `signal.setitimer` in a background thread. The timer fires only once."""
+    return ring_in(seconds), 0.0
+
+
+def ring_in(seconds: float) -> float:
+    """Replaces this thread's alarm, and returns the seconds that the old one had left."""
     if _state.timer is not None:
         _state.timer.cancel()
-    seconds = arguments[:2][-1]
+    seconds_left = max(0.0, _state.deadline - time.monotonic())
+    _state.deadline = time.monotonic() + seconds
     _state.timer = threading.Timer(seconds, ring, (threading.get_ident(), vars(_state)))
     _state.timer.daemon = True
     if seconds:
         _state.timer.start()
-    return 0
+    return seconds_left
 
 
 def ring(thread: int, state: dict[str, Any]) -> None:

@@ -1,5 +1,6 @@
 """What the threads of rewards and tools replace in `random` and `signal` is put back."""
 
+import multiprocessing
 import random
 import signal
 import threading
@@ -83,3 +84,32 @@ def test_alarm_ends_with_its_call():
     in_background(lambda: signal.alarm(600), "alarm").result()
     timers = [x for x in {*threading.enumerate()} - before if isinstance(x, threading.Timer)]
     assert all(timer.finished.is_set() for timer in timers)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_process_that_a_reward_forks_has_real_signals():
+    def child():
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.setitimer(signal.ITIMER_REAL, 0.01)
+        time.sleep(5)
+
+    def on_alarm(*arguments):
+        raise SystemExit(7)
+
+    def reward():
+        signal.signal(signal.SIGALRM, on_alarm)
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        process.join()
+        return process.exitcode
+
+    assert in_background(reward, "test").result() == 7
+
+
+def test_alarms_return_the_time_that_was_left():
+    def reward():
+        assert signal.setitimer(signal.ITIMER_REAL, 100) == (0, 0)
+        assert 50 < signal.alarm(0) <= 100
+        assert signal.alarm(0) == 0
+
+    in_background(reward, "test").result()
