@@ -74,7 +74,8 @@ SCALE = (
 SCORE = re.compile(
     # Skips a quoted line of a rubric, such as "Score 1: The response is wrong".
     r"(?!\w{1,9} [\d.]+ ?:)"
-    r"(?:(?<!max.)(?<!maximum.)(?<!possible.)(?:score|(?-i:(?<![a-z])r|R)ating)"
+    r"(?:(?<!max.)(?<!maximum.)(?<!possible.)(?<!confidence.)"
+    r"(?:score|(?-i:(?<![a-z])r|R)ating)"
     r"\s?(?:\((?P<range>[^()]{0,40})\))?"
     r"\W{1,9}?(?:boxed\W)?|\[\[(?=[^][,]{1,40}\]\])\s?)"
     r"(?:(?P<none>none|null|n/a)|(?<![-−])(?P<number>\d+(?:\.\d+)?|(?<![.\w])\.\d+))"
@@ -166,7 +167,7 @@ class Judge:
         """
         replies = dict[str, Reply]()
         own = self.file
-        files = sorted(self.folder.glob("*.jsonl")) if self.folder else []
+        files = sorted(self.folder.glob("rank_*.jsonl")) if self.folder else []
         for file in sorted(files, key=lambda file: file == own):
             for line in file.read_text().splitlines():
                 try:
@@ -471,7 +472,8 @@ def last_score(reply: str) -> re.Match[str] | None:
     text = without_thoughts(reply)
     criteria = {match[1] for match in re.finditer(r'"score"\s*:\s*([\d.]+)', text)}
     if len(criteria) > 1:
-        return None
+        # Only a score after the JSON can be the overall one.
+        text = text.rpartition('"score"')[2].rpartition("}")[2]
     scores = sorted(remarks_first(SCORE, text), key=lambda score: bool(LABELLED.search(score[0])))
     return scores[-1] if scores else None
 

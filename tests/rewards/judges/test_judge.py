@@ -54,6 +54,7 @@ def test_equal_requests_are_sent_once_also_after_a_restart(server, tmp_path):
     first = judge(server, cache=str(tmp_path))(PROMPTS, texts, [False] * 4)
     assert sorted(server.requests) == ["bad", "good"]
     server.scores = {}  # it would now find everything good
+    (tmp_path / "data.jsonl").write_text('{"question": "?"}')
     with (tmp_path / "rank_0.jsonl").open("a") as file:
         file.write('\n{"request": "cut of')  # the run was killed here
     for _ in range(2):
@@ -109,6 +110,7 @@ def test_fields_in_questions_are_not_filled_in(server):
     + [("Score: **7** out of 10.", 0.7), ("Rating: [[7]]/10", 0.7), ("[[0.7]]", 0.7)]
     + [("Score: 1 (out of 10)", 0.1), ("Score: 4 points out of 5", 0.8), ("Score: 1%", 0.01)]
     + [('{"score": 0.7, "reason": "short"}', 0.7), ('{"score": "7/10"}', 0.7)]
+    + [('[{"score": 1}, {"score": 0}]\nScore: 0.5', 0.5), ("Score: 0\nConfidence score: 1", 0)]
     + [("Score: 0 (maximum score: 1)", 0), ("Score: 70 %", 0.7)]
     + [("Score (1-10): 7", 0.7), ("Score (part 2): 1", 1), ("Score: 7 on a scale of 1 to 10", 0.7)]
     + [('{"score": 1, "max_score": 10}', 0.1)],
