@@ -6,6 +6,7 @@ import time
 import pytest
 
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math.choices import stated_choice
 from rlzoo.rewards.math.grading import grade
 from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.rewards.math.options import split_question
@@ -137,3 +138,9 @@ def test_letter_and_value_vote_together():
     with MajorityVote(num_workers=1) as vote:
         scores = vote([Prompt("p", CATS, "")] * 5, texts, [False] * 5)
     assert scores.rewards.tolist() == [0, 0, 1, 1, 1]
+
+
+@pytest.mark.parametrize("remark", [", A is wrong", ", and A is wrong", ", and A is not a mammal"])
+def test_rejecting_another_option_keeps_the_choice(remark):
+    question = split_question("Which is a mammal?\nA. shark\nB. whale\nC. trout")
+    assert stated_choice(f"I choose B{remark}.", question) == "B"

@@ -363,7 +363,7 @@ def _find_mentions(text: str, options: Options) -> Iterator[Mention]:
             continue
         between = text[end:start]
         mention, end = _read_mention(match, options.get(letter, ""))
-        if previous and _are_joined(between, mention):
+        if previous and _are_joined(previous, between, mention):
             letters = "".join(sorted({*previous.letters, letter}))
             mention = mention._replace(
                 letters=letters, before=previous.before, begins_line=previous.begins_line
@@ -375,12 +375,13 @@ def _find_mentions(text: str, options: Options) -> Iterator[Mention]:
         yield previous
 
 
-def _are_joined(between: str, second: Mention) -> bool:
+def _are_joined(first: Mention, between: str, second: Mention) -> bool:
     """Returns whether two option letters form a list, such as "A and B".
 
-    In "Unlike A, B is correct" they do not.
+    In "Unlike A, B is correct" and in "I choose B, and A is wrong" they do not.
     """
-    begins_clause = between == ", " and second.after.startswith(" is ")
+    is_contrast = between == ", and " and len(first.letters) == 1 and _DENIES.search(second.rest)
+    begins_clause = (between == ", " or is_contrast) and second.after.startswith(" is ")
     return len(between) < 20 and bool(_JOINS_LETTERS.fullmatch(between)) and not begins_clause
 
 
