@@ -71,7 +71,10 @@ def copy_values(values: Mapping[str, Any], shared: Iterable[object] = ()) -> dic
     copies = {}
     for name, value in values.items():
         try:
-            copies[name] = deepcopy(value, dict(memo))
+            # A failed copy must not leave half-built objects in the memo.
+            extended = dict(memo)
+            copies[name] = deepcopy(value, extended)
+            memo = extended
         except (TypeError, RuntimeError):
             # Some values cannot be copied, such as an open file or a tensor with an autograd graph.
             copies[name] = value

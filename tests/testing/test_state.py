@@ -11,7 +11,7 @@ from rlzoo.errors import UserError
 from rlzoo.loop.supervised import SFT
 from rlzoo.testing import check_algorithm
 from rlzoo.testing.runs import Subject, quiet_process
-from rlzoo.testing.state import Snapshot, comparable_attributes, differing_attributes
+from rlzoo.testing.state import Snapshot, comparable_attributes, copy_values, differing_attributes
 
 
 @dataclass
@@ -53,3 +53,9 @@ def test_runs_share_no_arguments():
 def test_supervised_class_breaks_no_law():
     with pytest.raises(UserError, match="written solutions"):
         check_algorithm(SFT)
+
+
+def test_copies_share_what_the_originals_share():
+    history = []
+    copies = copy_values({"history": history, "record": Record(history)})
+    assert copies["record"].value is copies["history"] is not history
