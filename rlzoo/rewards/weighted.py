@@ -498,7 +498,7 @@ class WeightedReward:
                     f"The reward {part.name} returned at most {levels[-1]:g}, and a"
                     " response counts as correct if its reward is at least 1: none does. If"
                     f" {levels[-1]:g} is for a correct one, set"
-                    f" reward.correct_above={sum(levels[-2:]) / 2:.2g}.",
+                    f" reward.correct_above={sum(levels[-2:]) / 2:.4g}.",
                     kind="low",
                 )
 

@@ -23,7 +23,7 @@ def why_no_cuda() -> str | None:
         )
     driver = driver_version(DRIVER)
     if driver is None:
-        return "no NVIDIA driver is loaded. Install one."
+        return "no NVIDIA driver is loaded. Install one. Under WSL, check nvidia-smi instead."
     minimum = MIN_DRIVER.get(int(built.partition(".")[0]))
     if minimum is not None and int(driver.partition(".")[0]) < minimum:
         return (
