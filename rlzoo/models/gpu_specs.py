@@ -30,6 +30,7 @@ GPUS = {
     "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12, is_integrated=True),
     "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12, nvlink=900e9),
     "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12, nvlink=450e9),
+    "h200_nvl": Gpu("H200 NVL", 150.0e9, 4.8e12, 835e12),
     "h100_pcie": Gpu("H100 PCIe", 85.0e9, 2.0e12, 756e12),
     "h100_nvl": Gpu("H100 NVL", 100.0e9, 3.9e12, 835e12),
     "h100": Gpu("H100", 85.0e9, 3.35e12, 989e12, nvlink=450e9),
@@ -65,16 +66,16 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
     return nearest._replace(memory=memory, nvlink=nvlink)
 
 
-def installed_gpu(memory: float, num_devices: int = 1) -> Gpu:
-    """Returns the specifications of this machine's first GPU, given its memory in bytes.
+def installed_gpu(memory: float, num_devices: int = 1, index: int = 0) -> Gpu:
+    """Returns the specifications of this machine's GPU `index`, given its memory in bytes.
 
     NVML says whether NVLink connects the run's `num_devices` GPUs. If it cannot, the name decides.
     """
-    gpu = find_gpu(torch.cuda.get_device_name(0), memory)
+    gpu = find_gpu(torch.cuda.get_device_name(index), memory)
     is_linked = has_nvlink(num_devices)
     if is_linked is not None:
         gpu = gpu._replace(nvlink=(gpu.nvlink or BRIDGE_BANDWIDTH) if is_linked else None)
-    is_integrated = getattr(torch.cuda.get_device_properties(0), "is_integrated", False)
+    is_integrated = getattr(torch.cuda.get_device_properties(index), "is_integrated", False)
     return gpu._replace(is_integrated=gpu.is_integrated or bool(is_integrated))
 
 

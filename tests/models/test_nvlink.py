@@ -56,3 +56,9 @@ def test_links_of_the_runs_gpus_decide(name, nvml, devices, expected, monkeypatc
     assert with_known_speed(installed_gpu(85e9, devices)).nvlink == expected
     monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
     assert installed_gpu(85e9, devices).nvlink is None
+
+
+def test_specifications_are_those_of_the_chosen_gpu(monkeypatch):
+    gpus = [SimpleNamespace(name=name) for name in ("NVIDIA H200", "NVIDIA H200 NVL")]
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: gpus[index])
+    assert installed_gpu(150e9, index=1).peak < installed_gpu(150e9).peak
