@@ -138,6 +138,7 @@ class Setting(NamedTuple):
     bucket: int | None = None
     # Whether gradients are overestimated as before 0.9, so that a resumed run keeps its sizes.
     released_gradients: bool = False
+    frozen_parameters: int = 0  # parameters of the policy that are frozen even without LoRA
 
     @property
     def models(self) -> int:
@@ -206,6 +207,13 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
         experts=sum(weight.numel() for weight in routed),
         expert_share=min(1.0, chosen / len(routed[0])) if routed and chosen else 1.0,
     )
+
+
+def trained_parameters(shape: Shape, setting: Setting) -> int:
+    """Counts the policy's parameters that have gradients and optimizer states."""
+    if setting.adapters is not None:
+        return setting.adapters
+    return shape.parameters - setting.frozen_parameters
 
 
 def states(
@@ -279,7 +287,8 @@ def exchange(shape: Shape, setting: Setting) -> float:
     if setting.sharding == "ddp":
         if setting.adapters is not None:
             return 4 * setting.adapters
-        return (4 if setting.released_gradients else setting.bytes_per_weight) * shape.parameters
+        gradient = 4 if setting.released_gradients else setting.bytes_per_weight
+        return gradient * trained_parameters(shape, setting)
     element = setting.linear_bytes
     if setting.sharding == "fsdp":
         return element * (2 * shape.layer + 2 * shape.head) + 4 * shape.layer
@@ -306,8 +315,9 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
     if setting.sharding == "zero1" and setting.compute_dtype != "float32":
-        adapters = None if setting.released_gradients else setting.adapters
-        parts["gradients"] = setting.models * 2 * (adapters or shape.parameters)
+        trained = trained_parameters(shape, setting)
+        counted = shape.parameters if setting.released_gradients else trained
+        parts["gradients"] = setting.models * 2 * counted
     return parts
 
 
@@ -329,22 +339,22 @@ def casts(shape: Shape, setting: Setting) -> float:
 def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
     """Returns the bytes of the trained module's weights, gradients and optimizer states.
 
-    The weights include those that LoRA leaves frozen.
+    The weights include the frozen ones.
     """
     half = setting.compute_dtype != "float32"
     sharding = setting.sharding
-    trained = shape.parameters if setting.adapters is None else setting.adapters
+    trained = trained_parameters(shape, setting)
     parts = states(sharding, setting.models * trained, setting.ranks, half, setting.moments)
-    # With LoRA, the frozen base weights are added.
-    if setting.adapters is not None:
+    has_adapters = setting.adapters is not None
+    if not has_adapters and setting.bytes_per_weight == 2 and not sharding.startswith("zero"):
+        # With bfloat16 weights, the gradients and optimizer states are bfloat16 too.
+        parts = {part: size / 2 for part, size in parts.items()}
+    if untrained := shape.parameters if has_adapters else setting.frozen_parameters:
         ranks = setting.ranks if sharding in ("fsdp", "zero3") else 1
         element = 2 if half and sharding.startswith("zero") else setting.bytes_per_weight
         packed = shape.linear if setting.quantized else 0
-        weights = element * (shape.parameters - packed) + (PACKED_BYTES + SCALE_BYTES) * packed
+        weights = element * (untrained - packed) + (PACKED_BYTES + SCALE_BYTES) * packed
         parts["weights"] += setting.models * weights / ranks
-    elif setting.bytes_per_weight == 2 and not sharding.startswith("zero"):
-        # With bfloat16 weights, the gradients and optimizer states are bfloat16 too.
-        parts = {part: size / 2 for part, size in parts.items()}
     if setting.offload:
         parts["optimizer"] = 0
         parts["weights"] *= sharding != "zero3"
@@ -428,7 +438,7 @@ def backward_norms(
 
     They come on top of `idle_bytes`, and include the gradient of the parameters in `norm_of`.
     """
-    trained = shape.parameters if setting.adapters is None else setting.adapters
+    trained = trained_parameters(shape, setting)
     # The head's gradient is counted by `head`.
     parameters = {"full": trained, "last_layer": trained / shape.layers, "embed_tokens": shape.head}
     element = 2 if setting.compute_dtype == "half" else setting.bytes_per_weight

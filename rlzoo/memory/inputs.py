@@ -29,7 +29,7 @@ from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.gpu_specs import Gpu
 from rlzoo.models.images import takes_images, tower_names
-from rlzoo.models.loading import load_config, longest_sequence
+from rlzoo.models.loading import load_config, longest_sequence, weights_beside_decoder
 from rlzoo.models.lora.adapters import lora_settings, target_names
 from rlzoo.models.lora.experts import WEIGHTS, expert_names
 from rlzoo.models.paths import is_address
@@ -68,6 +68,8 @@ MOMENTS = {
     "AdamW8bit": 2,
     "Adam8bit": 2,
 }
+# On a GPU, these optimizers always update the weights without temporary copies.
+ALWAYS_FUSED = ("AdamW8bit", "Adam8bit")
 
 
 class EngineMemory(NamedTuple):
@@ -380,7 +382,7 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
     if recompute == "auto":
         recompute = hardware.on_gpu and model.supports_gradient_checkpointing
     moments = optimizer_moments(algo)
-    return Setting(
+    setting = Setting(
         sharding=hardware.sharding,
         ranks=hardware.devices * hardware.num_nodes,
         compute_dtype=compute_dtype,
@@ -400,6 +402,19 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         is_mixed=is_mixed,
         bucket=hardware.bucket,
     )
+    # A resumed run keeps the estimate that chose its microbatches.
+    if began_before(0, 9):
+        return setting
+    return setting._replace(
+        fused=setting.fused or (hardware.on_gpu and optimizer_name(algo) in ALWAYS_FUSED),
+        frozen_parameters=count_frozen(model, workload.frozen_names),
+    )
+
+
+def count_frozen(model: PreTrainedModel, names: frozenset[str]) -> int:
+    """Counts the parameters of the weights in `names` and of parts such as a vision tower."""
+    named = (weight for name, weight in model.named_parameters() if name in names)
+    return sum(weight.numel() for weight in {*named, *weights_beside_decoder(model)})
 
 
 def optimizer_arguments(algo: Trainable) -> dict[str, Any]:

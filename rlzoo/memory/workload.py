@@ -110,6 +110,7 @@ class Workload(NamedTuple):
     has_agent: bool = False
     has_environment: bool = False  # whether responses are episodes, with tools or an agent
     refused_shardings: tuple[Sharding, ...] = ()  # the strategies that the run cannot use
+    frozen_names: frozenset[str] = frozenset()  # the policy's weights that the user has frozen
 
 
 def trainer_hardware(trainer: Trainer) -> Hardware:

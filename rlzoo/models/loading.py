@@ -337,6 +337,12 @@ def has_trainable_tower(policy: PreTrainedModel) -> bool:
     return any(parameter.requires_grad for parameter in weights_beside_decoder(policy))
 
 
+def listed_as_frozen(folder: Path) -> frozenset[str]:
+    """Returns the names in a model directory's `FROZEN` file, if it has one."""
+    file = folder / FROZEN
+    return frozenset(file.read_text(encoding="utf-8").split() if file.is_file() else ())
+
+
 def freeze_listed(policy: PreTrainedModel, path: str) -> None:
     """Freezes the weights that are listed in a model directory's `FROZEN` file.
 
@@ -344,11 +350,9 @@ def freeze_listed(policy: PreTrainedModel, path: str) -> None:
         UserError: the file lists a weight that the model does not have.
     """
     file = Path(model_directory(path)) / FROZEN
-    if not file.is_file():
-        return
-    names = set(file.read_text(encoding="utf-8").split())
+    names = listed_as_frozen(file.parent)
     weights = dict(policy.named_parameters(remove_duplicate=False))
-    if unknown := names - weights.keys():
+    if unknown := names.difference(weights):
         raise UserError(
             f"{file} names frozen weights that the model lacks: {short_list(unknown)}. Freeze only"
             f" weights that {type(policy).__name__}.from_pretrained loads."

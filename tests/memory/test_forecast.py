@@ -18,8 +18,10 @@ from transformers import (
     Qwen3_5TextConfig,
 )
 
+from rlzoo import GRPO
 from rlzoo.cli.plan import memory_notes
 from rlzoo.config.assembly import memory
+from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import describe_workload, fit_memory, forecast_resumed
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -35,8 +37,10 @@ from rlzoo.models import logprobs
 from rlzoo.models.attention import PACKED, SHARED_PROMPTS
 from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.policy import load_policy
+from rlzoo.models.saving import write_frozen
 from rlzoo.run import message_of
 from rlzoo.types import BatchRow, collate
+from rlzoo.utils.first_release import begun_in
 from rlzoo_bench.helpers._live import Live
 from tests.config.composed import compose
 from tests.helpers import warm
@@ -457,6 +461,30 @@ def test_an_optimizer_has_its_own_moments(optimizer, moments, large):
     gpu = ("trainer=gpu", f"algo.optimizer._target_={optimizer}")
     forecast = foreseen(large["1.5B"], *gpu)
     assert forecast.training["optimizer"] == moments * forecast.inputs.shape.parameters
+
+
+def test_optimizer_in_8_bits_has_no_temporaries(large):
+    gpu = ("trainer=gpu", "~algo.optimizer.fused")
+    assert "step" in foreseen(large["1.5B"], *gpu).training
+    optimizer = f"algo.optimizer._target_={__name__}.AdamW8bit"
+    assert "step" not in foreseen(large["1.5B"], *gpu, optimizer).training
+
+
+def test_frozen_weights_have_no_gradients_or_optimizer_states(tmp_path):
+    model = load_policy("tiny")
+    model.model.layers[0].requires_grad_(False)
+    model.config.save_pretrained(tmp_path)
+    write_frozen(tmp_path, model)
+    total = model.num_parameters()
+    trained = model.num_parameters(only_trainable=True)
+    empty = empty_model(model.config)
+    for policy in (model, tmp_path):
+        workload = describe_workload(compose("model=tiny"), Given(algo=GRPO(policy)))
+        setting = inputs.training_setting(workload, empty)
+        states = formulas.module_states(shape_of(empty.config, empty), setting)
+        assert states == {"weights": 4 * total, "gradients": 4 * trained, "optimizer": 8 * trained}
+        with begun_in("0.8.0"):
+            assert inputs.training_setting(workload, empty).frozen_parameters == 0
 
 
 def test_nothing_is_refused_for_an_optimizer_that_is_unknown(large):

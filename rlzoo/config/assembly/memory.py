@@ -50,7 +50,8 @@ from rlzoo.memory.inputs import SLACK, MemoryInputs, memory_inputs
 from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
 from rlzoo.models.gpu_specs import Gpu, installed_gpu
-from rlzoo.models.loading import load_config
+from rlzoo.models.loading import listed_as_frozen, load_config
+from rlzoo.models.paths import local_folder
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.first_release import began_before
@@ -134,12 +135,13 @@ def fit_memory(
 def this_machine(hardware: Hardware, size: DataSize | None) -> Assumptions:
     total = device_bytes(hardware)
     has_gpu = hardware.on_gpu and torch.cuda.is_available()
+    index = hardware.device_ids[0] if hardware.device_ids else 0
     return Assumptions(
         device_bytes=total,
         has_vllm=why_not_vllm(hardware.accelerator) is None,
         read_config=load_config,
         data_size=size,
-        gpu=installed_gpu(total, hardware.devices) if has_gpu else None,
+        gpu=installed_gpu(total, hardware.devices, index) if has_gpu else None,
         host_bytes=machine_bytes(),
         has_deepspeed=find_spec("deepspeed") is not None,
     )
@@ -373,12 +375,23 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
         val_response_tokens=val_response_tokens(cfg),
         has_agent=is_agent_node(value_at(cfg, "environment")),
         has_environment=given.environment is not None or bool(value_at(cfg, "environment")),
+        frozen_names=frozen_names(algo),
     )
     if workload.hardware.devices * workload.hardware.num_nodes == 1:
         return workload
     # DeepSpeed counts as installed, since a user who is advised to use it can install it.
     obstacles = strategy_obstacles(cfg, workload, has_deepspeed=True)
     return workload._replace(refused_shardings=tuple(obstacles))
+
+
+def frozen_names(algo: Algorithm) -> frozenset[str]:
+    """Returns the names of the policy's weights that the user has frozen."""
+    source = algo.policy_source
+    if source.model is not None:
+        weights = source.model.named_parameters()
+        return frozenset(name for name, weight in weights if not weight.requires_grad)
+    folder = local_folder(source.path) if source.path else None
+    return listed_as_frozen(folder) if folder else frozenset()
 
 
 def val_response_tokens(cfg: Settings) -> int:
