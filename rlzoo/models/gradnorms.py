@@ -44,6 +44,13 @@ MAX_GRAM_LENGTH = 2
 GRAM_ROWS = 64
 
 
+def outer_stacks(module: nn.Module) -> list[nn.ModuleList]:
+    """Returns a module's lists of layers, without the lists inside a layer, such as its experts."""
+    if isinstance(module, nn.ModuleList):
+        return [module]
+    return [stack for child in module.children() for stack in outer_stacks(child)]
+
+
 def norm_parameters(policy: PreTrainedModel, norm_of: NormOf) -> list[nn.Parameter]:
     """Returns the trainable parameters in the part of the model that `norm_of` selects.
 
@@ -56,7 +63,8 @@ def norm_parameters(policy: PreTrainedModel, norm_of: NormOf) -> list[nn.Paramet
         "full": policy,
     }
     if norm_of == "last_layer":
-        stacks = [m for m in policy.get_decoder().modules() if isinstance(m, nn.ModuleList)]
+        # In some families, `get_decoder` returns the output head.
+        stacks = outer_stacks(policy.get_decoder()) or outer_stacks(policy)
         modules["last_layer"] = max(stacks, key=len)[-1]
     parameters = [p for p in modules[norm_of].parameters() if p.requires_grad]
     if not parameters:

@@ -2,6 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
@@ -167,4 +168,14 @@ def test_last_layer_is_the_decoders_beside_a_deeper_tower():
     tower = SPECIAL["gemma3"]["vision_config"] | {"num_hidden_layers": 9}
     policy = model_of_family("gemma3", vision_config=tower)
     expected = policy.model.language_model.layers[-1].parameters()
+    assert [*map(id, norm_parameters(policy, "last_layer"))] == [*map(id, expected)]
+
+
+@pytest.mark.parametrize("family", ["llama", "modernbert-decoder"])
+def test_last_layer_is_neither_an_expert_nor_the_head(family):
+    with torch.device("meta"):
+        policy = AutoModelForCausalLM.from_config(AutoConfig.for_model(family, num_hidden_layers=3))
+    for layer in policy.model.layers:
+        layer.experts = torch.nn.ModuleList(torch.nn.Linear(2, 2) for _ in range(9))
+    expected = policy.model.layers[-1].parameters()
     assert [*map(id, norm_parameters(policy, "last_layer"))] == [*map(id, expected)]
