@@ -161,4 +161,6 @@ def generation_fault(config: GenerationConfig | None) -> str | None:
 
 def write_generation_config(config: GenerationConfig, folder: Path) -> None:
     """Writes a generation config, even one that transformers' `save_pretrained` would refuse."""
-    config.to_json_file(folder / "generation_config.json", use_diff=True)
+    # transformers cannot load a file that has a `compile_config`.
+    file = folder / "generation_config.json"
+    config.to_json_file(file, use_diff=True, keys_to_pop=["compile_config"])

@@ -11,13 +11,13 @@ import pytest
 import torch
 from huggingface_hub.errors import LocalEntryNotFoundError
 from safetensors.torch import load_file, save_file
-from transformers import LlavaConfig
+from transformers import CompileConfig, GenerationConfig, LlavaConfig
 
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models import loading
 from rlzoo.models.lora.adapters import merged_weights
-from rlzoo.models.model_files import copy_processor
+from rlzoo.models.model_files import copy_processor, write_generation_config
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import eos_token_ids
@@ -327,3 +327,9 @@ def test_error_names_the_folder_that_is_missing():
         loading.explain_errors("init_from=runs/lr=1 with model.path=tiny", load)
     with pytest.raises(UserError, match="no such folder"):
         load_policy(Path("nothing"))
+
+
+def test_generation_config_of_a_compiled_model_loads_again(tmp_path):
+    config = GenerationConfig(eos_token_id=3, compile_config=CompileConfig())
+    write_generation_config(config, tmp_path)
+    assert GenerationConfig.from_pretrained(tmp_path).eos_token_id == 3
