@@ -172,9 +172,14 @@ def read_file(path: Path) -> dict[str, Any]:
     return state
 
 
+def saved_files(folder: Path, pattern: str) -> list[Path]:
+    """Returns the files that match, without the `._NAME` files that macOS adds to a copy."""
+    return sorted(file for file in folder.glob(pattern) if not file.name.startswith("._"))
+
+
 def read_deepspeed(path: Path) -> dict[str, Any]:
     import_optional("deepspeed", "deepspeed", str(path))
-    shards = sorted((path / DEEPSPEED_TAG).glob("*.pt"))
+    shards = saved_files(path / DEEPSPEED_TAG, "*.pt")
     states = [state for state in map(read_file, shards) if "module" in state]
     if not states:
         raise missing_shards(path, "the state of rank 0")
@@ -220,7 +225,7 @@ def check_shards(path: Path) -> None:
     Raises:
         UserError: the checkpoint contains code, or a shard is missing.
     """
-    files = list(path.glob("*.metadata"))
+    files = saved_files(path, "*.metadata")
     if (path / FSDP_META).is_file() and not files:
         raise missing_shards(path, "the hidden file .metadata")
     for file in files:

@@ -315,3 +315,13 @@ def test_exported_files_have_the_permissions_of_the_umask(tmp_path, umask, mode)
         os.umask(before)
     modes = {p.name: stat.S_IMODE(p.stat().st_mode) for p in (tmp_path / "policy").iterdir()}
     assert "model.safetensors" in modes and set(modes.values()) == {mode}, modes
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_files_that_macos_adds_are_no_shards(tmp_path):
+    torch.distributed.checkpoint.save(
+        {"weight": torch.ones(2)}, checkpoint_id=tmp_path, no_dist=True
+    )
+    torch.save({"global_step": 3}, tmp_path / "meta.pt")
+    (tmp_path / "._.metadata").write_bytes(b"\x00\x05\x16\x07")
+    assert read_state(tmp_path)["global_step"] == 3
