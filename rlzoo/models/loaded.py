@@ -157,6 +157,11 @@ def disable_module_noise(model: PreTrainedModel) -> None:
                 setattr(module, key, 0.0)
 
 
+def is_rounded(values: torch.Tensor) -> bool:
+    """Returns whether half precision holds all values exactly, even if they were cast back."""
+    return any(torch.equal(values, values.to(dtype).to(values.dtype)) for dtype in HALF)
+
+
 def restore_rotary_frequencies(model: PreTrainedModel) -> None:
     """Recomputes the rotary frequencies that a cast such as `model.bfloat16()` has rounded.
 
@@ -164,7 +169,7 @@ def restore_rotary_frequencies(model: PreTrainedModel) -> None:
     """
     for module in model.modules():
         buffers = module.named_buffers(recurse=False)
-        if any(name.endswith("original_inv_freq") and x.dtype in HALF for name, x in buffers):
+        if any(name.endswith("original_inv_freq") and is_rounded(x) for name, x in buffers):
             model._init_weights(module.float())  # type: ignore[no-untyped-call, unused-ignore]
 
 

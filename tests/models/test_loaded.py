@@ -217,8 +217,9 @@ def test_copies_have_the_policys_weights_although_its_function_is_random():
     assert_same_logits(source.build(), logits(source.build()))
 
 
-def test_model_cast_after_loading_has_the_rotary_frequencies_of_its_engine():
-    source = PolicySource(tiny().bfloat16())
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_model_cast_after_loading_has_the_rotary_frequencies_of_its_engine(dtype):
+    source = PolicySource(tiny().bfloat16().to(dtype))
     expected = dict(source.engine_factory().named_buffers())
     torch.testing.assert_close(dict(source.build().named_buffers()), expected, atol=0, rtol=0)
 
