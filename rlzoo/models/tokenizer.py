@@ -75,7 +75,7 @@ def load_tokenizer(
     ids = explain_errors(name, lambda: tokenizer(SAMPLE_TEXT, add_special_tokens=False).input_ids)
     if {*ids} <= {tokenizer.unk_token_id}:
         raise no_tokenizer(name.removeprefix("The tokenizer of "))
-    check_tokenizer(tokenizer, source)
+    check_tokenizer(tokenizer, source if tokenizer_path is None else name)
     config = load_config(path, trust_remote_code)
     adopt_processor_template(tokenizer, directory, config)
     rows = getattr(config.get_text_config(), "vocab_size", None)
