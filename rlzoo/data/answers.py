@@ -91,6 +91,9 @@ def hashes(value: Any) -> str:
         raise InvalidRow("holds no ####")
     # Keep only the first line, since MetaMath continues with "The answer is: ...".
     answer = answer.strip().partition("\n")[0]
+    # The commas of (3,100) and 0,125 separate no thousands.
+    if re.search(r"^-?0,|(?<!\\)[(\[][^()\[\]]*,", answer) and not began_before(0, 9):
+        return plain(answer)
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
 
@@ -258,8 +261,7 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
         if not accepts_any:
             raise
         return ANY
-    are_lists = values and all(_SINGLE_LIST.fullmatch(str(value)) for value in values)
-    if are_lists and not accepts_any and not began_before(0, 9):
+    if values and all(map(is_single_list, values)) and not accepts_any:
         return ANY_OF
     filled = [*filter(is_filled, values)] if accepts_any else []
     is_single = (isinstance(value, list) and len(value) == 1 for value in filled)
@@ -270,6 +272,11 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
             ANSWER_FORMATS[answer_format](value)
             return answer_format
     return ANY if filled else answer_format
+
+
+def is_single_list(value: Any) -> bool:
+    """Returns whether a cell is read as a list of one text, such as ['18'] in a CSV file."""
+    return bool(_SINGLE_LIST.fullmatch(str(value))) and not began_before(0, 9)
 
 
 def has_answer_mark(text: str) -> bool:

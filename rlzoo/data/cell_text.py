@@ -13,6 +13,7 @@ import numpy as np
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
 from rlzoo.types.cells import parse_literal
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.input_limits import OverLimit
 
 # A number in the data is refused if it has more than about this many digits when written without an
@@ -90,7 +91,10 @@ def to_text(value: Any) -> str:
 
 def join_lines(value: Any) -> str:
     """Converts a cell to text. The elements of a list become separate lines."""
-    return "\n".join(map(to_text, to_list(value))) if isinstance(value, list) else to_text(value)
+    if not isinstance(value, list):
+        return to_text(value)
+    allows_blanks = any(map(is_filled, value)) and not began_before(0, 9)
+    return "\n".join("" if allows_blanks and x == "" else to_text(x) for x in to_list(value))
 
 
 def number_text(value: Any) -> str:

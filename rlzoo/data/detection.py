@@ -134,8 +134,7 @@ def detect_layout(
         settings: the configured columns, which refer to the first training file. If another file
             lacks the question, answer or options column, that column is detected. Any other column
             that it lacks is left out.
-        is_first: whether this is the first table that the data source opens, which is usually the
-            training data.
+        is_first: whether this is the table that the settings refer to, usually the training data.
         image_folders: the folders against which relative image paths are resolved.
         has_episodes: whether the rows go to an agent or an environment, and so need no question.
 
@@ -225,10 +224,11 @@ def without_other_answers(rows: Sequence[Row], file_rows: Sequence[Row]) -> list
 
 
 def misses_answers(columns: Columns, settings: Columns, rows: Sequence[Row]) -> bool:
-    """Returns whether `columns` takes answers from solutions, though `rows` have their own."""
+    """Returns whether `rows` have an answer column that is preferred to that of `columns`."""
     is_detected = settings.answer in (AUTO, OPTIONAL) and settings.parser_version > 3
-    reads_solutions = str(columns.answer).lower() == "solution"
-    return is_detected and reads_solutions and bool(filled_columns(ANSWERS, rows))
+    preferred = {"solution": ANSWERS, "answer": ("final_answer",)}
+    names = preferred.get(str(columns.answer).lower(), ())
+    return is_detected and bool(filled_columns(names, rows))
 
 
 def missing_names(settings: Columns, rows: Sequence[Row]) -> list[str]:

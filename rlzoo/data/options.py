@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import xxhash
 
 from rlzoo.compatibility.defaults import PARSER_VERSION
-from rlzoo.data.answers import final_answer
-from rlzoo.data.cell_text import filled_columns, is_filled, parse_text, to_text
+from rlzoo.data.answers import final_answer, is_single_list
+from rlzoo.data.cell_text import filled_columns, is_filled, parse_text, to_list, to_text
 from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
@@ -126,8 +126,7 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
     text.
     """
     if len(names) > 1:
-        cells = [get_cell(row, name) for name in names]
-        texts = option_texts(x for cell in cells for x in (cell if type(cell) is list else [cell]))
+        texts = option_texts(x for name in names for x in options_in_column(row, name))
         # If the names differ only in their last character, that is the label, such as A for
         # `option_a`. Answers may use these labels.
         has_labels = len({name[:-1].lower() for name in names}) == 1 and len(names) == len(texts)
@@ -145,6 +144,16 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
     if len(options.texts) > len(LETTERS) and not began_before(0, 9):
         raise InvalidRow(f"column {names[0]!r} (data.options_column) has more than 26 options")
     return options
+
+
+def options_in_column(row: Row, name: str) -> list[Any]:
+    """Returns the options in one of several columns. A CSV file holds a list of them as text."""
+    cell = get_cell(row, name)
+    is_plural = WRONG_OPTION.fullmatch(name) and name.lower().endswith("s")
+    if is_plural and not began_before(0, 9):
+        with suppress(InvalidRow):
+            return to_list(cell)
+    return cell if type(cell) is list else [cell]
 
 
 def option_texts(cells: Iterable[Any]) -> list[str]:
@@ -178,6 +187,9 @@ def parse_options(cell: Any) -> Options:
         matches = [_LABEL.match(text) for text in texts]
         letters = [mark[1].upper() for mark in matches if mark]
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
+        # Options such as (a) and (b) refer to parts of the question, so they are texts.
+        if all(map(_LABEL.fullmatch, texts)) and not began_before(0, 9):
+            has_all = False
         # Treat the options' leading letters as labels only if they run A, B, C, ... with at most
         # one letter missing. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
         if has_all and max(letters, default="A") <= LETTERS[len(letters)]:
@@ -234,6 +246,8 @@ def correct_letter(
     text = to_text(value[0] if isinstance(value, list) and len(value) == 1 else value)
     with suppress(InvalidRow):
         return options.letters[options.position(text, answer_format)]
+    if is_single_list(text):
+        text = to_text(to_list(text)[0])
     text = _TEXT_COMMAND.sub(r"\1", final_answer(text, parser_version))
     return options.letters[options.position(text, answer_format)]
 

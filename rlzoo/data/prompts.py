@@ -376,7 +376,11 @@ class FilePrompts:
                 settings = settings._replace(solution=REQUIRED)
             folders = self.image_folders(table)
             has_episodes = self.needs_row and not self.needs_solution
-            layout = detect_layout(table, settings, not self._tables, folders, has_episodes)
+            # The settings name the training data's columns, whichever split is opened first.
+            is_main = self.paths["train"] in (None, path)
+            is_first = is_main and not self._tables
+            is_first |= split == "train" and not began_before(0, 9)
+            layout = detect_layout(table, settings, is_first, folders, has_episodes)
             # Rows may lack an answer if the answer column is optional, or if `answer_format=any`.
             # With `any`, only reward functions read the answers, and each function may apply to
             # only some rows. With `on_bad_row=skip`, an answer is required even in these two cases.

@@ -11,7 +11,15 @@ from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any, TypeVar
 
-from rlzoo.data.answers import ANY, ANY_OF, accepted_answers, answer_parser, cell_format, hashes
+from rlzoo.data.answers import (
+    ANY,
+    ANY_OF,
+    accepted_answers,
+    answer_parser,
+    cell_format,
+    has_sections,
+    hashes,
+)
 from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_number, to_text
 from rlzoo.data.chats import (
     Turns,
@@ -178,10 +186,12 @@ class RowReader:
 
 
 def has_unexpected_object(row: Row, columns: Columns) -> bool:
-    """Returns whether a row's answer is a list or dict, in a column that began with texts."""
+    """Returns whether a row's answer is a list, dict or Markdown, in a column of simple texts."""
     if columns.options or columns.answer_format == ANY_OF or columns.parser_version < 4:
         return False
     cell = get_cell(row, columns.answer or "")
+    if columns.answer_format == "plain" and isinstance(cell, str) and "####" in cell:
+        return not has_sections(cell, columns.parser_version)
     return isinstance(cell, dict) or cell_format(cell) == ANY_OF
 
 

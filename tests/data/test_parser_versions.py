@@ -170,6 +170,8 @@ def test_chat_as_text_stays_a_chat_beside_a_context(tmp_path):
     ("cells", "now", "earlier"),
     [
         ({"answer": "['18']"}, ("Q", "18"), ("Q", "['18']")),
+        ({"answer": "#### (3,100)"}, ("Q", "(3,100)"), ("Q", "(3100)")),
+        ({"answer": "#### 0,125"}, ("Q", "0,125"), ("Q", "0125")),
         ({"answer": "#### Result\n\\boxed{4}"}, ("Q", "4"), ("Q", "Result")),
         ({"question": "[{'role': 'user', 'content': 'array(x)'}]"}, ("array(x)", "1"), ("x)", "1")),
     ],
@@ -179,3 +181,42 @@ def test_resumed_run_keeps_the_prompts_of_its_release(tmp_path, cells, now, earl
     assert [(x.question, x.answer) for x in load(tmp_path, rows)] == [now]
     with begun_in("0.8.0"):
         assert [(x.question, x.answer) for x in load(tmp_path, rows, parser_version=3)] == [earlier]
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [{"answer": "x", "incorrect_answers": ["u", "v"]}, {"answer": ["B"], "choices": ["x", "y"]}],
+)
+def test_lists_as_text_give_the_same_multiple_choice(tmp_path, cells):
+    row = {"question": "Q"} | cells
+    (expected,) = load(tmp_path, [row])
+    (prompt,) = load(tmp_path, [{name: str(cell) for name, cell in row.items()}])
+    assert (prompt.question, prompt.answer) == (expected.question, expected.answer)
+
+
+@pytest.mark.parametrize(
+    ("cells", "question"),
+    [
+        ({"context": ["a", "", "b"]}, "a\n\nb\nQ"),
+        ({"choices": ["(a)", "(b)"]}, "Q\n\nA. (a)\nB. (b)"),
+    ],
+)
+def test_blank_lines_and_bare_labels_are_parts_of_the_question(tmp_path, cells, question):
+    assert load(tmp_path, [{"question": "Q", "answer": "B"} | cells])[0].question == question
+
+
+def test_late_markdown_answer_is_kept_for_a_reward_function(tmp_path):
+    answers = ["4"] * 200 + ["#### Title\nText"]
+    rows = [{"question": f"{i}?", "answer": answer} for i, answer in enumerate(answers)]
+    assert [x.answer for x in load(tmp_path, rows, answer_format="any")] == answers
+
+
+def test_order_of_files_and_splits_changes_no_answer(tmp_path):
+    first, second = (tmp_path / name for name in ("a.csv", "b.csv"))
+    first.write_text("question,answer\nA,1\n")
+    second.write_text("question,answer,final_answer\nB,It makes two.,2\n")
+    for paths in ((first, second), (second, first)):
+        source = FilePrompts((*map(str, paths),), val_fraction=0.0)
+        assert {x.answer for x in source.load("train")} == {"1", "2"}
+    source = FilePrompts(str(second), answer_column="final_answer", val_path=str(first))
+    assert source.load("val")[0].answer == "1"

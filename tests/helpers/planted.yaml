@@ -169,7 +169,7 @@
 - [a resume forgets the position in each source, MixedOrder.load_state_dict, "order.position = (data_pass, position)", pass, tests/data/test_mixture.py]
 - [repeats of a small source share their id, number_repeats, count == 1, "True", tests/data/test_mixture.py]
 - [indices that count from 1 are one off, Options.position, "int(answer) - 1", int(answer), tests/data/test_options.py]
-- [an empty option moves the letters of others, row_options, "option_texts((x for cell in cells for x in (cell if type(cell) is list else [cell])))", "[*filter(None, option_texts((x for cell in cells for x in (cell if type(cell) is list else [cell]))))]", tests/data/test_options.py]
+- [an empty option moves the letters of others, row_options, "option_texts((x for name in names for x in options_in_column(row, name)))", "[*filter(None, option_texts((x for name in names for x in options_in_column(row, name))))]", tests/data/test_options.py]
 - [an option that is always marked first is always A, detect_choice_format, "best = 'first_option'", pass, tests/data/test_options.py]
 - [spellings of an answer are its options, detect_options, repr(x) not in repr(y), "True", tests/data/test_options.py]
 - [the correct option is always A, row_options, "texts.sort(key=lambda text: xxhash.xxh3_64_intdigest(text.encode()))", pass, tests/data/test_options.py]
