@@ -71,6 +71,9 @@ def observe(loop: RolloutLoopBase, rollouts: Rollouts) -> None:
             run.sleep_engine()
         compute = partial(response_norms, run, sampler, loop.algo, rollouts)
         norms = loop.memory.repeat(NORMS, compute)
+        if sampler.max_rounds > 1 and not run.generates_during_updates:
+            # Wakes the engine, since another round may follow.
+            loop.sync_weights()
     observation = Observation.from_rollouts(rollouts, norms)
     run.row |= checked_metrics(sampler, observation)
     sampler.observe(observation)
