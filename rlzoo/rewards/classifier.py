@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from os.path import expanduser
 from typing import Any, Literal
 
 import torch
@@ -46,6 +47,16 @@ def load_part(source: str, load: Callable[[], Any]) -> Any:
             " it, load model and tokenizer yourself, and pass"
             " reward=rlzoo.rewards.classifier.LoadedClassifier(model, tokenizer=tokenizer)."
         ) from error
+
+
+def count_positions(model: Any) -> int | None:
+    """Returns the number of tokens that a classifier has positions for; None if unlimited."""
+    for name, module in model.named_modules():
+        is_table = name.endswith(".position_embeddings") and isinstance(module, nn.Embedding)
+        if is_table and module.padding_idx is not None:
+            # In RoBERTa and its relatives, the first position follows that of the padding.
+            return int(module.num_embeddings - module.padding_idx - 1)
+    return longest_sequence(model.config)
 
 
 @checked
@@ -91,6 +102,7 @@ class Classifier:
             device = "cuda" if torch.cuda.is_available() else "cpu"
         dtype = torch.float32 if device == "cpu" else torch.bfloat16
         source = f"reward.model={model}"
+        model = expanduser(model)
         with without_partitioning():
             tokenizer = load_part(
                 source, lambda: AutoTokenizer.from_pretrained(model, trust_remote_code=False)
@@ -123,7 +135,7 @@ class Classifier:
         self.tokenizer.truncation_side = "left"
         self.label = self.find_label(label)
         # A tokenizer without a limit reports 1e30, which it does not accept as a length.
-        limits = longest_sequence(self.model.config), self.tokenizer.model_max_length, sys.maxsize
+        limits = count_positions(self.model), self.tokenizer.model_max_length, sys.maxsize
         self.max_tokens = min(limit for limit in limits if limit is not None)
         self.warn_once = WarnOnce(log)
 
@@ -137,7 +149,8 @@ class Classifier:
             return 0
         # Errors are ignored here, because they are reported when the model is loaded.
         with suppress(UserError, OSError, ValueError), torch.device("meta"):
-            config = AutoConfig.from_pretrained(settings["model"], trust_remote_code=False)
+            path = expanduser(str(settings["model"]))
+            config = AutoConfig.from_pretrained(path, trust_remote_code=False)
             model = AutoModelForSequenceClassification.from_config(config, trust_remote_code=False)
             widest = max(max(m.weight.shape) for m in model.modules() if isinstance(m, nn.Linear))
             # A gated MLP holds four tensors at once: the gate projection, its activation, the up

@@ -6,6 +6,8 @@ from transformers import (
     LlamaConfig,
     Qwen2Config,
     Qwen2ForSequenceClassification,
+    RobertaConfig,
+    RobertaForSequenceClassification,
 )
 
 from rlzoo.errors import UserError
@@ -154,3 +156,16 @@ def test_outputs_of_a_regression_are_not_normalized(sentiment):
     classifier.model.config.problem_type = "regression"
     expected = logits_without_padding(classifier, "ok")[1:]
     torch.testing.assert_close(classifier(PROMPTS[:1], ["ok"], [False]), expected)
+
+
+def test_long_text_fits_positions_that_begin_after_the_padding(tmp_path):
+    model = RobertaForSequenceClassification(RobertaConfig(**SIZES, num_labels=1))
+    classifier = Classifier(save(tmp_path, model))
+    assert classifier(PROMPTS[:1], [" good" * 100], [False]).isfinite().all()
+    assert classifier.max_tokens == 62
+
+
+def test_path_may_begin_with_the_home_folder(sentiment, monkeypatch):
+    monkeypatch.setenv("HOME", sentiment)
+    assert Classifier("~/", "positive").label == 1
+    assert Classifier.device_bytes({"model": "~/"}, on_gpu=False) > 0
