@@ -53,7 +53,7 @@ from rlzoo.evaluation.scores import (
 from rlzoo.models.tokenizer import response_text
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.calling import ScoreTable
-from rlzoo.rewards.checks import warn_of_guess
+from rlzoo.rewards.checks import find_sparse_columns, warn_of_guess
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
@@ -382,6 +382,11 @@ def rescore(
             " model again with this reward and a new run_dir."
         )
     warn_of_guess(reward)
+    if any(part.declaration.convention == "trl" for part in reward.parts.values()):
+        prompts = {
+            x.id: x for path in response_files(source) for x in read_rollouts(path, 0).prompts
+        }
+        find_sparse_columns(reward, [*prompts.values()])
     reward.connect(tokenizer)
     target.mkdir(parents=True, exist_ok=True)
     conditions = json.loads((source / CONDITIONS).read_text())

@@ -95,6 +95,7 @@ from rlzoo.models.policy import IMAGES_REFUSED
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
+from rlzoo.rewards.checks import find_sparse_columns
 from rlzoo.rewards.math.verifier import VerifierPool
 from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import write_json
@@ -289,6 +290,7 @@ def generate_responses(
                 f" {suite.params.max_response_tokens:,} tokens"
             )
             folder = suite_folder(run_dir, name)
+            find_sparse_columns(generator.reward, suite.prompts)
             generate_missing(
                 generator, suite.prompts, suite.k, folder, params=suite.params, about=about
             )

@@ -55,8 +55,8 @@ def find_sparse_columns(reward: WeightedReward, prompts: Sequence[Prompt]) -> No
     for part in reward.parts.values():
         if part.declaration.convention == "trl":
             counts = Counter(name for prompt in prompts for name in prompt.row)
-            if sparse := [name for name, count in counts.items() if count < len(prompts)]:
-                part.adapted = partial(part.adapted, sparse_columns=sparse)
+            sparse = [name for name, count in counts.items() if count < len(prompts)]
+            part.adapted = partial(part.adapted, sparse_columns=sparse)
 
 
 def try_reward(

@@ -22,6 +22,7 @@ from rlzoo.rewards.base import Scores
 from rlzoo.rewards.checks import check_parts, find_sparse_columns, try_reward
 from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt
+from tests.evaluation import evaluations
 
 QUESTIONS = ("2 + 2?", "a function that returns a sum")
 ROWS = ({"ground_truth": "4", "task": "math"}, {"ground_truth": "5", "task": "code"})
@@ -480,6 +481,23 @@ def test_a_score_does_not_depend_on_the_columns_of_other_rows_in_the_call():
     find_sparse_columns(reward, prompts)
     alone = [float(reward([prompt], ["4"], [False]).rewards) for prompt in prompts]
     assert alone == reward(prompts, TEXTS, [False] * 2).rewards.tolist() == [1, 2]
+
+
+def has_task(completions, task):
+    return [x is not None for x in task]
+
+
+@pytest.mark.slow
+def test_evaluation_and_rescoring_pass_a_column_that_few_rows_have(tmp_path):
+    rows = [f'{{"question": "{i} + 7?", "answer": "1"}}' for i in range(15)]
+    file = tmp_path / "test.jsonl"
+    file.write_text("\n".join(['{"question": "1?", "answer": "1", "task": "a"}', *rows]))
+    reward = f"reward={__name__}.has_task"
+    sizes = ("k=2", "max_response_tokens=1")
+    evaluations.passed("model=tiny", f"eval={file}", reward, *sizes, f"run_dir={tmp_path}/a")
+    evaluations.passed(f"rescore={tmp_path}/a", reward, f"run_dir={tmp_path}/b")
+    for name in "ab":
+        assert pd.read_json(tmp_path / name / "figures.json")["file"]["unverifiable"] == 0
 
 
 def test_rlzoos_own_signature_may_be_async():
