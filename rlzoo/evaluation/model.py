@@ -63,7 +63,7 @@ class ModelSource(NamedTuple):
         weights = Path(self.init_from or self.path).expanduser().resolve()
         if self.init_from is None and weights.name != "policy":
             return None
-        folder = weights.parent.parent if self.init_from else weights.parent
+        folder = weights.parent if weights.name == "policy" else weights.parent.parent
         return folder if (folder / "config.yaml").is_file() else None
 
 

@@ -4,8 +4,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from rlzoo.cli.study.changes import INPUTS, read_fingerprint
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.variants import Job
+from rlzoo.config.digests import file_digest
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import Conditions, changed_conditions, read_conditions
 from rlzoo.evaluation.model import find_initial_model
@@ -18,11 +20,15 @@ class Start(NamedTuple):
 
     # The paths of the model, of its weights and of its tokenizer.
     model: tuple[str, str | None, str | None]
+    # The result of `initial_digests`, since a path may have held other weights for another run.
+    digests: dict[Path, list[str]]
     # For each suite, the conditions of the run's own evaluation, such as its template and tools.
     conditions: dict[str, Conditions]
 
     def matches(self, other: "Start") -> bool:
-        if self.model != other.model or self.conditions.keys() != other.conditions.keys():
+        if self.model != other.model or self.digests != other.digests:
+            return False
+        if self.conditions.keys() != other.conditions.keys():
             return False
         # The conditions also name the trained weights, which always differ.
         return all(
@@ -40,7 +46,32 @@ def read_start(run_dir: Path, evaluation: Evaluation) -> Start | None:
         return None
     folder = run_dir / evaluation.folder
     model = source.path, source.init_from, source.run.text("tokenizer")
-    return Start(model, {suite: read_conditions(folder, suite) for suite in read_figures(folder)})
+    conditions = {suite: read_conditions(folder, suite) for suite in read_figures(folder)}
+    return Start(model, initial_digests(run_dir), conditions)
+
+
+def initial_digests(run_dir: Path) -> dict[Path, list[str]]:
+    """Returns the digests that the local files of a run's initial weights had when it started.
+
+    Each has the first two parts of `file_digest`, which earlier rlzoo versions stored too.
+    """
+    source = find_initial_model(run_dir)
+    weights = Path(source.init_from or source.path).expanduser()
+    stored = read_fingerprint(run_dir) or {}
+    digests = stored.get("digests", {}) | stored.get(INPUTS, {})
+    return {
+        Path(name): digest.split(":")[:2]
+        for name, digest in digests.items()
+        if weights in (Path(name), Path(name).parent) and ":" in digest
+    }
+
+
+def has_initial_weights(run_dir: Path) -> bool:
+    """Returns False if the weights with which a run began have been replaced or deleted."""
+    return all(
+        file.exists() and file_digest(file).split(":")[:2] == digest
+        for file, digest in initial_digests(run_dir).items()
+    )
 
 
 def share_initial_models(jobs: Sequence[Job], runs: Path, evaluation: Evaluation) -> dict[Job, Job]:

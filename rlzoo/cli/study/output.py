@@ -7,7 +7,7 @@ from threading import Lock
 
 from rlzoo.cli.study.drift import has_drift, read_drift
 from rlzoo.cli.study.evaluation import Evaluation
-from rlzoo.cli.study.initial import share_initial_models
+from rlzoo.cli.study.initial import has_initial_weights, share_initial_models
 from rlzoo.cli.study.variants import Job, Study
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
@@ -78,7 +78,7 @@ class StudyOutput:
         )
 
     def find_initial_models(self) -> list[Job]:
-        """Updates `initial_owners`, and returns those that lack their initial model's scores."""
+        """Updates `initial_owners`, and returns those whose initial model is to be evaluated."""
         if self.evaluation is None:
             return []
         self.initial_owners = share_initial_models(self.jobs, self.runs, self.evaluation)
@@ -86,7 +86,8 @@ class StudyOutput:
         owners = dict.fromkeys(self.initial_owners.values())
         for job in owners:
             initial.forget_other_request(self.runs / job.name)
-        return [job for job in owners if not initial.is_done(self.runs / job.name)]
+        missing = [job for job in owners if not initial.is_done(self.runs / job.name)]
+        return [job for job in missing if has_initial_weights(self.runs / job.name)]
 
     def read_stored(self, without: Sequence[Job]) -> None:
         """Loads earlier results from the study's CSV files, skipping the jobs in `without`.

@@ -4,14 +4,19 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
 import yaml
+from safetensors.torch import save_file
 
+from rlzoo.cli.study.changes import FINGERPRINT
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.output import StudyOutput
 from rlzoo.cli.study.variants import Job, read_study
+from rlzoo.config.digests import file_digests
 from rlzoo.evaluation.model import find_model
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.evaluation.report.comparison.formats import data_frame, parts
+from rlzoo.evaluation.report.comparison.results import Benchmark, Design, Result
 from rlzoo.evaluation.report.comparison.study_files import read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
 from tests.evaluation.report.generated import write_evaluation, write_run
@@ -65,3 +70,34 @@ def test_settings_of_a_run_name_its_first_weights(init_from, fork, tmp_path):
     source = find_model(str(INITIAL.model(tmp_path / "run")))
     assert (source.path, source.init_from) == ("tiny", fork or init_from)
     assert source.run.value("seed") == 3
+
+
+def test_weights_that_replaced_the_initial_ones_do_not_stand_for_them(tmp_path):
+    (tmp_path / "variants.yaml").write_text("variants: {A: [], B: []}")
+    study = read_study(tmp_path)
+    jobs = [Job(variant, 0) for variant in study.variants]
+    model = tmp_path / "sft"
+    model.mkdir()
+    for size, job in enumerate(jobs, 1):
+        save_file({"weight": torch.ones(size)}, model / "model.safetensors")
+        write_evaluated_run(tmp_path / job.name, 0, path=str(model))
+        fingerprint = {"digests": file_digests([("model.path", str(model))])}
+        (tmp_path / f"{job.name}{FINGERPRINT}").write_text(json.dumps(fingerprint))
+    output = StudyOutput(study, jobs, tmp_path, tmp_path, TRAINED, FigureOptions())
+    assert output.find_initial_models() == jobs[1:]
+    assert output.initial_owners == {job: job for job in jobs}
+
+
+@pytest.mark.parametrize("weights", ["policy", "checkpoints/last.ckpt"])
+def test_initial_model_has_the_run_that_trained_it(weights, tmp_path):
+    write_evaluated_run(tmp_path / "sft", 0)
+    write_evaluated_run(tmp_path / "run", 0, init_from=str(tmp_path / "sft" / weights))
+    assert find_model(str(INITIAL.model(tmp_path / "run"))).run_dir == tmp_path / "sft"
+
+
+def test_table_counts_the_runs_without_initial_scores():
+    scores = {"mine": Benchmark(1, {"avg": 0.5}, {})}
+    results = [Result(("A",), seed, benchmarks=scores) for seed in range(3)]
+    results[0].initial = scores
+    (row,) = compare_results(results, Design(["variant"])).rows
+    assert row.notes == ["The initial model has not been evaluated for 2 of 3 runs."]

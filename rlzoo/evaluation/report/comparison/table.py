@@ -180,6 +180,10 @@ def add_initial_model(row: Row, comparison: Comparison) -> None:
         if any(result.initial for other in comparison.rows for result in other.results):
             row.notes.append("The initial model has not been evaluated.")
         return
+    if missing := len(row.results) - len(results):
+        row.notes.append(
+            f"The initial model has not been evaluated for {missing} of {len(row.results)} runs."
+        )
     scores = [{name: x.means for name, x in result.benchmarks.items()} for result in results]
     is_one_model = all(x == scores[0] for x in scores)
     initial = Row(row.labels, results[:1] if is_one_model else results)
