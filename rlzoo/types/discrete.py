@@ -23,8 +23,11 @@ REARRANGING = frozenset(
         *("transpose", "unsqueeze", "view", "view_as", "reshape_as", "permute", "narrow"),
         *("index_select", "masked_select", "repeat_interleave", "take_along_dim"),
         *("to", "cuda", "unbind", "split", "chunk", "clamp", "clamp_min", "clamp_max", "clip"),
+        *("masked_fill", "masked_fill_"),
     }
 )
+# These operations accept floats in their first argument. Only their mask or index is converted.
+INDEXING = REARRANGING | {"__setitem__"}
 # PyTorch raises these errors if an operation does not support a dtype. It does so before it changes
 # any tensor, so the operation can be retried.
 REFUSALS = (RuntimeError, TypeError, IndexError)
@@ -66,15 +69,20 @@ class DiscreteFloats(Tensor):
                 unwrap(args[0], None).copy_(operands[0])
             return result
 
+        def marked(result: Any) -> Any:
+            is_discrete = operation in REARRANGING and args and isinstance(args[0], DiscreteFloats)
+            if not is_discrete or any(map(is_fraction, [*args, *(kwargs or {}).values()])):
+                return result
+            return args[0].mark(result)
+
         try:
-            result = call(None)
+            return marked(call(None))
         except REFUSALS as error:
             if is_out_of_memory(error):
                 raise
-        else:
-            is_rearranged = args and operation in REARRANGING
-            is_discrete = is_rearranged and isinstance(args[0], DiscreteFloats)
-            return args[0].mark(result) if is_discrete else result
+        if operation in INDEXING and args and isinstance(args[0], DiscreteFloats):
+            with suppress(*REFUSALS):
+                return marked(func(unwrap(args[0], None), *args[1:], **(kwargs or {})))
         with suppress(*REFUSALS):
             return call(0)
         return call(-1)
@@ -86,6 +94,10 @@ class BooleanFloats(DiscreteFloats):
 
 class IntegerFloats(DiscreteFloats):
     original_dtypes = (torch.int64,)
+
+
+def is_fraction(value: object) -> bool:
+    return isinstance(value, float) and not value.is_integer()
 
 
 def unwrap(value: Any, choice: int | None) -> Any:

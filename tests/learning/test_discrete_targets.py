@@ -8,7 +8,7 @@ import torch
 from rlzoo.learning.advantages import as_credit
 from rlzoo.learning.microbatching import Assignment, microbatch
 from rlzoo.types import Credit
-from rlzoo.types.discrete import BooleanFloats
+from rlzoo.types.discrete import BooleanFloats, IntegerFloats
 from tests.helpers.recorded import recorded_rollouts
 
 TABLE = torch.tensor([0.5, 1.5, 2.5])
@@ -97,3 +97,27 @@ def test_writes_through_a_boolean_target_are_kept():
     assigned[batch.flag] = 7
     filled.masked_fill_(batch.flag, 7)
     assert assigned[:, 0].tolist() == filled[:, 0].tolist() == [7, 0, 7]
+
+
+def halved(values, mask):
+    values[mask] = 0.5
+    return values
+
+
+@pytest.mark.parametrize("kind", [BooleanFloats, IntegerFloats])
+@pytest.mark.parametrize(
+    "use",
+    [
+        halved,
+        lambda values, mask: values[mask].mean(),
+        lambda values, mask: 1 - values.masked_select(mask),
+        lambda values, mask: values.masked_fill(mask, 0.5),
+        lambda values, mask: values.masked_fill_(mask, -torch.inf),
+        lambda values, mask: torch.where(mask, values.clamp(min=0.5), 0.0),
+    ],
+)
+def test_target_stays_float_when_another_one_masks_it(use, kind):
+    values = torch.tensor([0.0, 1.0, 1.0])
+    mask = torch.tensor([True, True, False])
+    result = use(values.clone().as_subclass(kind), mask.float().as_subclass(BooleanFloats))
+    assert result.tolist() == use(values, mask).tolist()
