@@ -15,6 +15,7 @@ from rlzoo.errors import UserError
 from rlzoo.learning.requirements import learns_from
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
+from rlzoo.types.prompts import get_cell
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import ShareAbove0, Text
@@ -59,16 +60,18 @@ class Curriculum(Callback):
         self.level_of = np.zeros(0, int)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if stage != "fit":
+            return
         data: Any = vars(trainer)["datamodule"]
         if not hasattr(data, "restrict"):
             raise UserError(
                 "The callback Curriculum follows the accuracy of responses, and supervised training"
                 " generates none. Remove it."
             )
-        if self.levels and stage == "fit" and data.rollout_step == 0:
+        if self.levels and data.rollout_step == 0:
             # Another run has used this callback. A resume restores its own level after `setup`.
             self.highest = 0
-        values = [prompt.row.get(self.column) for prompt in data.train_prompts]
+        values = [get_cell(prompt.row, self.column) for prompt in data.train_prompts]
         if None in values:
             raise UserError(
                 f"callbacks.curriculum.column={self.column}: a training prompt has no such column."
@@ -128,7 +131,7 @@ class Curriculum(Callback):
         shares = [
             float(correct[i] / total[i])
             for i, prompt in enumerate(rollouts.prompts)
-            if total[i] and prompt.row.get(self.column) == level
+            if total[i] and get_cell(prompt.row, self.column) == level
         ]
         # Without rounding, the mean of three shares of 0.7 would miss a threshold of 0.7.
         return round(sum(shares) / len(shares), 12) if shares else 0.0

@@ -162,3 +162,16 @@ def test_accuracy_is_that_of_the_judged_responses(num_unjudged):
     rollouts.correct = rollouts.judged & (indices % 10 < 7)
     rollouts.verdicts = rollouts.correct.long()
     assert Curriculum().accuracy(rollouts, 1) == 0.7
+
+
+def test_column_may_be_nested():
+    prompts = [Prompt(str(x), "?", "1", row={"info": {"level": x}}) for x in (2, 1)]
+    callback = Curriculum(column="info.level")
+    callback.setup(SimpleNamespace(datamodule=mock.Mock(train_prompts=prompts)), None, "fit")
+    assert callback.level_of.tolist() == [1, 0]
+
+
+def test_validation_needs_no_levels():
+    data = mock.Mock(train_prompts=[Prompt("0", "?", "1")])
+    Curriculum().setup(SimpleNamespace(datamodule=data), None, "validate")
+    data.restrict.assert_not_called()

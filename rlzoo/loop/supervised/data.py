@@ -496,8 +496,14 @@ class SFTDataModule(lightning.LightningDataModule):
         now = self.fingerprint()
         before = state["fingerprint"] or {}
         changed = [key for key in before if key in DIGESTS and before[key] != now[key]]
-        check_changes([f"the {DIGESTS[key]} differ" for key in changed])
-        self._restore_seed(state.get("seed"))
+        try:
+            check_changes([f"the {DIGESTS[key]} differ" for key in changed])
+            self._restore_seed(state.get("seed"))
+        except UserError:
+            # A validation continues nothing, so it accepts a checkpoint from other data.
+            if self.trainer is None or self.trainer.state.fn != "validate":
+                raise
+            return
         self.rollout_step = state["rollout_step"]
 
     def _restore_seed(self, saved: int | None) -> None:

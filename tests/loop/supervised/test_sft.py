@@ -311,3 +311,14 @@ def test_endless_corpus_is_read_lazily():
         UserError, match="solution of .* tokens, over datamodule.max_response_tokens=32"
     ):
         data.update([data.corpus[i] for i in range(4, 8)], 99)
+
+
+def test_only_a_resume_needs_the_data_of_the_checkpoint():
+    state = data_of(PAIRS, seed=1).state_dict() | {"rollout_step": 3}
+    for other in (data_of(PAIRS[:4]), data_of(PAIRS, seed=2)):
+        other.trainer = SimpleNamespace(state=SimpleNamespace(fn="validate"))
+        other.load_state_dict(state)
+        assert other.rollout_step == 0
+        other.trainer.state.fn = "fit"
+        with pytest.raises(UserError):
+            other.load_state_dict(state)
