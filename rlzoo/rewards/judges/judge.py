@@ -78,6 +78,8 @@ SCORE = re.compile(
     r"(?:score|(?-i:(?<![a-z])r|R)ating)"
     r"\s?(?:\((?P<range>[^()]{0,40})\))?"
     r"\W{1,9}?(?:boxed\W)?|\[\[(?=[^][,]{1,40}\]\])\s?)"
+    # Skips the number of a list's first item, as below "Reasons for the score:".
+    r"(?!(?<=\n)1[.)] {1,3}\S)"
     r"(?:(?P<none>none|null|n/a)|(?<![-−])(?P<number>\d+(?:\.\d+)?|(?<![.\w])\.\d+))"
     rf"(?:(?P<percent> ?(?:\\?%|percent))|{SCALE}"
     r"|(?P<unclear>,\d| ?(?:[–-]|to) ?\d|[ *_)]{0,3}(?:[/⁄]|out of)))?",
