@@ -227,6 +227,8 @@ def ring_in(seconds: float) -> float:
 def ring(thread: int, state: dict[str, Any]) -> None:
     """Calls the SIGALRM handler in a thread's `State`, and raises its exception in that thread."""
     handler: Any = state.get("handler") or signal.getsignal(signal.SIGALRM)
+    if handler is signal.SIG_IGN:
+        return
     try:
         handler(signal.SIGALRM, None)
     except BaseException as error:

@@ -113,3 +113,12 @@ def test_alarms_return_the_time_that_was_left():
         assert signal.alarm(0) == 0
 
     in_background(reward, "test").result()
+
+
+def test_ignored_alarm_raises_nothing():
+    def reward():
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        signal.setitimer(signal.ITIMER_REAL, 0.001)
+        time.sleep(0.05)
+
+    assert in_background(reward, "test").exception() is None
