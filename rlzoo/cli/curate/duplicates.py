@@ -63,6 +63,7 @@ _LAYOUT = re.compile(
     r"(?![a-z])|\\(?:begin|end)\{\w+\*?\}|\\[,;:! \\]|[${}~]"
 )
 _THOUSANDS = re.compile(r"(?<=\d)(?:,|\{,\}|\\,|,\\!)(?=\d{3}(?!\d))")
+_EXPONENT = re.compile("[⁻⁰¹²³⁴-⁹]+")
 _ZEROS = re.compile(r"(?<=\d)\.0+(?!\d)")
 _SHORT_FRACTION = re.compile(r"(frac)\s*(\d)\s*(\d)(?!\d)")
 # Thai, Japanese and Chinese are written without spaces, so each character counts as a word.
@@ -74,7 +75,7 @@ _WORD = rf"{_LETTER}+(?:[{_MARKS}]{_LETTER}*)*"
 _TOKEN = re.compile(rf"\d+(?:\.\d+)?|{_WORD}|[-+*/=<>^!|,;×·≤≥≠{_UNSPACED}]")
 _SPELLINGS = {"dfrac": "frac", "tfrac": "frac", "cfrac": "frac", "times": "*", "cdot": "*"}
 _SPELLINGS |= {"leq": "le", "leqslant": "le", "geq": "ge", "geqslant": "ge", "neq": "ne"}
-_SPELLINGS |= {"×": "*", "·": "*", "≤": "le", "≥": "ge", "≠": "ne"}
+_SPELLINGS |= {"×": "*", "·": "*", "≤": "le", "≥": "ge", "≠": "ne", "lt": "<", "gt": ">"}
 # The list omits "one", which may be a pronoun and not a number.
 _UP_TO_19 = (
     "two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen"
@@ -91,7 +92,8 @@ def words(question: str) -> list[str]:
     Spellings are normalized: 12,000 becomes 12000, ninety-three becomes 93 and \dfrac becomes frac.
     Pictures, dollar signs, braces and spacing are removed.
     """
-    text = unicodedata.normalize("NFKC", FIGURE.sub(" ", question)).lower().replace("\u2212", "-")
+    text = _EXPONENT.sub(r"^\g<0>", FIGURE.sub(" ", question))
+    text = unicodedata.normalize("NFKC", text).lower().replace("\u2212", "-")
     text = _SHORT_FRACTION.sub(r"\1 \2 \3", _THOUSANDS.sub("", text))
     text = _ZEROS.sub("", _LAYOUT.sub(" ", text))
     tokens = [_SPELLINGS.get(token, token) for token in _TOKEN.findall(text)]

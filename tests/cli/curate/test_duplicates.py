@@ -234,6 +234,7 @@ def test_the_first_of_a_chain_of_similar_questions_stays():
         ("two, three; three hundred. One of them", "2 3 300 one of them"),
         ("2×3 ≤ x ≠ 4·5 ≥ y", "2 * 3 le x ne 4 * 5 ge y"),
         ("कितनी किताबें हैं?", "कितनी किताबें हैं"),
+        (r"5² \lt x⁻¹⁰ \gt 2", "5 ^ 2 < x ^ - 10 > 2"),
         ("[asy] draw((0,0)); [/asy]How far?", "how far"),
     ],
 )
