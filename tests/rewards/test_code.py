@@ -580,3 +580,36 @@ def test_column_without_tests_is_passed_over(reward, empty):
 
 def test_program_that_dies_of_an_unnamed_signal_is_wrong(reward):
     assert printed(reward, "import signal\nsignal.raise_signal(signal.SIGRTMIN + 1)", "")[0] == 0
+
+
+@pytest.mark.parametrize("draft", ["n = int(input())\nprint(n)", "n, m = m, n"])
+@pytest.mark.parametrize(
+    "program",
+    [
+        "n, m = input().split()\nprint(n)",
+        "for n in input().split():\n    print(n)",
+        "if __name__ == '__main__':\n    n = input()\n    print(n)",
+    ],
+)
+def test_draft_with_the_same_variables_is_left_out(draft, program):
+    assert last_program(f"```python\n{draft}\n```\n```python\n{program}\n```") == program
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["a, b = input().split()", "print(a)"],
+        [f"formats = 1\n{MAIN}", "main()"],
+        ["n = 0", "for x in input():\n    n += 1\nprint(n)"],
+    ],
+)
+def test_program_may_be_written_in_steps(steps):
+    assert last_program("".join(f"```python\n{x}\n```\n" for x in steps)) == "\n".join(steps)
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [["from re import match", "match('1', str(f()))"], "import numpy\nnumpy.isclose(f(), 1)"],
+)
+def test_check_without_assert_counts_after_an_import(reward, tests):
+    assert [graded(reward, f"def f(): return {x}", tests)[0] for x in (0, 1)] == [0, 1]

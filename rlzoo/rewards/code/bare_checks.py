@@ -16,6 +16,8 @@ from collections.abc import Iterator, Set
 
 DEFINITIONS = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 ACTIONS = ("print(", "exit(", "quit(", "sys.exit(")
+# NumPy has its own False, whose class is `bool` or `bool_`.
+IS_NOT_FALSE = "lambda x: x.__class__.__name__ not in ('bool', 'bool_') or x"
 
 
 def with_assertions(script: ast.Module, program_names: Set[str]) -> ast.Module:
@@ -83,7 +85,7 @@ def implied_condition(
         return value
     if is_method_call(value, variables):
         return None
-    return ast.Compare(value, [ast.IsNot()], [ast.Constant(False)])
+    return ast.Call(ast.parse(IS_NOT_FALSE, mode="eval").body, [value], [])
 
 
 def is_condition(value: ast.expr) -> bool:

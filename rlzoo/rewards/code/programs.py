@@ -25,11 +25,14 @@ from rlzoo.rewards.math.extraction import without_thoughts
 PYTHON = re.compile(r"\W*(?:python|py)[\d.]*(?:[^\w-].*)?", re.IGNORECASE)
 # Matches a definition, an assignment or an import at the start of a line.
 DEFINITION = re.compile(
-    r"^(?:async +)?(?:def|class) +(\w+)|^(\w+) *(?::[^=\n]+)?=(?!=)|^(?:from +\S+ +)?import +(.+)",
+    r"^(?:async +)?(?:def|class) +(\w+)|^(\w+(?:, *\w+)*) *(?::[^=\n]+)?=(?!=)"
+    r"|^(?:from +\S+ +)?import +(.+)",
     re.MULTILINE,
 )
 FUNCTION = re.compile(r"^(?:async +)?(?:def|class) +(\w+)|^(\w+) *= *lambda\b", re.MULTILINE)
-STATEMENT = re.compile(r"^(?:if|for|while|with|try|print|[\w.]+\(|\w[\w, ]*=)", re.MULTILINE)
+STATEMENT = re.compile(
+    r"^(?:(?:if|for|while|with|try)\b|print|[\w.]+\(|\w[\w, ]*=.*\()", re.MULTILINE
+)
 FENCE = re.compile("```+")
 MARK = re.compile("\"{3}|'{3}|```+")
 # Matches a string, which may be cut off at the end of its line.
@@ -82,6 +85,9 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
     program = blocks[last]
     needed = global_names(program) | called
     known = defined[last]
+    if rank(last)[0] == 2:
+        # A whole program needs no earlier draft for the variables that it sets itself.
+        known = known | assigned_names(program)
     for i in reversed(range(last)):
         if (defined[i] - known) & needed:
             program = f"{blocks[i]}\n{program}"
@@ -95,14 +101,30 @@ def is_header(block: str) -> bool:
     return all(line.rstrip().endswith(":") for line in block.strip().splitlines())
 
 
-def global_names(block: str) -> set[str]:
-    """Returns the global names in a code block, or all its names if it is not valid Python."""
+def symbol_table(block: str) -> symtable.SymbolTable | None:
+    """Returns the symbol table of a code block, or None if it is not valid Python."""
     # Python would print a warning for each invalid escape sequence in a string.
     code = re.sub(r"\\[ -~]", "_", block)
     try:
-        scopes = [symtable.symtable(code, "response", "exec")]
+        return symtable.symtable(code, "response", "exec")
     except (SyntaxError, ValueError, MemoryError, RecursionError):
+        return None
+
+
+def assigned_names(block: str) -> set[str]:
+    """Returns the global names that a code block sets, except those it updates as with `+=`."""
+    table = symbol_table(block)
+    symbols = table.get_symbols() if table else []
+    updated = re.findall(r"\b(\w+) *[-+*/%|&^]{1,2}=", block)
+    return {x.get_name() for x in symbols if x.is_assigned()} - {*updated}
+
+
+def global_names(block: str) -> set[str]:
+    """Returns the global names in a code block, or all its names if it is not valid Python."""
+    table = symbol_table(block)
+    if table is None:
         return names_in(block)
+    scopes = [table]
     names = set[str]()
     while scopes:
         scope = scopes.pop()
@@ -228,7 +250,14 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
             imports |= dict.fromkeys(imported_names(module), item)
         else:
             needed = [line for name, line in imports.items() if name in names_in(item)]
-            yield from read_code("\n".join([*needed, item]))
+            yield from read_code(with_imports(item, needed))
+
+
+def with_imports(test: str, imports: Sequence[str]) -> str:
+    """Puts imports before a test. This makes it a script, so its bare calls get an `assert`."""
+    if imports and has_only_predicates(module := ast.parse(test)):
+        test = "\n".join(f"assert {ast.unparse(statement)}" for statement in module.body)
+    return "\n".join([*imports, test])
 
 
 def read_list(tests: Mapping[str, Any], name: str) -> Any:
