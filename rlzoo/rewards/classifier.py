@@ -133,6 +133,9 @@ class Classifier:
         self.tokenizer = tokenizer
         # Truncate long texts at the start, since the end of a response matters most.
         self.tokenizer.truncation_side = "left"
+        # XLNet reads the score at the last position, even if that is padding.
+        if getattr(model.config, "summary_type", None) == "last":
+            self.batch_size = 1
         self.label = self.find_label(label)
         # A tokenizer without a limit reports 1e30, which it does not accept as a length.
         limits = count_positions(self.model), self.tokenizer.model_max_length, sys.maxsize
@@ -145,7 +148,7 @@ class Classifier:
 
         Returns 0 if the size is unknown.
         """
-        if on_gpu and settings.get("device") == "cpu":
+        if "model" not in settings or (on_gpu and settings.get("device") == "cpu"):
             return 0
         # Errors are ignored here, because they are reported when the model is loaded.
         with suppress(UserError, OSError, ValueError), torch.device("meta"):

@@ -8,6 +8,8 @@ from transformers import (
     Qwen2ForSequenceClassification,
     RobertaConfig,
     RobertaForSequenceClassification,
+    XLNetConfig,
+    XLNetForSequenceClassification,
 )
 
 from rlzoo.errors import UserError
@@ -169,3 +171,16 @@ def test_path_may_begin_with_the_home_folder(sentiment, monkeypatch):
     monkeypatch.setenv("HOME", sentiment)
     assert Classifier("~/", "positive").label == 1
     assert Classifier.device_bytes({"model": "~/"}, on_gpu=False) > 0
+
+
+def test_model_that_reads_the_last_position_never_scores_padding(tmp_path):
+    torch.manual_seed(0)
+    sizes = {"vocab_size": SIZES["vocab_size"], "d_model": 8, "n_layer": 1, "n_head": 1}
+    model = XLNetForSequenceClassification(XLNetConfig(**sizes, d_inner=8, num_labels=1))
+    classifier = Classifier(save(tmp_path, model))
+    alone = [logits_without_padding(classifier, text)[0] for text in TEXTS]
+    torch.testing.assert_close(classifier(PROMPTS, TEXTS, [False] * 4), torch.stack(alone))
+
+
+def test_subclass_that_chooses_its_own_model_has_an_unknown_size():
+    assert Classifier.device_bytes({"_target_": "mine.Sentiment"}, on_gpu=False) == 0
