@@ -8,10 +8,9 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rlzoo.data.answers import ANY_OF, cell_format
-from rlzoo.data.cell_text import is_filled
+from rlzoo.data.answers import ANY_OF, cell_format, is_single_list
 from rlzoo.data.formats import CHOICE_ANSWERS, PARSER_VERSION
-from rlzoo.data.options import count_matches
+from rlzoo.data.options import count_matches, has_options
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
@@ -115,7 +114,7 @@ class Columns(NamedTuple):
         names = [name for name in self.question if not self.is_part(name)]
         options = [get_cell(row, name) for name in self.options if name != self.answer]
         has_text = all(get_cell(row, name) is not None for name in (*names, self.answer) if name)
-        return has_text and (not options or any(map(is_filled, options)))
+        return has_text and (not options or any(map(has_options, options)))
 
     def is_part(self, name: str) -> bool:
         """Returns whether column `name` is optional question text, such as a passage."""
@@ -175,7 +174,9 @@ class Layout(NamedTuple):
                 x for x in alike if count_matches([row], x.options, answer, x.answer_format)
             )
             return next(matching, first)
-        wanted = first.question, first.answer, cell_format(get_cell(row, first.answer))
+        cell = get_cell(row, first.answer)
+        is_list = is_single_list(cell) and any(x.answer_format == ANY_OF for x in fitting)
+        wanted = first.question, first.answer, ANY_OF if is_list else cell_format(cell)
         same = (x for x in fitting if (x.question, x.answer, x.answer_format) == wanted)
         return next(same, first)
 

@@ -25,6 +25,7 @@ from rlzoo.data.answers import (
     detect_format,
     format_evidence,
     has_work,
+    is_single_list,
 )
 from rlzoo.data.cell_text import filled_columns, is_copied, is_filled
 from rlzoo.data.chats import CHATS, detect_chat, is_chat, read_objects, read_question
@@ -68,6 +69,7 @@ from rlzoo.data.options import (
     count_matches,
     detect_choice_format,
     detect_options,
+    has_options,
     read_marks,
 )
 from rlzoo.data.tables import (
@@ -355,6 +357,8 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
         return columns
     cells = format_evidence([get_cell(row, columns.answer) for row in rows], columns.parser_version)
     formats = {cell_format(cell) for cell in cells if cell is not None}
+    if cells and all(map(is_single_list, cells)):
+        formats = {ANY_OF}
     if len(formats) != 1 or formats == {columns.answer_format}:
         return columns
     answer_format = detect_format(cells, columns.answer, settings.answer_format == ANY)
@@ -499,7 +503,7 @@ def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns
             options = (answer, *options)
             answer_format = "first_option"
     elif options and answer_format in (AUTO, ANY):
-        choices = [row for row in rows if any(is_filled(get_cell(row, x)) for x in options)]
+        choices = [row for row in rows if any(has_options(get_cell(row, x)) for x in options)]
         are_named = settings.options != (AUTO,) and settings.parser_version > 3
         choice_format = detect_choice_format(options, answer, choices, name, are_named)
         options = options if choice_format else ()

@@ -61,6 +61,8 @@ _MARK = re.compile(r"(?:is)?_?(?:correct|right)|labels?", re.IGNORECASE)
 # answer.
 _ANSWERS = re.compile(r"answers|answer[ _]?[a-j0-9]", re.IGNORECASE)
 _LABEL = re.compile(r"(?:^|(?<=[\s,;]))\(?([A-J])\s?[).:]\s*", re.IGNORECASE)
+# In a list of more than ten options, the labels go on after J.
+_LONG_LABEL = re.compile(_LABEL.pattern.replace("A-J", "A-Z"), re.IGNORECASE)
 # Matches the start of a list or dict that is written as text.
 _SERIALIZED = re.compile(r"""\s*[\[{]\s*["'{]""")
 # Matches LaTeX's \text{...} or \textbf{...} around an answer letter.
@@ -102,7 +104,7 @@ class Options(NamedTuple):
         label = _NAMED.sub("", answer.strip("(). ").upper())
         if answer_format == "option":
             # The answer may have a label in front, as in "B) Rome".
-            mark = _LABEL.match(answer)
+            mark = label_pattern(self.texts).match(answer)
             names = (answer, answer[mark.end() :] if mark else answer)
             matches = [i for i, text in enumerate(self.texts) if text in names]
             position = matches[0] if len(matches) == 1 else -1
@@ -117,6 +119,15 @@ class Options(NamedTuple):
             return position
         count = sum(map(bool, self.texts))
         raise InvalidRow(f"{answer!r} is not the {answer_format} of any of {count} options")
+
+
+def label_pattern(texts: Sequence[str]) -> re.Pattern[str]:
+    return _LONG_LABEL if len(texts) > 10 and not began_before(0, 9) else _LABEL
+
+
+def has_options(cell: Any) -> bool:
+    """Returns whether a cell of an option column is filled. In a CSV file, [] is an empty list."""
+    return is_filled(cell) and (cell != "[]" or began_before(0, 9))
 
 
 def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Options:
@@ -184,15 +195,15 @@ def parse_options(cell: Any) -> Options:
     else:
         texts = option_texts(cell)
         labels = []
-        matches = [_LABEL.match(text) for text in texts]
+        matches = [*map(label_pattern(texts).match, texts)]
         letters = [mark[1].upper() for mark in matches if mark]
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
         # Options such as (a) and (b) refer to parts of the question, so they are texts.
-        if all(map(_LABEL.fullmatch, texts)) and not began_before(0, 9):
+        if all(map(label_pattern(texts).fullmatch, texts)) and not began_before(0, 9):
             has_all = False
         # Treat the options' leading letters as labels only if they run A, B, C, ... with at most
         # one letter missing. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
-        if has_all and max(letters, default="A") <= LETTERS[len(letters)]:
+        if has_all and max(letters, default="A") in LETTERS[: len(letters) + 1]:
             pairs = zip(texts, matches, strict=True)
             labels = [mark[1] if mark else "" for mark in matches]
             texts = [text[mark.end() :] if mark else "" for text, mark in pairs]
@@ -244,6 +255,8 @@ def correct_letter(
             value = texts[marks.index(True)]
         answer_format = "option"
     text = to_text(value[0] if isinstance(value, list) and len(value) == 1 else value)
+    if isinstance(value, bool) and not began_before(0, 9):
+        text = next((option for option in options.texts if option.lower() == text), text)
     with suppress(InvalidRow):
         return options.letters[options.position(text, answer_format)]
     if is_single_list(text):
@@ -270,12 +283,12 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
         if not all(re.fullmatch("[A-J0-9]", x) and repr(x) not in repr(y) for x, y in pairs):
             filled = [name for name in filled if name not in lists]
     for name in filled:
-        cells = (get_cell(row, name) for row in rows)
-        others = [cell for cell in cells if is_filled(cell) and not isinstance(cell, list | dict)]
+        cells = [cell for row in rows if has_options(cell := get_cell(row, name))]
+        others = [x for x in cells if not isinstance(x, list | dict)]
         is_list = not others
         if name not in lists and not began_before(0, 9):
             is_list = all(isinstance(cell, str) and _SERIALIZED.match(cell) for cell in others)
-        if name.lower() in OPTION_LISTS[: None if is_list else 2]:
+        if cells and name.lower() in OPTION_LISTS[: None if is_list else 2]:
             return (name,)
     for pattern in OPTION_COLUMNS:
         group = {name[-1].lower(): name for name in names if pattern.fullmatch(name)}

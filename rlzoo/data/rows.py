@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from rlzoo.data.answers import (
     ANY,
     ANY_OF,
+    SOLUTION_FORMATS,
     accepted_answers,
     answer_parser,
     cell_format,
@@ -95,7 +96,7 @@ class RowReader:
         if not isinstance(row, dict):
             raise row or InvalidRow("is empty")
         columns = self.layout.columns_of(row)
-        if not self.searches_answers and has_unexpected_object(row, columns):
+        if not self.searches_answers and has_unexpected_answer(row, columns):
             columns = columns._replace(answer_format=ANY)
         check_texts(row, columns, self.searches_answers)
         system = read_system(row, columns)
@@ -185,12 +186,14 @@ class RowReader:
         return 0 if system is None else text_hash(system)
 
 
-def has_unexpected_object(row: Row, columns: Columns) -> bool:
-    """Returns whether a row's answer is a list, dict or Markdown, in a column of simple texts."""
+def has_unexpected_answer(row: Row, columns: Columns) -> bool:
+    """Returns whether a row's answer is of a kind that its column's format cannot read."""
     if columns.options or columns.answer_format == ANY_OF or columns.parser_version < 4:
         return False
     cell = get_cell(row, columns.answer or "")
     if columns.answer_format == "plain" and isinstance(cell, str) and "####" in cell:
+        return not has_sections(cell, columns.parser_version)
+    if columns.answer_format in SOLUTION_FORMATS and cell_format(cell) == "plain":
         return not has_sections(cell, columns.parser_version)
     return isinstance(cell, dict) or cell_format(cell) == ANY_OF
 
@@ -344,7 +347,8 @@ def read_solution(row: Row, columns: Columns) -> str | None:
         value = value[0]
     try:
         text = to_text(value)
-        if columns.solution == columns.answer and columns.answer_format == "hashes":
+        has_mark = columns.solution == columns.answer and columns.answer_format == "hashes"
+        if has_mark and (columns.parser_version < 4 or ends_with_answer(text)):
             # For GSM8K, remove the calculator notes and put the answer in a box, as the prompts
             # request.
             text = re.sub(r"<<.*?>>", "", text.rpartition("####")[0]).strip()
@@ -352,6 +356,13 @@ def read_solution(row: Row, columns: Columns) -> str | None:
     except InvalidRow:
         return None
     return value if columns.is_raw and isinstance(value, str) else text
+
+
+def ends_with_answer(text: str) -> bool:
+    """Returns whether a text ends with the line of its last ####, or restates the answer below."""
+    _, mark, rest = text.rpartition("####")
+    below = rest.strip().partition("\n")[2] if mark else ""
+    return not below or cell_format(below) != "plain"
 
 
 def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> T:

@@ -203,3 +203,42 @@ def test_mixture_renders_each_solution_of_a_question():
     prompts = [Prompt("same", "1+1?", "", solution) for solution in ("2", "two")]
     encoded = template.encode(prompts, load_tokenizer("tiny"), 1000)
     assert [prompt.solution for prompt in encoded] == ["2", "two"]
+
+
+def test_lists_of_one_answer_lose_their_brackets_beside_a_file_of_plain_answers(tmp_path):
+    (tmp_path / "a.csv").write_text("question,answer\nA,1\n")
+    (tmp_path / "b.csv").write_text("question,answer\nB,['2']\n")
+    for paths in permutations(str(tmp_path / name) for name in ("a.csv", "b.csv")):
+        assert {x.answer for x in FilePrompts(paths, val_fraction=0.0).load("train")} == {"1", "2"}
+
+
+@pytest.mark.parametrize("worked", ["\\boxed{4}", "#### 4", "The answer is 4."])
+def test_reward_function_gets_a_plain_answer_after_worked_ones(tmp_path, worked):
+    rows = [{"question": f"{i}?", "answer": x} for i, x in enumerate([worked] * 200 + ["4"])]
+    assert [x.answer for x in load(tmp_path, rows, answer_format="any")] == ["4"] * 201
+
+
+def test_solution_keeps_the_text_below_a_heading(tmp_path):
+    text = "#### Dough\nMix it.\n#### Oven\nBake it."
+    assert load(tmp_path, [{"question": "Q", "answer": text}])[0].solution == text
+
+
+def test_empty_list_as_text_holds_no_options(tmp_path):
+    rows = [
+        {"question": "P", "choices": ["x", "y"], "answer": "B"},
+        {"question": "Q", "choices": [], "answer": "7"},
+    ]
+    prompts = load(tmp_path, [row | {"choices": str(row["choices"])} for row in rows])
+    assert [(x.question, x.answer) for x in prompts] == [("P\n\nA. x\nB. y", "B"), ("Q", "7")]
+
+
+@pytest.mark.parametrize("choices", [["True", "False"], ["TRUE", "FALSE"], [True, False]])
+def test_boolean_answer_names_its_option(tmp_path, choices):
+    assert load(tmp_path, [{"question": "Q", "choices": choices, "answer": False}])[0].answer == "B"
+
+
+@pytest.mark.parametrize("count", [10, 11, 26])
+def test_labelled_options_show_their_letters_once(tmp_path, count):
+    choices = [f"{chr(ord('A') + i)}. x{i}" for i in range(count)]
+    (prompt,) = load(tmp_path, [{"question": "Q", "choices": choices, "answer": choices[-1]}])
+    assert (prompt.question, prompt.answer) == ("\n".join(["Q\n", *choices]), choices[-1][0])
