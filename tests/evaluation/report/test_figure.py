@@ -9,6 +9,7 @@ from matplotlib.text import Text
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.colors import COLORS
+from rlzoo.evaluation.report.comparison.curves import mean_curve
 from rlzoo.evaluation.report.comparison.figure import line_style, plot_comparison
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.evaluation.report.comparison.folders import read_result
@@ -99,3 +100,17 @@ def test_any_column_is_plotted_in_its_unit(tmp_path):
         assert (metric.label, [*curve.costs], [*curve.scores]) == (label, costs, values)
     with pytest.raises(UserError, match="--metric owm: no run has .* Did you mean own"):
         plotted_metric(comparison, "owm")
+
+
+def test_seed_that_has_just_started_does_not_change_the_figure(tmp_path):
+    header = "rollout_step,responses,val/avg_at_4,val/pass_at_4,entropy"
+    rows = ["0,0,0.1,0.25,", "1,8,,,2", "2,16,0.3,0.75,1"]
+    results = []
+    lines = []
+    for seed, logged in enumerate([rows, rows[:1]]):
+        run = write_run(tmp_path / str(seed), seed, [0.1])
+        (run / "metrics.csv").write_text("\n".join([header, *logged, ""]))
+        results.append(read_result(run, ("a",)))
+        curves = plotted_metric(compare_results(results, Design(["algo"])), "pass@4").curves["a",]
+        lines.append(mean_curve(curves).scores.tolist())
+    assert lines[0] == lines[1]

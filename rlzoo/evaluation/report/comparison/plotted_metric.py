@@ -69,7 +69,13 @@ def plotted_metric(comparison: Comparison, name: str | None) -> PlottedMetric:
             best = PlottedMetric(source.label, source.scale == 100, curves)
     if not best.curves:
         raise UserError(describe_missing(name, results, comparison.against))
-    return best
+    curves = {labels: trained_seeds(seeds) for labels, seeds in best.curves.items()}
+    return best._replace(curves=curves)
+
+
+def trained_seeds(curves: list[Curve]) -> list[Curve]:
+    """Leaves out the seeds that have only a value before training, unless all seeds do."""
+    return [curve for curve in curves if curve.costs.any()] or curves
 
 
 def validation_score(comparison: Comparison) -> PlottedMetric:
