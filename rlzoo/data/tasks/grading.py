@@ -229,7 +229,9 @@ def load_scorer(task: str, settings: str, level: int | None) -> tuple[Any, bool]
     dataset = create_dataset(task, json.loads(settings), level)
     source = inspect.getsource(sys.modules[type(dataset).__module__])
     signal.setitimer(signal.ITIMER_PROF, *limit)
-    return dataset, "eval(" in source or "parse_expr(" in source
+    # sympy's `parse_expr` evaluates code. A task's own parser of that name does not.
+    uses_sympy = "parse_expr(" in source and "sympy" in source
+    return dataset, "eval(" in source or uses_sympy
 
 
 # An answer that is evaluated as Python may call only these functions.

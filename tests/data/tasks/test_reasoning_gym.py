@@ -181,3 +181,13 @@ def test_small_split_survives_a_first_question_that_is_taken():
 def test_settings_of_a_task_must_be_a_mapping():
     with pytest.raises(UserError, match="data.tasks.gcd=0.5 must"):
         source({"gcd": 0.5})
+
+
+def test_logical_formula_in_brackets_is_not_taken_for_code():
+    task = {"task": "propositional_logic", "settings": {}, "level": None}
+    metadata = {"variables": ["P", "Q"], "premises": ["P", "Q"]}
+    for answer in ("P ∧ Q", "(P ∧ Q)"):
+        assert grading.score(task | {"metadata": metadata}, {"answer": None}, [answer]) == b"1.0"
+    for name in ("countdown", "puzzle24", "simple_integration", "polynomial_multiplication"):
+        _, evaluates = grading.load_scorer(name, "{}", None)
+        assert evaluates, name
