@@ -23,8 +23,9 @@ OUTPUT_KB = 1024
 FILES_MB = 16
 # This wrapper runs the policy's code and prints the value of its last expression, as notebooks do.
 # The code is also parsed inside the sandbox, since parsing untrusted text can exhaust memory.
+# The default arguments keep the built-in functions if the code redefines their names.
 PROGRAM = """\
-def run(code):
+def run(code, eval=eval, globals=globals, print=print, repr=repr):
     import ast
     tree = ast.parse(code, "program.py")
     is_value = tree.body and isinstance(tree.body[-1], ast.Expr)

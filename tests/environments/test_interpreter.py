@@ -27,6 +27,7 @@ def interpreter():
         ("a = 557\na + 583", "1140"),
         ("def f(n):\n    return n and n + f(n - 1)\n[f(3), 'x']", "[6, 'x']"),
         ("run = last = x = 1", "The program printed nothing."),
+        ("def eval(x):\n    return 2 * x\nrepr = globals = 3\neval(repr)", "6"),
         ("print(1)\nprint(y)", "1\nNameError: name 'y' is not defined"),
         ("x = (", "SyntaxError: '(' was never closed (program.py, line 1)"),
         ("while True: pass", "over the limit of 1 seconds"),
