@@ -58,6 +58,7 @@ from rlzoo.utils.first_release import began_before
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
+from rlzoo.utils.targets import is_node
 
 if TYPE_CHECKING:
     from lightning import Callback
@@ -166,8 +167,7 @@ def train(
                 with unchanged_if_refused(Path(cfg.run_dir)):
                     with resumed_release(cfg):
                         add_inputs(cfg, model, tokenizer, data)
-                        # Earlier releases used the GPU's precision even with `accelerator="cpu"`.
-                        stays_on_cpu = asks_for_cpu(cfg) and not began_before(0, 9)
+                        stays_on_cpu = asks_for_cpu(cfg, settings)
                     check_start(cfg)
                     if not stays_on_cpu:
                         choose_gpu(cfg, overrides, chosen, settings)
@@ -234,7 +234,10 @@ def is_class_argument(key: str, values: Mapping[str, Any]) -> bool:
     return name in signature_of({"_target_": path}).arguments and name not in inherited
 
 
-def asks_for_cpu(cfg: DictConfig) -> bool:
+def asks_for_cpu(cfg: DictConfig, settings: Mapping[str, Any]) -> bool:
+    if began_before(0, 9):
+        # Such runs have the CPU's defaults with `trainer={...}`, but not with `accelerator="cpu"`.
+        return isinstance(settings.get("trainer"), Mapping)
     return is_given("trainer.accelerator", names_given()) and cfg.trainer.accelerator == "cpu"
 
 
@@ -246,6 +249,10 @@ def choose_gpu(
     import torch
 
     if torch.cuda.is_available():
+        settings = dict(settings)
+        if isinstance(settings.get("trainer"), Mapping) and not is_node(settings["trainer"]):
+            # The mapping sets single keys, and must not replace the choice of the trainer.
+            settings |= {f"trainer.{key}": x for key, x in settings.pop("trainer").items()}
         with configured_by(overrides, chosen | trainer_choice(has_gpu=True) | settings) as for_gpu:
             cfg.trainer = for_gpu.trainer
         check_settings(cfg)

@@ -113,6 +113,8 @@ def split_settings(settings: Mapping[str, Any]) -> tuple[list[str], dict[str, An
     values = dict(leaves(settings, whole="_target_")) if settings else {}
     if "template" in values:
         values["data.template"] = values.pop("template")
+    if "eval" in values and values["eval"] is None:
+        values["eval"] = []
     chosen = [name for name, value in values.items() if is_choice(name, value)]
     choices = [f"{name.replace('.', '/')}={text(values[name])}" for name in chosen]
     return choices, {name: value for name, value in values.items() if name not in chosen}
