@@ -16,8 +16,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from rlzoo.errors import UserError
-from rlzoo.utils.targets import is_routine
+from rlzoo.utils.targets import MissingObject, is_routine
 
 
 @dataclass(frozen=True, eq=False)
@@ -138,7 +137,7 @@ def find_entry(path: str) -> Entry:
     if entry is None and path in _latest:
         entry = _latest[path]()
     if entry is None:
-        raise UserError(
+        raise MissingObject(
             f"{path} was passed to rlzoo.train as an object of a program, so the command line"
             " cannot load it, and the program only while it has the object or the returned run."
             " Call rlzoo.train again, or move it to a module and name it as module.NAME."

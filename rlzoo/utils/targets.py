@@ -5,6 +5,7 @@ A node is a mapping with a `_target_` and the arguments for the call.
 
 import inspect
 import pydoc
+import sys
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -14,6 +15,23 @@ from rlzoo.errors import UserError, describe_raised
 from rlzoo.utils.overriding import effective_class
 
 Node = Mapping[Any, Any]
+
+
+class MissingObject(UserError, AttributeError):
+    """Raised by a module that can explain why it lacks an attribute.
+
+    It is an AttributeError, since `pickle` and other libraries search all modules for a name.
+    """
+
+
+def refuse_missing_object(path: str) -> None:
+    """Raises the `MissingObject` error of an import path, if any; pydoc and Hydra hide it."""
+    module, _, name = path.rpartition(".")
+    try:
+        getattr(sys.modules.get(module), name)
+    except AttributeError as error:
+        if isinstance(error, MissingObject):
+            raise
 
 
 def is_node(value: Any) -> bool:
@@ -35,6 +53,7 @@ def target_of(node: Node) -> Callable[..., Any]:
         reason = f"{describe_raised(error.value or error)}."
     else:
         if target is None:
+            refuse_missing_object(str(path))
             reason += missing_module_advice(str(path))
     if not callable(target):
         raise UserError(f"{path} cannot be imported: {reason}")
@@ -95,4 +114,6 @@ def build(node: Node, /, *args: Any, **kwargs: Any) -> Any:
             cause = cause.__cause__
         if isinstance(cause, UserError):
             raise cause from None
+        if isinstance(cause, ImportError) and isinstance(cause.__cause__, ModuleNotFoundError):
+            refuse_missing_object(cause.__cause__.name or "")
         raise

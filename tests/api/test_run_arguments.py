@@ -15,6 +15,7 @@ from rlzoo.config.config_file import expand_config_file
 from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
+from rlzoo.utils.targets import build, target_of
 from tests.helpers import warm
 
 CASES = [  # key, value, and the setting that the message names
@@ -110,6 +111,21 @@ def test_loaded_model_takes_a_tokenizer_folder_and_stays_on_the_cpu(settings_of,
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     cfg = settings_of(rlzoo.train, model=model, tokenizer=TINY, accelerator="cpu")
     assert cfg.trainer.deterministic
+
+
+@pytest.mark.slow
+def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    cfg = settings_of(rlzoo.train, trainer={"gradient_clip_val": 0.5}, eval=None)
+    assert (cfg.trainer.accelerator, cfg.trainer.gradient_clip_val) == ("gpu", 0.5)
+    assert not cfg.get("eval")
+
+
+@pytest.mark.parametrize("load", [target_of, build])
+def test_missing_object_is_explained_and_is_no_attribute(load):
+    assert not hasattr(local, "absent")
+    with pytest.raises(UserError, match="as an object of a program"):
+        load({"_target_": "rlzoo.config.local.absent"})
 
 
 @pytest.mark.slow
