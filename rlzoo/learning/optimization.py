@@ -18,6 +18,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.gather import HALF, full_tensor, lost_update_fraction
 from rlzoo.types import OptimizerFactory, SchedulerFactory
+from rlzoo.utils.first_release import began_before
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.values import LearningRate
 
@@ -28,7 +29,8 @@ ABSOLUTE_RATES = ("max_lr", "min_lr", "eta_min", "lr_end", "swa_lr", "scheduler_
 
 # Learning-rate schedules take their total number of updates through one of these arguments.
 LENGTHS = ("num_training_steps", "T_max", "total_steps", "total_iters")
-# The name of a schedule function in transformers.
+# The names of schedule functions in transformers.
+POLYNOMIAL = "get_polynomial_decay_schedule_with_warmup"
 MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"
 # rlzoo first warns of zero gradients after this many consecutive updates with a gradient of 0.
 EMPTY_WARNING = 10
@@ -66,6 +68,18 @@ def is_relative(scheduler: SchedulerFactory | None) -> bool:
     package = str(getattr(factory.func, "__module__", "")).partition(".")[0]
     names_rate = any(factory.keywords.get(name) for name in ABSOLUTE_RATES)
     return package in ("torch", "transformers") and not names_rate
+
+
+def for_auto_lr(scheduler: SchedulerFactory) -> SchedulerFactory:
+    """Makes the polynomial schedule end at 0, unless the user has set `lr_end`.
+
+    Its default of 1e-7 is a tenth of the rate at which `lr=auto` starts, so it would end at a tenth
+    of any later peak.
+    """
+    factory = scheduler if isinstance(scheduler, partial) else partial(scheduler)
+    if getattr(factory.func, "__name__", "") != POLYNOMIAL or began_before(0, 9):
+        return scheduler
+    return partial(factory.func, *factory.args, **{"lr_end": 0.0} | factory.keywords)
 
 
 def with_lr(optimizer: OptimizerFactory, lr: LearningRate) -> OptimizerFactory:

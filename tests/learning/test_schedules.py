@@ -15,12 +15,14 @@ from rlzoo.errors import UserError
 from rlzoo.learning.optimization import (
     advance_schedule,
     build_schedule,
+    for_auto_lr,
     get_constant_schedule_with_warmup,
     is_relative,
     learning_rates,
 )
 from rlzoo.loop.launch.inputs import check_start
 from rlzoo.loop.launch.preflight import build_trial, check_schedule
+from rlzoo.utils.first_release import begun_in
 
 LR = 1e-4
 RUN = ["limits.max_responses=3072"]  # 12 rollout steps of 4 updates
@@ -155,3 +157,12 @@ def test_default_schedule_equals_that_of_transformers(num_warmup_steps):
     assert shares(own, 10) == shares(expected, 10)
     assert own(optimizer()).state_dict() == expected(optimizer()).state_dict()
     assert is_relative(own)
+
+
+def test_polynomial_schedule_ends_at_zero_under_auto_lr():
+    function = transformers.get_polynomial_decay_schedule_with_warmup
+    schedule = partial(function, num_warmup_steps=0, num_training_steps=4)
+    assert shares(for_auto_lr(schedule), 6)[-1] == 0
+    assert shares(for_auto_lr(partial(schedule, lr_end=LR / 2)), 6)[-1] == pytest.approx(0.5)
+    with begun_in("0.8.0"):
+        assert for_auto_lr(schedule) is schedule

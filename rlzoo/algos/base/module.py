@@ -36,6 +36,7 @@ from rlzoo.learning.optimization import (
     check_schedule_length,
     clip_gradients,
     clip_limit,
+    for_auto_lr,
     get_constant_schedule_with_warmup,
     warn_of_lost_updates,
 )
@@ -521,10 +522,13 @@ class PolicyModule(lightning.LightningModule):
         use_plain_lists(optimizer)
         if self.scheduler_factory is None:
             return {"optimizer": optimizer}
+        scheduler = self.scheduler_factory
+        if self.auto_lr is not None:
+            scheduler = for_auto_lr(scheduler)
         if self.traits.has_group_schedules:
-            schedule = GroupSchedules(self.scheduler_factory, optimizer, lambda: self.frozen_groups)
+            schedule = GroupSchedules(scheduler, optimizer, lambda: self.frozen_groups)
         else:
-            schedule = build_schedule(self.scheduler_factory, optimizer)
+            schedule = build_schedule(scheduler, optimizer)
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
     def configure_gradient_clipping(
