@@ -279,6 +279,8 @@ sections:
       meaning: share of the episodes that ended at a limit
       curves:
         agent/limit_reached: {panel: Aborted episodes, label: at a limit, position: 2}
+    - names: [agent/out_of_context]
+      meaning: share of the episodes that ran out of context. They also count in `truncated`
     - names: [agent/refused_calls]
       meaning: requests that got an error, for example because the context was too long
     - names: [agent/retries]

@@ -136,9 +136,12 @@ def shares_without(run: Run, name: str, part: str) -> list[float]:
 def cut_off_shares(run: Run) -> list[float]:
     """Returns the fraction of responses whose answer was cut off, for each rollout step.
 
-    The share of episodes in which an agent reached any limit is subtracted. The reason is that an
-    agent that runs out of context counts as truncated too, although its answers may be complete.
+    Episodes that ran out of context are subtracted. They count as truncated too, although their
+    answers may be complete.
     """
+    if "agent/out_of_context" in run.metrics:
+        return shares_without(run, "truncated", "agent/out_of_context")
+    # Up to rlzoo 0.8.0, the metrics did not say which limit an episode had reached.
     return shares_without(run, "truncated", "agent/limit_reached")
 
 

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from rlzoo.evaluation.report.diagnosis import diagnose
+from rlzoo.evaluation.report.diagnosis import cut_off_shares, diagnose
 from rlzoo.evaluation.report.runs import Run
 
 NOTHING_WORKS = {  # the metrics of a run in which no episode is correct
@@ -69,3 +69,8 @@ def test_few_exceptions_leave_the_other_findings_first(tmp_path):
 def test_run_without_rollout_files_has_the_share(tmp_path):
     (finding,) = findings(tmp_path, "exception", 8, has_file=False)
     assert "100%" in finding.evidence
+
+
+def test_only_episodes_out_of_context_reduce_the_share_of_cut_off_answers(tmp_path):
+    metrics = {"truncated": [0.5], "agent/limit_reached": [0.75], "agent/out_of_context": [0.25]}
+    assert cut_off_shares(Run(tmp_path, {}, {}, {}, metrics)) == [0.25]
