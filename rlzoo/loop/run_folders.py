@@ -98,6 +98,10 @@ class RunFolders:
         if step < saved_step(run_dir):
             set_later_steps_aside(run_dir, step)
             return False
+        has_own_saves = any(isinstance(x, Checkpoint | StatusFile) for x in callbacks_of(trainer))
+        if checkpoint is not None and not has_own_saves and step < logged_step(run_dir):
+            # A `ModelCheckpoint` may have saved the later steps anywhere, so their rows are kept.
+            set_later_steps_aside(run_dir, step)
         return True
 
     def release(self) -> None:
@@ -181,9 +185,14 @@ def saved_step(run_dir: Path) -> int:
         steps.append(int(json.loads((run_dir / "summary.json").read_bytes())["rollout_steps"]))
     if not any(steps) and own_names(run_dir, RESULTS):
         # A Trainer without rlzoo's `Checkpoint` has ended here, and only its ledger says when.
-        cells = (row.get("rollout_step", "") for row in read_rows(run_dir / "ledger.csv"))
-        steps += [int(cell) for cell in cells if cell.isdecimal()]
+        steps.append(logged_step(run_dir))
     return max(steps)
+
+
+def logged_step(run_dir: Path) -> int:
+    """Returns the latest rollout step in a folder's ledger, or 0 without one."""
+    cells = (row.get("rollout_step", "") for row in read_rows(run_dir / "ledger.csv"))
+    return max((int(cell) for cell in cells if cell.isdecimal()), default=0)
 
 
 def step_of_last(folder: Path) -> int:

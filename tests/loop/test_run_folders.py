@@ -278,3 +278,12 @@ def test_reused_log_begins_anew_and_failed_export_is_reported(tmp_path, monkeypa
     fit_in(tmp_path, 1, *callbacks)
     assert len(read_rows(tmp_path / "ledger.csv")) == len(first)
     assert "policy was not written: Disk full" in caplog.text
+
+
+@pytest.mark.slow
+def test_going_back_with_only_a_model_checkpoint_keeps_the_later_rows(tmp_path):
+    saves = ModelCheckpoint(tmp_path / "mine", "{epoch}", save_top_k=-1)
+    fit_in(tmp_path, 3, RolloutLog(tmp_path), saves)
+    before = digests(tmp_path, "ledger.csv", "rollouts/*")
+    fit_in(tmp_path, 2, RolloutLog(tmp_path), ckpt_path=tmp_path / "mine" / "epoch=0.ckpt")
+    assert_kept(before, tmp_path)
