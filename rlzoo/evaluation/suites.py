@@ -19,7 +19,9 @@ from rlzoo.callbacks.source_metrics import (
     unscored_shares,
 )
 from rlzoo.config.assembly.templates import Template, difference
+from rlzoo.data.columns import OPTIONAL
 from rlzoo.data.long_rows import at_least, row_prefix
+from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
 from rlzoo.declarations import Effect
@@ -31,6 +33,8 @@ from rlzoo.evaluation.plain_score import validation_score
 from rlzoo.evaluation.statistics import estimate, question_scores
 from rlzoo.logs.scores import scored_mean
 from rlzoo.models.loading import check_prompts, limits_of
+from rlzoo.rewards.math.verifier import MathReward
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.sources import SOURCE_COLUMN
@@ -239,9 +243,10 @@ class Suite:
         params = within_context(params, data.tokenizer)
         if self.stop is not None:
             params = params._replace(stop=make_stop_strings(self.stop, data.tokenizer))
-        # If the run's validation prompts have reference answers, the reward is assumed to need
-        # them, so the benchmark must have them too.
-        if any(prompt.answer for prompt in data.val_prompts):
+        is_optional = isinstance(self.data, FilePrompts) and self.data.columns.answer == OPTIONAL
+        may_need_answers = not is_optional or may_read_answers(data.reward)
+        # A reward that validates without reference answers needs none for a benchmark either.
+        if may_need_answers and any(prompt.answer for prompt in data.val_prompts):
             check_answers(name, prompts)
         k = distinct_responses(name, self.k, data.val_responses, params)
         prepared = PreparedSuite(prompts, k, params, self.group_columns(prompts), self.math_verify)
@@ -256,6 +261,15 @@ def warn_of_own_template(name: str, own: Template, trained: Template | None) -> 
             f"{name}: the prompt template has {change}. For the template of the training, set"
             f" data/template@eval.{name}.data.template=auto."
         )
+
+
+def may_read_answers(reward: WeightedReward | None) -> bool:
+    return reward is None or any(
+        isinstance(part.reward, MathReward)
+        or part.declaration.guess.reads_answer
+        or not part.declaration.keywords.isdisjoint({"answer", "ground_truth"})
+        for part in reward.parts.values()
+    )
 
 
 def check_answers(name: str, prompts: Sequence[Prompt]) -> None:

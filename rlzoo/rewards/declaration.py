@@ -60,6 +60,8 @@ class Declaration:
     limits_itself: bool
     accepts_made_up: bool
     guess: Guess
+    # The names of the parameters, and the words in the code.
+    keywords: frozenset[str]
 
     @property
     def takes_any_group_size(self) -> bool:
@@ -121,6 +123,7 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
         limits_itself=limits_itself,
         accepts_made_up=bool(declared(reward, "accepts_made_up", not limits_itself)),
         guess=guess,
+        keywords=frozenset(keywords),
     )
 
 

@@ -23,9 +23,11 @@ from rlzoo.data.question_keys import (
 )
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.errors import UserError
 from rlzoo.evaluation.suites import Suite
 from rlzoo.logs.warning_files import read_warnings
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rewards.weighted import to_weighted
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
@@ -186,3 +188,18 @@ def test_evaluation_counts_by_stored_keys_or_else_rollouts(tmp_path, caplog):
         (message,) = (x.message for x in read_warnings(folder) if "also training" in x.message)
         assert message.startswith(f"eval.file: {count} of 3 questions")
         assert message in caplog.text
+
+
+def test_suite_needs_answers_only_if_the_reward_reads_them(tmp_path):
+    path = tmp_path / "poems.jsonl"
+    path.write_text('{"question": "Write a poem."}')
+    suite = Suite(FilePrompts(str(path), test_path=str(path), answer_column="optional"))
+    source = ArithmeticPrompts(num_train=8, num_val=4)
+    sizes = {"prompts_per_epoch": 8, "responses_per_prompt": 2, "responses_per_step": 16}
+    data = RolloutDataModule(source, load_tokenizer("tiny"), Uniform(), **sizes)
+    data.setup("fit")
+    data.reward = to_weighted(lambda completions: [*map(len, completions)])
+    assert len(suite.prepare("poems", data).prompts) == 1
+    data.reward = to_weighted(lambda solution_str, ground_truth: solution_str == ground_truth)
+    with pytest.raises(UserError, match="no reference answer"):
+        suite.prepare("poems", data)
