@@ -131,7 +131,8 @@ def without_policy(node: Any, model: Any) -> Any:
 def keys_of_outputs(settings: Mapping[str, Any], run_dir: str | None) -> list[str]:
     if run_dir is None:
         return []
-    return [key for key, value in leaves(settings) if f"{value}/".startswith(f"{run_dir}/")]
+    texts = ((key, value) for key, value in leaves(settings) if isinstance(value, str))
+    return [key for key, text in texts if f"{text}/".startswith(f"{run_dir}/")]
 
 
 def texts_in(value: Any, key: str = "") -> Iterator[tuple[str, str]]:

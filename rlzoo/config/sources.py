@@ -16,7 +16,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from rlzoo.config import local
 from rlzoo.config.choices import data_choice, is_data_name, is_rows, is_source, reward_choice
-from rlzoo.config.composition import compose_in_program, setting_groups
+from rlzoo.config.composition import compose_in_program, setting_groups, update_old_keys
 from rlzoo.config.names import all_keys, full_name, to_container
 from rlzoo.config.program import set_values, split_settings
 from rlzoo.config.source_nodes import REWARDS, is_mixture
@@ -95,6 +95,7 @@ def expand_sources(
     pending = [key for key, source in sources.items() if source.keys() != NODE_KEYS]
     if not pending and "weights" not in data:
         return
+    update_old_keys(cfg)
     inherited = inherited_settings(cfg)
     for key in pending:
         source = sources[key]

@@ -11,7 +11,7 @@ import torch
 
 from rlzoo.config.comparison import compare
 from rlzoo.config.effects import Caller
-from rlzoo.config.records import make_record
+from rlzoo.config.records import keys_of_outputs, make_record
 from rlzoo.config.user_code import ModuleCode
 
 
@@ -65,3 +65,7 @@ def test_positional_argument_is_the_same_setting_as_its_keyword():
 def test_a_script_s_reward_that_calls_eval_does_not_depend_on_the_call_that_trains():
     code = ModuleCode(b"def score(x): return eval(x)\nrun = train(score)", is_script=True)
     assert len([*code.use("score")]) == 1
+
+
+def test_number_that_names_the_run_dir_is_no_output():
+    assert keys_of_outputs({"kl_coef": 0.1, "cache": "0.1/judge"}, "0.1") == ["cache"]
