@@ -27,7 +27,7 @@ from rlzoo.logs.machine import available_cores
 from rlzoo_bench.helpers._interleaved import ratio
 from rlzoo_bench.helpers._runs import rows_of, seconds
 
-LIBGOMP_SPIN_COUNT = "100000"  # what libgomp takes if no variable is set (libgomp/env.c)
+LIBGOMP_SPIN_COUNT = "300000"  # what libgomp takes if no variable is set (libgomp/env.c)
 STEPS = 4  # of a run; the first is not counted
 
 
