@@ -112,7 +112,7 @@ class TrainedRun:
         """The saved rollouts of all steps in `rollouts/`, with one row per response."""
         from rlzoo.rewards.incentives.files import step_files
 
-        files = step_files(self.path).values()
+        files = step_files(self.path.absolute()).values()
         if not files:
             raise UserError(
                 f"{self.path} has no rollout files. A training with rollouts_every=1 writes them."

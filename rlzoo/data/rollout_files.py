@@ -103,6 +103,8 @@ EMBEDDED_IMAGE = re.compile(f"data:image/|{BASE64_IMAGE.pattern}")
 # In a run's rollout files, binary data and base64 images above this many bytes are omitted. Only
 # their size is written.
 MAX_MEDIA_BYTES = 256
+# Matches the text that a file has in place of binary data: its size, or a short value's `repr`.
+BINARY_AS_TEXT = re.compile(r"""<[\d,]+ bytes>|b(['"])(?=.*\\x).*\1""")
 # The table of example responses for human readers has at most this many rows.
 NUM_READABLE = 32
 # To check that a rollout file matches the tokenizer, about this many responses are decoded and
@@ -137,9 +139,8 @@ class RolloutWriter:
 def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
     """Writes rollouts, omitting the images and binary data embedded in their data rows.
 
-    Every response would repeat them, and a replay does not need them, since it calls no reward. A
-    reward that scores the file again (`rescore=`) sees only their sizes. It still gets the prompt's
-    own images, which are kept in separate files.
+    Every response would repeat them, and a replay does not need them, since it calls no reward.
+    `rescore=` refuses a reward that reads them. The prompt's own images are kept in separate files.
     """
     prompts = [replace(prompt, row=without_media(prompt.row)) for prompt in rollouts.prompts]
     write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer)
@@ -153,6 +154,13 @@ def without_media(cell: Any) -> Any:
         return [*map(without_media, cell)]
     is_media = isinstance(cell, bytes) or (isinstance(cell, str) and EMBEDDED_IMAGE.match(cell))
     return f"<{len(cell):,} bytes>" if is_media and len(cell) > MAX_MEDIA_BYTES else cell
+
+
+def had_binary_data(cell: Any) -> bool:
+    """Returns whether a cell of a stored row has text in place of binary data."""
+    if isinstance(cell, dict | list):
+        return any(map(had_binary_data, cell.values() if isinstance(cell, dict) else cell))
+    return isinstance(cell, str) and bool(BINARY_AS_TEXT.fullmatch(cell))
 
 
 def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:

@@ -21,6 +21,7 @@ from rlzoo.config.records import Record
 from rlzoo.errors import UserError
 from rlzoo.evaluation.scores import evaluated_suites, read_columns, suite_folder
 from rlzoo.logs.run_settings import read_settings, resume_files
+from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.plain_values import value_at
 
 Conditions = Mapping[str, Any]
@@ -70,7 +71,7 @@ def changed_conditions(old: Conditions, new: Conditions) -> list[Difference]:
 def read_conditions(evaluation: Path, suite: str) -> dict[str, Any]:
     """Reads the settings stored with a benchmark's responses, and adds its prompt template."""
     file = suite_folder(evaluation, suite) / CONDITIONS
-    conditions: dict[str, Any] = json.loads(file.read_bytes()) if file.exists() else {}
+    conditions: dict[str, Any] = load_json_file(file) if file.exists() else {}
     templates = stored_values(evaluation, f"eval.{suite}.data.template")
     return conditions | {"template": templates[0]} if templates else conditions
 

@@ -33,8 +33,10 @@ from rlzoo.data.rollout_files import (
     answer_spans,
     column_names,
     for_json,
+    had_binary_data,
     read_rollouts,
     rollouts_table,
+    without_media,
     write_rollouts,
 )
 from rlzoo.data.tasks.grading import ENTRY, TaskPool
@@ -61,6 +63,7 @@ from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt
 from rlzoo.types.images import IMAGE
 from rlzoo.types.prompts import to_bytes
 from rlzoo.utils.atomic_files import atomic_write, write_json
+from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.ranks import all_gather, world
 
@@ -152,7 +155,7 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
         folder, "prompt_id", "row", "verdict", "reward", "length", "truncated", "answer_read"
     ).to_pandas()
     if (folder / CURRENT).exists():
-        current = json.loads((folder / CURRENT).read_text())
+        current = load_json_file(folder / CURRENT)
         responses = responses[responses["prompt_id"].isin(current)]
     if responses.empty:
         raise UserError(f"{folder} has no responses to evaluate.")
@@ -280,11 +283,13 @@ def check_no_gaps(folder: Path) -> None:
     after_gap = []
     for path in response_files(folder):
         file = first_indices_file(path)
-        indices = json.loads(file.read_bytes()) if file.exists() else {}
+        indices = load_json_file(file) if file.exists() else {}
         if any(counts[id_] < first for id_, first in indices.items()):
             after_gap.append(path.name)
         else:
-            counts.update(pq.read_table(path, columns=["prompt_id"])["prompt_id"].to_pylist())
+            counts.update(
+                pq.read_table(path.absolute(), columns=["prompt_id"])["prompt_id"].to_pylist()
+            )
     if after_gap:
         raise UserError(
             f"{folder} lacks a file whose responses were continued with a larger k. Restore it, or"
@@ -321,7 +326,7 @@ def replace_ungraded(
     )
     if world()[0] != 0:
         return
-    old = pq.read_table(path)
+    old = pq.read_table(path.absolute())
     order = np.arange(len(old))
     replaced = [row for x in requests for row in range(x.row, x.row + x.size)]
     order[replaced] = len(old) + np.arange(len(replaced))
@@ -389,11 +394,12 @@ def rescore(
         find_sparse_columns(reward, [*prompts.values()])
     reward.connect(tokenizer)
     target.mkdir(parents=True, exist_ok=True)
-    conditions = json.loads((source / CONDITIONS).read_text())
+    conditions = load_json_file(source / CONDITIONS)
     stop = conditions.get("stop") or ()
     stored_end_ids = value_at(conditions, f"{GENERATION}.settings.end_tokens")
     for path in response_files(source):
         rollouts = replace(read_rollouts(path, 0), episodes=read_episodes(path))
+        check_binary_columns(path, rollouts.prompts, reward)
         # With tools, a response consists of several turns of the policy. Only the last turn is
         # passed to the reward as the answer.
         answers = [
@@ -430,6 +436,21 @@ def rescore(
     write_json(target / CONDITIONS, conditions | dict(about))
 
 
+def check_binary_columns(path: Path, prompts: Sequence[Prompt], reward: WeightedReward) -> None:
+    """Raises a UserError if a reward names a column whose binary data the file does not keep.
+
+    Other such columns get a warning, since a reward may read them in a function that it calls.
+    """
+    columns = {name for x in prompts for name, cell in x.row.items() if had_binary_data(cell)}
+    for column in sorted(columns):
+        problem = f"{path} does not keep the binary data of the column {column!r}."
+        fix = "evaluate the model again with this reward and a new run_dir."
+        for part in reward.parts.values():
+            if column in part.declaration.keywords:
+                raise UserError(f"{problem} The reward {part.name} reads it, so {fix}")
+        log.warning(f"{problem} If the reward reads it, {fix}")
+
+
 def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> list[Prompt]:
     """Sets `grader` again on loaded prompts that are reasoning-gym tasks.
 
@@ -442,7 +463,7 @@ def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> lis
     """
     task_ids = {prompt.id for prompt in prompts if only_tasks}
     if GRADER in column_names(path):
-        rows = pq.read_table(path, columns=["prompt_id", GRADER]).to_pylist()
+        rows = pq.read_table(path.absolute(), columns=["prompt_id", GRADER]).to_pylist()
         task_ids |= {row["prompt_id"] for row in rows if row[GRADER] == TaskPool.__name__}
     if any(ENTRY in prompt.row and prompt.id not in task_ids for prompt in prompts):
         log.warning(
@@ -460,7 +481,7 @@ def read_episodes(path: Path) -> list[Episode]:
     columns = ["tool_calls", "environment_error"]
     if columns[1] not in column_names(path):
         return []
-    rows = pq.read_table(path, columns=columns).to_pylist()
+    rows = pq.read_table(path.absolute(), columns=columns).to_pylist()
     return [Episode(calls=row["tool_calls"], failed=row["environment_error"]) for row in rows]
 
 
@@ -494,7 +515,7 @@ def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
             f"{path} is missing, so the model and the settings of the responses beside it are"
             " unknown. Restore it, or set another run_dir."
         )
-    old = json.loads(path.read_text()) if files else new
+    old = load_json_file(path) if files else new
     differences = changed_conditions(old, new)
     if doubtful := with_action(differences, Caller.EVALUATION, WARN):
         log.warning(f"{folder} has responses of other defaults: {summary(doubtful)}.")
@@ -556,12 +577,14 @@ def changed_column(stored_row: str, prompt: Prompt) -> str | None:
         return None
     old = json.loads(stored_row)
     new = json.loads(json.dumps(for_json(prompt.row), default=str))
+    shortened = json.loads(json.dumps(for_json(without_media(prompt.row)), default=str))
     # Up to rlzoo 0.8.0, NumPy's values were stored as text.
     released = json.loads(json.dumps(dict(prompt.row), default=str, skipkeys=True))
     for name in sorted((old.keys() & new.keys()) | {ACCEPTED, TOLERANCE}):
         if prompt.images and IMAGE in json.dumps(old.get(name)):
             continue  # Earlier rlzoo versions stored placeholders instead of images.
-        stored, *current = (json.dumps(x.get(name), sort_keys=True) for x in (old, new, released))
+        rows = old, new, shortened, released
+        stored, *current = (json.dumps(x.get(name), sort_keys=True) for x in rows)
         if stored not in current:
             return str(name)
     return None

@@ -1,6 +1,5 @@
 """Reads the scores of an evaluation's responses, without the slow import of PyTorch."""
 
-import json
 import math
 from collections import Counter
 from collections.abc import Container, Sequence
@@ -14,6 +13,7 @@ import pyarrow.parquet as pq
 
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import scored_mean
+from rlzoo.utils.input_limits import load_json_file
 
 # This file lists the ids of the benchmark's current questions. The folder may also have responses
 # to other questions.
@@ -79,7 +79,7 @@ def evaluated_suites(run_dir: Path) -> list[str]:
 def read_figures(run_dir: Path) -> dict[str, Any]:
     """Reads the metrics of each suite, or returns {} if the evaluation has written none."""
     file = run_dir / FIGURES
-    return dict(json.loads(file.read_bytes())) if file.exists() else {}
+    return dict(load_json_file(file)) if file.exists() else {}
 
 
 def is_finished(run_dir: Path, suite: str, k: int | None = None) -> bool:
@@ -87,7 +87,7 @@ def is_finished(run_dir: Path, suite: str, k: int | None = None) -> bool:
     folder = suite_folder(run_dir, suite)
     counts = Counter(read_columns(folder, "prompt_id")["prompt_id"].to_pylist())
     if (folder / CURRENT).exists():
-        ids = json.loads((folder / CURRENT).read_text())
+        ids = load_json_file(folder / CURRENT)
     else:
         # Up to rlzoo 0.8.0, an evaluation listed its questions only at its end.
         ids = [*counts] if suite in read_figures(run_dir) else []
@@ -106,8 +106,8 @@ def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> p
     tables = []
     for path in response_files(folder):
         try:
-            present = [name for name in optional if name in pq.read_schema(path).names]
-            tables.append(pq.read_table(path, columns=[*columns, *present]))
+            present = [name for name in optional if name in pq.read_schema(path.absolute()).names]
+            tables.append(pq.read_table(path.absolute(), columns=[*columns, *present]))
         except (pyarrow.ArrowException, KeyError, OSError) as error:
             raise UserError(
                 f"{path} cannot be read ({error}). Remove it, and run the command again: only its"
@@ -140,7 +140,7 @@ def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[
     earlier = Counter[str]()
     ungraded: dict[Path, list[Ungraded]] = {}
     for path in response_files(folder):
-        in_file = enumerate(islice(rows, pq.read_metadata(path).num_rows))
+        in_file = enumerate(islice(rows, pq.read_metadata(path.absolute()).num_rows))
         for id_, members in groupby(in_file, lambda item: item[1]["prompt_id"]):
             flags = {row: cells["ungraded"] for row, cells in members}
             group = ResponseRange(id_, min(flags), earlier[id_], len(flags))
@@ -160,7 +160,7 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
     """
     table = read_graded(folder, "prompt_id", "verdict", "reward")
     if (folder / CURRENT).exists():
-        current = {*json.loads((folder / CURRENT).read_text())}
+        current = {*load_json_file(folder / CURRENT)}
         table = table.filter(pyarrow.array([x in current for x in table["prompt_id"].to_pylist()]))
     if not len(table):
         raise UserError(f"{folder} has no responses to evaluate.")

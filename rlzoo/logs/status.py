@@ -20,6 +20,7 @@ from rlzoo.logs.pace import RunProgress
 from rlzoo.logs.progress import describe_progress
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.utils.atomic_files import write_json
+from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.own_files import reserve
 
 STATUS_FILE = "status.json"
@@ -99,7 +100,7 @@ def read_summary(run_dir: Path) -> dict[str, Any]:
 def read_json(path: Path) -> dict[str, Any]:
     """Reads a JSON object from a file, or returns {} if the file is missing or damaged."""
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        content = load_json_file(path)
     except (OSError, ValueError):
         return {}
     return content if isinstance(content, dict) else {}

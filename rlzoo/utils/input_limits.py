@@ -6,8 +6,10 @@ search its texts.
 
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlzoo.errors import UserError
 from rlzoo.utils.first_release import began_before
 
 MAX_DEPTH = 100
@@ -127,4 +129,23 @@ def load_json(text: str, **options: Any) -> Any:
     may_be_deep = text.count("[") + text.count("{") > ROW.depth
     if may_be_deep and (excess := find_excess(value, ROW)):
         raise OverLimit(excess.description)
+    return value
+
+
+def check_file_size(path: Path) -> None:
+    """Raises a UserError if a stored file is too large to be read at once."""
+    if excess := DOCUMENT.excess(size=path.stat().st_size):
+        raise UserError(f"{path} {excess.description}. Restore the file that rlzoo wrote.")
+
+
+def load_json_file(path: Path) -> Any:
+    """Reads a stored JSON file. Raises a UserError if it is too large or nested too deeply."""
+    check_file_size(path)
+    try:
+        value = json.loads(path.read_bytes())
+        excess = find_excess(value, DOCUMENT)
+    except RecursionError:
+        excess = DOCUMENT.too_deep()
+    if excess:
+        raise UserError(f"{path} {excess.description}. Restore the file that rlzoo wrote.")
     return value

@@ -32,7 +32,7 @@ from rlzoo.rewards.judges.rubric_judge import read_rubric
 from rlzoo.types.sources import Source
 from rlzoo.utils import input_limits
 from rlzoo.utils.first_release import begun_in
-from rlzoo.utils.input_limits import MAX_DEPTH
+from rlzoo.utils.input_limits import DOCUMENT, MAX_DEPTH, load_json_file
 from tests.helpers import warm
 from tests.helpers.released import FIXTURES
 
@@ -332,3 +332,15 @@ def test_limits_are_chosen_for_any_ckpt_path(monkeypatch):
     for path in (released, FIXTURES, "memory://bucket/last.ckpt?" + "x" * 5000):
         with release_of(path):
             assert input_limits.data_limits_lifted() == (path == released)
+
+
+def test_stored_json_is_read_within_the_limits(tmp_path):
+    path = tmp_path / "conditions.json"
+    for depth in (MAX_DEPTH + 1, 100_000):
+        path.write_text("[" * depth + "]" * depth)
+        with pytest.raises(UserError, match="levels of nesting"):
+            load_json_file(path)
+    with path.open("wb") as file:
+        file.truncate(DOCUMENT.size + 1)
+    with pytest.raises(UserError, match="bytes, the limit"):
+        load_json_file(path)

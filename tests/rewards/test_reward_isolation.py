@@ -4,17 +4,21 @@ import copy
 import json
 import random
 from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from rlzoo import GDPO
-from rlzoo.data.rollout_files import read_rollouts, write_rollouts
+from rlzoo.data.rollout_files import read_rollouts, write_rollouts, write_without_media
 from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
-from rlzoo.evaluation.responses import CONDITIONS, rescore
+from rlzoo.evaluation.report.runs import damage
+from rlzoo.evaluation.responses import CONDITIONS, changed_column, rescore
+from rlzoo.evaluation.scores import read_columns
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.tokenizer import load_tokenizer
@@ -200,3 +204,28 @@ def test_missing_reference_answer_is_none():
         return [float(answer == ground_truth == [None])]
 
     assert to_weighted(is_missing)([Prompt("p", "?", "")], ["x"], [False]).rewards.tolist() == [1]
+
+
+@pytest.mark.parametrize("size", [4, 4000])
+def test_rescoring_refuses_a_reward_that_reads_binary_cells(size, tmp_path):
+    def reads_audio(completions, audio=None):
+        return [float(len(cell) == size) for cell in audio]
+
+    prompt = replace(PROMPT, row={"audio": bytes(size)})
+    path = tmp_path / "part_0.parquet"
+    write_without_media(path, replace(score(zero, ["42"]), prompts=[prompt]), TOKENIZER)
+    (tmp_path / CONDITIONS).write_text("{}")
+    with pytest.raises(UserError, match="binary data of the column 'audio'"):
+        rescore(tmp_path, tmp_path / "refused", to_weighted(reads_audio), TOKENIZER, {})
+    rescore(tmp_path, tmp_path / "again", to_weighted(lambda solution_str: 1.0), TOKENIZER, {})
+    stored = json.dumps(read_rollouts(path, 0).prompts[0].row)
+    assert changed_column(stored, prompt) is None
+    assert changed_column(stored, replace(prompt, row={"audio": bytes(size + 1)})) == "audio"
+
+
+def test_responses_are_read_from_a_relative_folder_with_a_colon(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    path = Path("grpo-12:30/part_0.parquet")
+    write_rollouts(path, score(zero, ["42"]), TOKENIZER)
+    assert not damage(path)
+    assert len(read_columns(path.parent, "prompt_id")) == 1

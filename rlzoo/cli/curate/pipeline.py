@@ -111,7 +111,7 @@ def run_stages(
             check_new_columns(name, result.columns, taken)
             seconds = time.perf_counter() - started
             write_result(path, indices, result, records[name], inputs.hexdigest(), seconds)
-        table = pyarrow.parquet.read_table(path)
+        table = pyarrow.parquet.read_table(path.absolute())
         # The names of the new columns are checked again here, since the stage's result may have
         # been loaded from an earlier attempt.
         check_new_columns(name, table.column_names[2:], taken)
@@ -144,7 +144,7 @@ def is_result_of(path: Path, indices: NDArray[np.int64], inputs: str) -> bool:
     """
     if not path.exists() or read_metadata(path).get("inputs", inputs) != inputs:
         return False
-    stored = pyarrow.parquet.read_table(path, columns=[ROW])[ROW]
+    stored = pyarrow.parquet.read_table(path.absolute(), columns=[ROW])[ROW]
     return np.array_equal(stored.to_numpy(), indices)
 
 
@@ -205,7 +205,7 @@ def write_result(
 
 def read_metadata(path: Path) -> dict[str, Any]:
     """Returns the metadata of a stage's result file: the stage's settings and its duration."""
-    metadata = pyarrow.parquet.read_schema(path).metadata[b"about"]
+    metadata = pyarrow.parquet.read_schema(path.absolute()).metadata[b"about"]
     return json.loads(metadata)  # type: ignore[no-any-return]
 
 

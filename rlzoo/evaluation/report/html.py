@@ -289,7 +289,7 @@ def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
         prompts: the entry `prompts` of `rollout_data`, which has the questions by id.
     """
     allocations = [
-        pq.read_table(path) for _, path in numbered_files(run.folder / "budgets", "plan")
+        pq.read_table(path.absolute()) for _, path in numbered_files(run.folder / "budgets", "plan")
     ]
     steps = numbered_files(run.folder / "rollouts")
     data = {

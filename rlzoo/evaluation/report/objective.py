@@ -137,7 +137,9 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     pilots: dict[str, tuple[int, int]] = {}
     counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
-    verdicts = (pq.read_table(path, columns=["verdict"])["verdict"] for *_, path in steps)
+    verdicts = (
+        pq.read_table(path.absolute(), columns=["verdict"])["verdict"] for *_, path in steps
+    )
     if steps and all({"right", "wrong"}.isdisjoint(column.to_pylist()) for column in verdicts):
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
     # Sorting puts a step's pilot responses before its training responses. The sampler generates
@@ -146,7 +148,7 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
         groups = read_groups(path)
         if not is_step:
             pilots = {group.prompt_id: (group.num_correct, group.size) for group in groups}
-        elif "advantage" in pq.read_schema(path).names:
+        elif "advantage" in pq.read_schema(path.absolute()).names:
             for prompt_id, num_correct, size, _, *advantages in groups:
                 pilot_correct, num_pilots = pilots.get(prompt_id, (0, 0))
                 num_wrong = size - num_correct + num_pilots - pilot_correct

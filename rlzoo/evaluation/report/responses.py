@@ -67,13 +67,15 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     total = sum(num_responses for num_responses, _ in sizes)
     num_tokens = sum(num_tokens for _, num_tokens in sizes)
     share = page_share * min(MAX_RESPONSES / max(1, total), MAX_TOKENS / max(1, num_tokens))
-    columns = (pq.read_table(path, columns=["prompt_id"])["prompt_id"] for _, path in steps)
+    columns = (
+        pq.read_table(path.absolute(), columns=["prompt_id"])["prompt_id"] for _, path in steps
+    )
     num_prompts = len({id_ for column in columns for id_ in column.unique().to_pylist()})
     follows_prompts = share * num_prompts >= MIN_PROMPTS
     reader = ResponseReader(run.part_weights, token_decoder(run) if total else None)
     rows = list[Row]()
     for step, path in steps:
-        table = pq.read_table(path)
+        table = pq.read_table(path.absolute())
         table = table.append_column("lacks_answer", pyarrow.array(lacks_answer(table, run)))
         ids = table["prompt_id"].to_pylist()
         keys = ids if follows_prompts else [f"{step}/{id_}" for id_ in ids]
@@ -84,7 +86,9 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     validated = list[Row]()
     validations = numbered_files(run.folder / "validation")
     for step, path in [validations[0], validations[-1]] if len(validations) > 1 else []:
-        validated += reader.rows(with_distinct_ids(pq.read_table(path), reader.prompts), step)
+        validated += reader.rows(
+            with_distinct_ids(pq.read_table(path.absolute()), reader.prompts), step
+        )
     description = f"{len(rows):,} of {total:,} responses"
     if len(rows) < total:
         description += ": all responses to a random sample of prompts"
@@ -120,7 +124,7 @@ def file_size(path: Path) -> tuple[int, int]:
 
     The count includes tokens that the policy only read, such as tool results.
     """
-    metadata = pq.read_metadata(path)
+    metadata = pq.read_metadata(path.absolute())
     groups = (metadata.row_group(i) for i in range(metadata.num_row_groups))
     chunks = (group.column(i) for group in groups for i in range(group.num_columns))
     tokens = (x.num_values for x in chunks if x.path_in_schema.startswith("response_ids."))

@@ -81,7 +81,7 @@ def damage(path: Path) -> str:
 @functools.cache
 def _damage(path: Path, modified: int) -> str:
     try:
-        for batch in pq.ParquetFile(path).iter_batches():
+        for batch in pq.ParquetFile(path.absolute()).iter_batches():
             batch.validate(full=True)
     except (OSError, ValueError, pyarrow.ArrowException) as error:
         return str(error).partition("\n")[0] or type(error).__name__

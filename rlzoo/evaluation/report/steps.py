@@ -46,8 +46,8 @@ class Group(NamedTuple):
 
 def read_columns(path: Path, *names: str) -> pyarrow.Table:
     """Reads the named columns of a parquet file, skipping those that it lacks."""
-    present = pq.read_schema(path).names
-    return pq.read_table(path, columns=[name for name in names if name in present])
+    present = pq.read_schema(path.absolute()).names
+    return pq.read_table(path.absolute(), columns=[name for name in names if name in present])
 
 
 def read_own(path: Path, *names: str) -> pyarrow.Table:

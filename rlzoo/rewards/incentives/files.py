@@ -97,7 +97,7 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
 
     Columns with a value for each token are not read.
     """
-    with pq.ParquetFile(path) as file:
+    with pq.ParquetFile(path.absolute()) as file:
         names = [x for x in file.schema_arrow.names if x in OPTIONAL or x.startswith(PART)]
         table = file.read([*REQUIRED, *names]).select([*REQUIRED, *names])
         metadata = file.schema_arrow.metadata or {}

@@ -3,7 +3,6 @@
 A measurement that is unfinished, or of other weights than its run's, gets a warning in the table.
 """
 
-import json
 import math
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from rlzoo.evaluation.scores import (
     suite_folder,
 )
 from rlzoo.logs.warning_files import LoggedWarning
+from rlzoo.utils.input_limits import load_json_file
 
 DRIFT = "drift.json"
 
@@ -30,7 +30,7 @@ def warn(result: Result, message: str) -> None:
 
 def add_drift(result: Result, run_dir: Path) -> None:
     """Adds the entropy and KL divergence that `rlzoo.cli.study.drift` has stored for a run."""
-    drift = json.loads((run_dir / DRIFT).read_bytes())
+    drift = load_json_file(run_dir / DRIFT)
     if is_of_latest_weights(drift, run_dir) is False:
         warn(result, "Entropy and KL are left out: they are not of the run's latest weights.")
         return

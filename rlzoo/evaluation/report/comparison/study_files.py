@@ -2,7 +2,6 @@
 
 import csv
 import io
-import json
 import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,6 +19,7 @@ from rlzoo.evaluation.report.comparison.results import (
 )
 from rlzoo.logs.warning_files import parse_warning
 from rlzoo.utils.atomic_files import atomic_write, write_json
+from rlzoo.utils.input_limits import check_file_size, load_json_file
 from rlzoo.utils.own_files import remove_own, reserve
 
 log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ def read_index(folder: Path) -> StudyIndex | None:
     if not path.is_file():
         return None
     try:
-        content = json.loads(path.read_bytes())
+        content = load_json_file(path)
         runs = {name: tuple(labels) for name, labels in content["runs"].items()}
         design = Design(**content["design"])
         initial = dict(content.get("initial", {}))
@@ -108,7 +108,7 @@ def add_stored_warnings(folder: Path, results: Mapping[tuple[Labels, int], Resul
     if not path.is_file():
         return
     try:
-        for entry in json.loads(path.read_bytes()):
+        for entry in load_json_file(path):
             if result := results.get((tuple(entry["variant"]), entry["seed"])):
                 result.warnings = [*map(parse_warning, entry["training"])]
                 result.evaluation_warnings = [*map(parse_warning, entry["evaluation"])]
@@ -177,6 +177,7 @@ def read_table(path: Path, axes: Sequence[str]) -> Iterator[tuple[Labels, int, d
     if not path.exists():
         return
     fix = "Restore the file that rlzoo study wrote, or remove it and run the study again."
+    check_file_size(path)
     reader = csv.DictReader(io.StringIO(path.read_text("utf-8-sig", errors="replace")))
     if missing := [name for name in (*axes, "seed") if name not in (reader.fieldnames or ())]:
         raise UserError(f"{path}: column {missing[0]!r} is missing. {fix}")
