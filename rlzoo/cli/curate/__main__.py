@@ -70,7 +70,7 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
         )
     problems: dict[str, str] = {}
     annotations = [*SETTINGS.items(), *node_types(cfg, "data", problems)]
-    for name in cfg.curate:
+    for name in cfg.get("curate") or ():
         annotations += node_types(cfg, f"curate.{name}", problems)
     check_values(cfg, annotations, problems)
     raise_problems(problems)

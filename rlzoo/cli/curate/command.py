@@ -32,7 +32,7 @@ def curate(cfg: DictConfig) -> None:
     Raises:
         UserError: a setting, the data or the run directory has a problem that the user can correct.
     """
-    if not cfg.curate:
+    if not cfg.get("curate"):
         raise UserError("curate= names no stage. Set 'curate=[exact_duplicates,overlap]'.")
     if cfg.data.get("max_prompts") is not None:
         log.warning(

@@ -231,3 +231,8 @@ def test_pass_rate_passes_its_settings_unchanged_and_needs_verdicts(tmp_path):
         stage.evaluate(None, tmp_path)
     overrides = OverridesParser.create().parse_overrides(run.call_args.args[0][3:])
     assert settings.items() <= {x.key_or_group: x.value() for x in overrides}.items()
+
+
+def test_empty_list_of_stages_is_refused():
+    with pytest.raises(UserError, match="names no stage"):
+        curate(configuration(["data.path=questions.jsonl", "curate=[]"]))
