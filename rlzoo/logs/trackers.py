@@ -24,7 +24,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, Rows, RunLogger
 from rlzoo.logs.panels import tensorboard_layout
-from rlzoo.logs.run_settings import latest_settings
+from rlzoo.logs.run_settings import escaped, latest_settings
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.optional_packages import install_command
@@ -57,6 +57,12 @@ class TensorBoard(TensorBoardLogger):
     @rank_zero_only
     def add_to_row(self, metrics: Mapping[str, Any], step: int) -> None:
         super().log_metrics(metrics, step)
+
+    @rank_zero_only
+    def save(self) -> None:
+        # Lightning writes hparams.yaml with OmegaConf, which takes `${` for a reference.
+        self.hparams = escaped(self.hparams)
+        super().save()
 
     @property
     @rank_zero_experiment

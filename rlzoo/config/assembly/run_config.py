@@ -8,6 +8,7 @@ from rlzoo.config.descriptions import plain_items
 from rlzoo.config.names import to_container
 from rlzoo.config.settings import Settings
 from rlzoo.config.signatures import class_path, is_listed
+from rlzoo.logs.run_settings import escaped
 from rlzoo.utils.introspection import (
     RECORD,
     constructor_signature,
@@ -68,7 +69,8 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
             unlisted.pop(name, None)
     if "lr" in unlisted:
         config.setdefault("lr", unlisted["lr"])
-    names = open_arguments(algo)
+    # A text with `${` can only be stored escaped, and the class must not be given that form.
+    names = {name for name in open_arguments(algo) if "${" not in str(unlisted.get(name))}
     accepted = {name: value for name, value in unlisted.items() if name in names}
     if algo.lr_choice.is_default and algo.lr_choice.configured == "auto":
         # Do not store lr="auto" under `algo`, because a subclass's `lr` may accept only numbers.
@@ -76,7 +78,7 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
     config["algo"] |= accepted
     fixed = {name: value for name, value in unlisted.items() if name not in accepted}
     if fixed and not is_listed(class_path(effective_class(algo))):
-        config[FIXED_ARGUMENTS] = fixed
+        config[FIXED_ARGUMENTS] = escaped(fixed)
 
 
 def open_arguments(algo: Algorithm) -> set[str]:

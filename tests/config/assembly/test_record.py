@@ -6,11 +6,13 @@ import pytest
 import torch
 import yaml
 from lightning import Trainer
+from omegaconf import OmegaConf
 
 from rlzoo import GRPO, PPO, RAFT, IterativeDPO, RolloutDataModule
 from rlzoo.config.assembly.run_config import algorithm_arguments
 from rlzoo.config.descriptions import plain_items
 from rlzoo.errors import UserError
+from rlzoo.logs.trackers import TensorBoard
 from rlzoo.loop.launch.overview import describe_algorithm
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.targets import build
@@ -78,6 +80,20 @@ def test_arguments_that_a_class_sets_are_recorded_apart():
     record = config_of(Narrow)
     assert record["algo_fixed"] == {"clip_low": 0.125, "lr": 3e-5}
     assert "clip_low" not in record["algo"] and record["algo"]["clip_high"] == 0.2
+
+
+class Hinted(GRPO):
+    def __init__(self, policy, hint=r"Use ${1 \over 2}$ or ${x}$.", **kwargs):
+        super().__init__(policy, **kwargs)
+
+
+def test_text_in_a_default_is_no_reference(tmp_path):
+    logger = TensorBoard(tmp_path, name="", version="")
+    logger.log_hyperparams(Hinted("tiny").hparams)
+    logger.save()
+    assert "over 2" in (tmp_path / "hparams.yaml").read_text()
+    record = OmegaConf.to_container(OmegaConf.create(config_of(Hinted)), resolve=True)
+    assert algorithm_arguments(build(record["algo"]))["hint"] == r"Use ${1 \over 2}$ or ${x}$."
 
 
 class Merged(GRPO):
