@@ -61,11 +61,11 @@ def plain(value: Any) -> str:
     return normalize_number(text)
 
 
-def boxed(value: Any) -> str:
+def boxed(value: Any, legacy: bool = False) -> str:
     r"""Extracts the answer from the last `\boxed{...}`, `\boxed 5` or `\fbox{...}` of a text.
 
     Earlier boxes that belong to the same answer are included, as when the verifier reads a
-    response.
+    response. `legacy` is for a `parser_version` below 4.
     """
     text = to_text(value)
     start = last = max(map(text.rfind, _BOXES))
@@ -74,9 +74,9 @@ def boxed(value: Any) -> str:
             window = max(0, start - _BOX_DISTANCE)
             previous = max(text.rfind(box, window, start) for box in _BOXES)
             if previous < 0:
-                return plain(boxed_answer(text[start:]))
+                return plain(boxed_answer(text[start:], legacy))
             start = previous
-    boxes = closed_boxes(text)
+    boxes = closed_boxes(text, legacy)
     if text.rfind(r"\boxed") >= (boxes[-1].end if boxes else 0):
         raise InvalidRow(r"ends in a \boxed{ that is empty or not closed")
     if not boxes:
@@ -167,6 +167,8 @@ def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], st
     parse = ANSWER_FORMATS[answer_format]
     if answer_format == "sentence" and parser_version < 4:
         parse = partial(sentence, pattern=_FIRST_SENTENCE if parser_version == 1 else _SENTENCE)
+    if answer_format == "boxed":
+        parse = partial(boxed, legacy=parser_version < 4)
     if answer_format in ("plain", *SOLUTION_FORMATS):
         parse = partial(read_final_section, parse=parse, parser_version=parser_version)
     if answer_format != ANY and parser_version < 4:
@@ -197,7 +199,7 @@ def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: 
         return parse(value)
     if is_tagged(value):
         return final_answer(value, parser_version)
-    section = final_section(value)
+    section = final_section(value, legacy=parser_version < 4)
     if not section.strip():
         raise InvalidRow("has no answer after its thoughts")
     return parse(section)
@@ -210,13 +212,15 @@ def final_answer(text: str, parser_version: int = PARSER_VERSION) -> str:
     whole text is the answer.
     """
     if has_sections(text, parser_version):
-        text = final_section(text)
+        text = final_section(text, legacy=parser_version < 4)
     else:
         # Older parsers read the last `<answer>` element, even inside the reasoning.
         text = last_tag(text) or text
     answer_format = cell_format(text)
     if answer_format == "sentence" and parser_version < 4:
         return sentence(text, _SENTENCE)
+    if answer_format == "boxed":
+        return boxed(text, legacy=parser_version < 4)
     if answer_format in SOLUTION_FORMATS:
         return ANSWER_FORMATS[answer_format](text)
     return normalize_number(to_text(text))
@@ -235,7 +239,7 @@ def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
         if not has_sections(cell, parser_version):
             evidence.append(cell)
         elif not is_tagged(cell):
-            evidence.append(final_section(cell))
+            evidence.append(final_section(cell, legacy=parser_version < 4))
     return evidence
 
 
@@ -244,7 +248,10 @@ def has_work(value: Any, parser_version: int) -> bool:
     if not has_sections(value, parser_version):
         return False
     rest = re.sub("(?i)</?answer>", "", value)
-    return bool(rest.strip() != final_section(value).strip())
+    legacy = parser_version < 4
+    if not legacy:
+        rest = rest.replace("\r\n", "\n")
+    return bool(rest.strip() != final_section(value, legacy).strip())
 
 
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from rlzoo.data.answers import has_work
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
@@ -220,3 +221,25 @@ def test_order_of_files_and_splits_changes_no_answer(tmp_path):
         assert {x.answer for x in source.load("train")} == {"1", "2"}
     source = FilePrompts(str(second), answer_column="final_answer", val_path=str(first))
     assert source.load("val")[0].answer == "1"
+
+
+@pytest.mark.parametrize("frame", ["<think>a</think>CELL", "<answer>CELL</answer>"])
+@pytest.mark.parametrize(
+    ("cell", "current", "earlier"),
+    [
+        (r"\boxed{-\boxed{3}}", "-3", "3"),
+        (r"\boxed{\boxed{3}, \boxed{4}}", "3, 4", "4"),
+        (r"\boxed{3}\% or \boxed{4}\%", r"3\%, 4\%", r"3, 4\%"),
+        (r"\\boxed{5\\%}", r"5\%", r"5\\%"),
+        ("x\r\ny", "x\ny", "x\r\ny"),
+    ],
+)
+def test_older_parser_keeps_its_reference_answers(tmp_path, frame, cell, current, earlier):
+    rows = [{"question": "Q", "answer": frame.replace("CELL", cell)}]
+    assert load(tmp_path, rows)[0].answer == current
+    assert load(tmp_path, rows, parser_version=3)[0].answer == earlier
+
+
+@pytest.mark.parametrize("version", [3, 4])
+def test_line_ends_within_an_answer_are_no_work(version):
+    assert not has_work("<answer>x\r\ny</answer>", version)
