@@ -244,7 +244,7 @@ def test_normalizing_keeps_the_value(reference, answer):
     assert accepts(reference, rf"\boxed{{{answer}}}")
 
 
-@pytest.mark.parametrize("form", ["x = #", "# J"])
+@pytest.mark.parametrize("form", ["x = #", "# kJ", r"# \text{ J}"])
 def test_name_or_unit_does_not_change_a_number(form):
     spellings = {"0.0015": "1.5e-3", "1234": "1 234", "3.5": "3 1/2", "1/3": r"0.\overline{3}"}
     for value, spelling in spellings.items():
@@ -357,3 +357,20 @@ def test_votes_are_whole_answers_to_their_question():
         assert reward.check_prompts([choice]) == []
     finally:
         reward.close()
+
+
+@pytest.mark.parametrize(
+    ("response", "right", "wrong"),
+    [
+        (r"\boxed{a=2e-1}", "a=-1+2e", "a=0.2"),
+        (r"\boxed{3e6 K}", "3e6K", "3000000"),
+        (r"\boxed{3 m}", "3m", "3"),
+        (r"\boxed{30^\circ 15'}", r"$30^\circ 15'$.", r"$30^\circ 16'$."),
+        ("We keep the non-negative $3$.", "3", "-3"),
+        ("The answer is 5 approx. If not, tell me.", "5", "6"),
+    ],
+)
+def test_rule_does_not_apply_to_a_text_that_only_resembles_its_case(response, right, wrong):
+    question = "Find the value for the parameters $m$ and $n$."
+    assert accepts(right, response, question)
+    assert not accepts(wrong, response, question)

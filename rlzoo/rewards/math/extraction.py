@@ -487,7 +487,8 @@ _FILLER = re.compile(
 )
 # An exclamation mark before an operator is a factorial, and an ellipsis continues a list.
 _SENTENCE_END = re.compile(
-    r"(?<!\\)(?<!\bRs)(?<!\bapprox)(?<!, \.\.)(?!! (?:[-+*/=×] |\\cdot|\\times))"
+    r"(?<!\\)(?:(?<!\bRs)(?<!\bapprox)|(?=\. [A-Z]))"
+    r"(?<!, \.\.)(?!! (?:[-+*/=×] |\\cdot|\\times))"
     r"[.!?](?=[\s*\"]|$)|[。।]|\n"
 )
 _CLAUSE = re.compile(
@@ -545,7 +546,7 @@ _REWRITES = (
     (re.compile(r"(?<=\d) and(?= \d/\d\d? [a-z]{3,12}s\b)"), ""),
     (re.compile(r"(?<=\d) x (?=10\^)"), r" \\times "),
     (re.compile(r"(\d(?: [a-z]{1,12})?), not -?\d+(?:[.,/]\d+)*(?=[a-z ]{0,12}\.?$)"), r"\1"),
-    (re.compile(r"\b[Nn]egative (\$|\\\(|)(?=\d)"), r"\1-"),
+    (re.compile(r"\b(?<![Nn]on-)[Nn]egative (\$|\\\(|)(?=\d)"), r"\1-"),
 )
 _OPERATOR_COMMANDS = (r"\times", r"\cdot", r"\div", r"\pm", r"\over")
 _FRACTION = r"(?:\d{1,9} ?[/⁄] ?\d|\\[dt]?frac|[¼-¾⅐-⅞])"

@@ -229,6 +229,8 @@ def finish(answer: str, attached_units: bool = False) -> str:
         return answer
     answer = without_units(answer, attached_units)
     name = re.match(r"[A-Za-z\\][^=]{0,60}= ?", answer)
+    if name and re.search(r"(?<![\d.])[2-9]e[-+]\d(?!\d)", answer):
+        return answer  # In a = 2e-1, the letter is Euler's number.
     start = name.end() if name else 0
     return answer[:start] + _number_spelling(answer[start:])
 
@@ -267,7 +269,7 @@ def with_units(answer: str) -> str:
 
 def _without_quotes(answer: str) -> str:
     """Removes the quotation marks around an answer, but not the primes of a variable, as in y''."""
-    answer = answer.strip(' `"')
+    answer = answer.rstrip(".,;: ").strip(' `"')
     has_prime = re.search(r"(?<![A-Za-z'])[a-z]'{1,3}$", answer) and not answer.startswith("'")
     return answer if has_prime else answer.strip(" `'\"")
 
@@ -411,7 +413,8 @@ _WORDS = frozenset(
 _VALUE = re.compile(
     r"(?:[^=<>\d]{1,60}=\s*)?"
     r"(?:[-+\d.,/*^(){}\[\] ]|\\(?:[dtc]?frac|sqrt|pi|cdot|times|pm|approx)(?![a-zA-Z])|\\%"
-    r"|(?<=\d)[eE](?=[-+]?\d)|\\overline(?=\{\d))+"
+    # A single bare letter after a number such as 3e6 stays, since it may be a variable.
+    r"|(?<=\d)[eE](?=[-+]?\d++(?! ?[A-Za-z]$))|\\overline(?=\{\d))+"
 )
 _UNFINISHED = re.compile(r"(?:\\cdot|\\times|\\pm|[-+*^])\s*$")
 _UNIT_FRACTION = re.compile(

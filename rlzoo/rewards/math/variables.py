@@ -27,7 +27,7 @@ _PLAIN_UNIT = re.compile(
 )
 _ARTICLE = re.compile(r"\bA(?= [a-z\d])")
 _UNIT_NAMES = {
-    "m": r"met(?:er|re)s?\b|\b[ck]m\b|米",
+    "m": r"(?<!para)met(?:er|re)s?\b|\b[ck]m\b|米",
     "g": r"\b(?:kilo)?grams?\b|\bkg\b",
     "s": r"\bseconds\b",
     "h": r"\bhours?\b",
