@@ -3,6 +3,7 @@
 import errno
 import os
 import re
+import shlex
 import sysconfig
 import traceback
 from pathlib import Path
@@ -75,7 +76,7 @@ def write_error(
 
 def convert_text(file: object) -> str:
     """Returns advice for the user on converting a text file of unknown encoding to UTF-8."""
-    command = f"iconv -f WINDOWS-1252 -t UTF-8 {file} > NEW_FILE"
+    command = f"iconv -f WINDOWS-1252 -t UTF-8 {shlex.quote(str(file))} > NEW_FILE"
     return f"Save it as UTF-8, or convert it from the encoding that it has: {command}"
 
 
@@ -102,6 +103,9 @@ def first_line(error: BaseException) -> str:
 def is_user_code(file: str) -> bool:
     """Returns whether a source file is outside Python's library, installed packages and rlzoo."""
     path = Path(file)
+    # The frames of Cython code, as in NumPy and pandas, do not say where it is installed.
+    if path.suffix in (".pyx", ".pxd", ".pxi"):
+        return False
     is_installed = {"site-packages", "dist-packages"} & set(path.parts)
     is_built_in = path.is_relative_to(sysconfig.get_path("stdlib")) or file.startswith("<")
     return not (is_installed or is_built_in or path.is_relative_to(Path(__file__).parent))
