@@ -4,6 +4,7 @@ A name is looked up in the working directory first, and then beside the config f
 also runs from outside its folder.
 """
 
+import glob
 import os
 import re
 import sys
@@ -34,7 +35,8 @@ def locate_inputs(node: Any, folder: Path) -> Any:
         is_option = os.path.isfile(conf_dir() / key.rpartition(".")[2] / f"{text}.yaml")
         if is_option or has_input(Path(), text) or not has_input(folder, text):
             return text
-        return str(folder / text)
+        is_pattern = not os.path.exists(folder / text)
+        return str(Path(glob.escape(str(folder)) if is_pattern else folder, text))
 
     return map_texts(node, locate)
 
@@ -49,8 +51,7 @@ def locate_modules(settings: Mapping[str, Any], file: Path) -> None:
     for name in module_names(settings):
         if PathFinder.find_spec(name, [folder]) is None:
             continue
-        other = _module_folders.get(name, folder)
-        if other != folder and other in sys.path:
+        if other := next((x for x in folders_with_module(name) if x != folder), None):
             raise UserError(
                 f"--config {file} names the module {name} beside it, but another file's module"
                 f" {name} in {other} is in use. Rename one of them."
@@ -60,6 +61,19 @@ def locate_modules(settings: Mapping[str, Any], file: Path) -> None:
             # Insert the folder after the working directory. Other ranks get the same order through
             # PYTHONPATH.
             sys.path.insert(1, folder)
+
+
+def folders_with_module(name: str) -> list[str]:
+    """Returns the config file folders on `sys.path` from which Python may import a module."""
+
+    def has_module(folders: list[str]) -> bool:
+        spec = PathFinder.find_spec(name, folders)
+        return spec is not None and spec.origin is not None
+
+    added = [folder for folder in sys.path if folder in _module_folders.values()]
+    if not added or has_module(sys.path[: sys.path.index(added[0])]):
+        return []
+    return [x for x in added if x == _module_folders.get(name) or has_module([x])]
 
 
 def module_names(node: Any) -> Iterator[str]:

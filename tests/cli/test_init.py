@@ -1,5 +1,6 @@
 """`rlzoo init` and configurations in files."""
 
+import glob
 import json
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from omegaconf import OmegaConf
 
 from rlzoo.cli import init
 from rlzoo.cli.starter import mine_test
+from rlzoo.config.beside_file import locate_inputs, locate_modules
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.schema import check_settings
@@ -112,6 +114,29 @@ def test_module_of_the_working_directory_comes_first(parent):
         path = [*sys.path]
         expand_config_file(["--config", "project/run.yaml"])
         assert sys.path == path
+
+
+def test_two_modules_of_one_name_are_refused_after_other_modules(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+    def locate(name):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / f"{name}_algo.py").touch()
+        (tmp_path / name / "same_name.py").touch()
+        settings = {"algo": f"{name}_algo.Mine", "reward": "same_name.score"}
+        locate_modules(settings, tmp_path / name / "run.yaml")
+
+    locate("first")
+    with pytest.raises(UserError, match="module same_name .* Rename one"):
+        locate("second")
+
+
+@pytest.mark.parametrize("name", ["project", "project [2]"])
+def test_pattern_beside_the_file_matches_in_any_folder(name, tmp_path):
+    file = tmp_path / name / "beside.jsonl"
+    file.parent.mkdir()
+    file.touch()
+    assert glob.glob(locate_inputs({"data": "beside*.jsonl"}, file.parent)["data"]) == [str(file)]
 
 
 def test_one_process_refuses_two_modules_of_one_name(parent):
