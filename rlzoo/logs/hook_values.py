@@ -15,7 +15,7 @@ from lightning.pytorch.trainer.connectors.logger_connector.fx_validator import _
 from torch import Tensor
 from torchmetrics import Metric
 
-from rlzoo.logs.log_calls import Logged, as_scalar, reduce_ranks, reduction_name
+from rlzoo.logs.log_calls import Logged, as_scalar, reduce_calls, reduce_ranks, reduction_name
 from rlzoo.utils.ranks import all_gather
 
 START_HOOKS = ("on_train_start", "on_train_epoch_start")
@@ -42,6 +42,8 @@ class HookValues:
         self._early: dict[str, Tensor | float] = {}
         self._late: dict[str, Tensor | float] = {}
         self._epoch_metrics: dict[str, Metric] = {}
+        # The reduced calls of the hooks that run once for a row, by hook, epoch and name.
+        self._calls: dict[tuple[str, int, str], Logged] = {}
 
     def record(
         self,
@@ -60,12 +62,16 @@ class HookValues:
         on_step, on_epoch = _FxValidator.check_logging_and_get_default_levels(
             hook, options.get("on_step"), options.get("on_epoch")
         )
+        key = hook, module.current_epoch, name
         if hook == "on_train_epoch_end" or module.trainer.validating:
-            final = value.compute() if isinstance(value, Metric) else value
-            self._late[name] = over_ranks(as_call(name, final, options))
+            if isinstance(value, Metric):
+                call = as_call(name, value.compute(), options)
+            else:
+                call = self.accumulate(key, as_call(name, value, options))
+            self._late[name] = over_ranks(call)
             return
         if hook in START_HOOKS and not isinstance(value, Metric):
-            self._early[name] = over_ranks(as_call(name, value, options))
+            self._early[name] = over_ranks(self.accumulate(key, as_call(name, value, options)))
             return
         latest = value._forward_cache if isinstance(value, Metric) else value
         if on_step and latest is not None:
@@ -83,6 +89,12 @@ class HookValues:
         elif module.trainer.is_global_zero or options.get("sync_dist"):
             self.add_to_epoch(column, as_call(name, value, options))
 
+    def accumulate(self, key: tuple[str, int, str], call: Logged) -> Logged:
+        """Reduces a call with the hook's earlier calls of the same name, as Lightning does."""
+        earlier = self._calls.get(key)
+        self._calls[key] = call if earlier is None else reduce_calls([earlier, call])
+        return self._calls[key]
+
     def compute_epoch_metrics(self) -> None:
         """Computes the epoch's torchmetrics values before Lightning resets the metrics.
 
@@ -94,6 +106,7 @@ class HookValues:
 
     def take_early(self) -> dict[str, float]:
         """Returns and clears the logged values that belong in the current step's metrics row."""
+        self._calls.clear()
         return take_floats(self._early)
 
     def take_late(self) -> dict[str, float]:
@@ -101,6 +114,7 @@ class HookValues:
 
         Late hooks are those that may run after the step's metrics row has been written.
         """
+        self._calls.clear()
         return take_floats(self._late)
 
 
