@@ -105,6 +105,9 @@ def sentence(value: Any, pattern: re.Pattern[str] = _WRAPPED_SENTENCE) -> str:
     answer = answers[-1]
     if pattern is _WRAPPED_SENTENCE:
         answer = _NEXT_SENTENCE.split(answer)[0]
+        # If the whole sentence is bold, only its closing mark follows the answer.
+        if answer.count("**") == 1:
+            answer = re.sub(r"\*\*\.?\s*\Z", "", answer)
     return plain(answer.strip().removesuffix("."))
 
 

@@ -242,3 +242,9 @@ def test_labelled_options_show_their_letters_once(tmp_path, count):
     choices = [f"{chr(ord('A') + i)}. x{i}" for i in range(count)]
     (prompt,) = load(tmp_path, [{"question": "Q", "choices": choices, "answer": choices[-1]}])
     assert (prompt.question, prompt.answer) == ("\n".join(["Q\n", *choices]), choices[-1][0])
+
+
+@pytest.mark.parametrize("ending", ["**", ".**", "**."])
+def test_bold_sentence_gives_a_plain_answer(tmp_path, ending):
+    rows = [{"question": "Q", "answer": f"**The answer is 5{ending}"}]
+    assert load(tmp_path, rows)[0].answer == "5"
