@@ -293,9 +293,7 @@ class PostponedErrors:
 def share_errors_between_ranks(trainer: Trainer) -> None:
     """Makes an error on one rank visible to the other ranks, so they can stop together.
 
-    This lasts until `attendance.leave` is called.
-
-    All ranks must call it.
+    This lasts until `attendance.leave` is called. All ranks must call it.
     """
     if trainer.world_size > 1:
         begin_attendance()
@@ -322,5 +320,5 @@ def refuse_broken_update(module: nn.Module, updates: int) -> None:
     if broken:
         raise UserError(
             f"{broken[0]} is NaN or infinite after update {updates}. Resume the last checkpoint"
-            " with a lower lr or with model.dtype=float32."
+            " with resume=weights, and a lower lr or model.dtype=float32."
         )

@@ -61,7 +61,7 @@ def test_nan_weights_stop_the_run_at_the_boundary(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.optim.AdamW, "step", spoiling)
     told = warm.refused(tmp_path / "run", *ONE_STEP, *SHORT_RESPONSES)
     assert re.search(r"policy.model.embed_tokens.weight is NaN or infinite after update \d", told)
-    assert "model.dtype=float32" in told
+    assert "model.dtype=float32" in told and "resume=weights" in told
     assert not (tmp_path / "run" / "policy").exists()
     assert not list((tmp_path / "run").glob("checkpoints/step_*"))
 
