@@ -31,6 +31,7 @@ from rlzoo.models.checkpoints import (
 )
 from rlzoo.models.loading import load_config, model_directory
 from rlzoo.models.lora.adapters import check_same_lora
+from rlzoo.utils.overriding import overrides
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,9 @@ def check_resume(
             " optimizer state. Resume the last one with ckpt_path=last, or add resume=weights:"
             " data, counts and outputs go on from there, the optimizer starts anew."
         )
-    check_model(cfg, checkpoint, saved)
+    # A subclass may resize the policy. The digest of the weights still identifies the model.
+    if not overrides(resolved.algo, "build_models"):
+        check_model(cfg, checkpoint, saved)
     # The LoRA options are read from the algorithm object, since a subclass may set them itself.
     options = describe_workload(cfg, Given(resolved.algo, sampler=resolved.sampler)).policy_options
     check_same_lora(options.get("lora"), checkpoint, state.get("lora"))

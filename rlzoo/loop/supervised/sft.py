@@ -13,6 +13,7 @@ from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
 from rlzoo.learning.traits import Traits
+from rlzoo.models.checks import training_mode
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch, SchedulerFactory
 from rlzoo.utils.introspection import checks_arguments
@@ -106,22 +107,17 @@ class SFT(PolicyAlgorithm):
     def mean_loss(self, batches: list[RolloutBatch]) -> float:
         """Returns the negative log-likelihood per solution token, averaged over all ranks.
 
-        The result is in nats, and is NaN if there are no solution tokens.
-
-        All ranks must call it, with the same number of batches.
+        The result is in nats, and is NaN if there are no solution tokens. All ranks must call it,
+        with the same number of batches.
         """
         total = weight = 0.0
-        training = self.policy.training
         # This turns off dropout.
-        self.policy.eval()
-        try:
+        with training_mode(self.policy, False):
             for batch in batches:
                 batch = batch.to(self.device)
                 with self.trainer.precision_plugin.forward_context():
                     scores = self.logprob_passes.forward_scores(batch)
                 total -= float((batch.weights * scores["logprobs"]).sum())
                 weight += float(batch.weights.sum())
-        finally:
-            self.policy.train(training)
         totals, weights = zip(*all_gather((total, weight)), strict=True)
         return sum(totals) / sum(weights) if sum(weights) else float("nan")

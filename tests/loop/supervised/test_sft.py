@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 
+import rlzoo
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
@@ -63,6 +64,30 @@ def test_ranks_without_an_example_train_on_nothing():
 
 def test_the_loss_of_no_batch_is_not_a_number():
     assert module().mean_loss([]) != module().mean_loss([])
+
+
+def test_a_validation_keeps_the_mode_of_each_module():
+    algo = module()
+    algo.policy.model.layers[0].eval()
+    modes = [part.training for part in algo.modules()]
+    algo.mean_loss(data_of(PAIRS).update(PAIRS, 999).microbatches)
+    assert [part.training for part in algo.modules()] == modes
+
+
+class MoreTokens(SFT):
+    def build_models(self):
+        super().build_models()
+        self.policy.resize_token_embeddings(self.policy.config.vocab_size + 8, mean_resizing=False)
+
+
+@pytest.mark.slow
+def test_a_policy_that_a_subclass_has_resized_resumes(tmp_path):
+    settings = {"algo": MoreTokens, "run_dir": tmp_path, "report": False, "num_threads": 1}
+    settings |= {"data.num_train": 16, "data.num_val": 4, "algo.scheduler": None}
+    settings |= {"datamodule.batch_size": 4, "datamodule.updates_per_step": 1}
+    rlzoo.train(**settings, max_updates=1)
+    rlzoo.train(**settings, max_updates=2, ckpt_path="last")
+    assert (tmp_path / "checkpoints/step_000002.ckpt").exists()
 
 
 def fed(data: SFTDataModule, budget: int = 999) -> list[list[int]]:
