@@ -248,8 +248,13 @@ class ResponseGenerator:
 
         The copy keeps the response lengths of new prompts out of checkpoints.
         """
-        reward = self._generator.reward if reward is None else self._built_reward(reward)
-        return replace(self._generator, reward=reward, answers_to_check=())
+        if reward is not None:
+            return replace(self._generator, reward=self._built_reward(reward), answers_to_check=())
+        generator = replace(self._generator, answers_to_check=())
+        # The run has already decided whether its reward judges correctness.
+        generator.has_verdicts = self._generator.has_verdicts
+        generator.source_verdicts = dict(self._generator.source_verdicts)
+        return generator
 
     def _built_reward(self, choice: Any) -> WeightedReward:
         """Returns the reward for the argument `reward=` of `generate`, building it if needed."""

@@ -192,6 +192,18 @@ class AddsScore(GRPO):
         rollouts.scores["again"] = self.logprobs(prompts, rollouts.responses)
 
 
+def test_scores_of_added_responses_do_not_turn_a_score_into_a_verdict():
+    def style(completions):
+        return [0.0 if completion.strip() == "7" else 0.5 for completion in completions]
+
+    def hook(own, generator):
+        more = generator.from_responses([A], ["7"])
+        assert not own.judged.any() and not more.judged.any()
+        return more
+
+    assert extended(hook, style).rewards.tolist() == [0]
+
+
 def test_reward_gets_texts_for_a_chat_that_is_made_from_a_text():
     def has_seven(completions):
         return [float("7" in completion) for completion in completions]
