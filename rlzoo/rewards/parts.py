@@ -30,7 +30,7 @@ Truncated = Sequence[bool]
 # The two ends of a length-dependent reward: its value for an empty response, and for a response
 # with `max_length` tokens.
 Range = tuple[float, float]
-_FORMULAS = re.compile(r"\$[^$]*\$|\\[A-Za-z]+")
+_FORMULAS = re.compile(r"\$\$[^$]*\$\$|\$[^$]*\$|\\[A-Za-z]+")
 _HASHES = re.compile(r"#### (-?[0-9.,]+)")
 
 

@@ -90,5 +90,7 @@ def test_language_is_the_share_of_letters_outside_formulas():
     latin = language(*given(texts))
     assert latin[:3] == [1.0, 0.5, 0.0] and math.isnan(latin[3])
     assert language(*given(texts), script="CJK")[:3] == [0.0, 0.5, 1.0]
+    formulas = ["所以 $$x + y$$", "$$\nx\n$$ 所以 $y$", "$x$$y$ 所以 $$z$$"]
+    assert language(*given(formulas), script="cjk") == [1.0, 1.0, 1.0]
     with pytest.raises(UserError, match="script=lattin: no letter's Unicode name"):
         language(*given(texts), script="lattin")
