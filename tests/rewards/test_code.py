@@ -346,6 +346,26 @@ def test_root_of_a_container_without_other_users_is_isolated(reward, tmp_path):
         assert isolation.own_uid(str(tmp_path / "uid_map")) >= smallest
 
 
+INNER_MOUNT = f"""{ONLY_ROOT}
+import sys
+sys.path.append(sys.argv[1])
+inner = sys.argv[1] + "/driver"
+os.makedirs(inner)
+isolation.system_call("unshare", isolation.NEW_MOUNTS)
+isolation.system_call("mount", b"tmpfs", inner.encode(), b"tmpfs", 0, None)
+os.mkdir(inner + "/library")
+isolation.enter_namespaces(0)
+isolation.mount_files(isolation.{LIMITS})
+print(os.listdir(inner), [os.access(path, os.W_OK) for path in (sys.argv[1], inner)])
+"""
+
+
+def test_mounts_within_a_visible_folder_are_read_only(reward, tmp_path):
+    command = [sys.executable, "-c", INNER_MOUNT, str(tmp_path / "site-packages")]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.stdout.endswith("['library'] [False, False]\n"), result.stderr
+
+
 def test_programs_run_with_a_umask_that_excludes_others(reward):
     previous = os.umask(0o077)
     try:

@@ -4,6 +4,7 @@ Nothing here needs root or an installed program.
 """
 
 import ctypes
+import errno
 import gc
 import math
 import os
@@ -32,6 +33,10 @@ PARENT_DEATH_SIGNAL = 1
 DUMPABLE = 4
 NO_NEW_PRIVILEGES = 38
 CAPABILITY_VERSION = 0x20080522
+# Constants from asm/unistd.h and linux/fcntl.h.
+MOUNT_SETATTR = 442
+AT_FDCWD = -100
+AT_RECURSIVE = 0x8000
 
 # The sandbox's root file system is mounted here, because this folder exists on every Linux.
 ROOT = "/proc"
@@ -205,7 +210,15 @@ def mount_files(limits: Limits) -> None:
             mount(path, target, None, BIND)
             continue
         os.makedirs(target)
-        mount(path, target, None, BIND)
+        try:
+            mount(path, target, None, BIND)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            # A user namespace can bind a folder only together with the mounts inside it. NVIDIA's
+            # containers and WSL mount their drivers in /usr.
+            mount(path, target, None, BIND | RECURSIVE)
+            make_mounts_read_only(target)
         # Read the flags of the original mount. The remount must repeat them, because it is not
         # allowed to remove them.
         kept = os.statvfs(target).f_flag & 0xF
@@ -217,6 +230,17 @@ def mount_files(limits: Limits) -> None:
     mount("none", ROOT, None, REMOUNT | BIND | READ_ONLY | NO_SUID | NO_DEVICES)
     os.chroot(ROOT)
     os.chdir(FOLDER)
+
+
+def make_mounts_read_only(path: str) -> None:
+    """Makes a mount and all mounts inside it read-only. This needs Linux 5.12.
+
+    It calls `mount_setattr` by its number, because glibc has that function only since 2.36.
+    """
+    # A `struct mount_attr`, whose first field holds the flags to set.
+    attributes = (ctypes.c_uint64 * 4)(READ_ONLY | NO_SUID | NO_DEVICES)
+    size = ctypes.c_size_t(ctypes.sizeof(attributes))
+    system_call("syscall", MOUNT_SETATTR, AT_FDCWD, path.encode(), AT_RECURSIVE, attributes, size)
 
 
 def drop_privileges(uid: int) -> None:
