@@ -18,6 +18,7 @@ from rlzoo.errors import UserError, one_line
 from rlzoo.logs.part_settings import PartSetting, part_settings
 from rlzoo.logs.run_settings import latest_settings, resume_files
 from rlzoo.logs.scores import AGENT
+from rlzoo.models.stored_paths import RunLocation
 from rlzoo.rewards.incentives.analysis import (
     CAUTION,
     Analysis,
@@ -192,7 +193,8 @@ def branch_command(
     config = [run_dir / "config.yaml", *resume_files(run_dir)][-1]
     branch = f"{run_dir.resolve() if run_dir.name in ('', '..') else run_dir}_no_{incentive.part}"
     words = ["rlzoo", "run", "--config", str(config), f"run_dir={override_text(branch)}"]
-    if checkpoint := early_checkpoint(run_dir, incentive.curve) or first_checkpoint(settings):
+    checkpoint = early_checkpoint(run_dir, incentive.curve) or first_checkpoint(run_dir, settings)
+    if checkpoint:
         words += [f"ckpt_path={override_text(str(checkpoint))}", "resume=weights"]
     return shlex.join([*words, f"++{key}.weight=0"])
 
@@ -218,10 +220,12 @@ def early_checkpoint(run_dir: Path, curve: Sequence[Point]) -> Path | None:
     return max(early)[1] if early else None
 
 
-def first_checkpoint(settings: Mapping[str, Any]) -> str | None:
+def first_checkpoint(run_dir: Path, settings: Mapping[str, Any]) -> str | None:
     """Returns the checkpoint from which the run started, if `ckpt_path` is a path."""
     path = settings.get("ckpt_path")
-    return None if path in ("last", "auto") else path
+    if path in (None, "last", "auto"):
+        return None
+    return RunLocation.from_file(run_dir / "config.yaml", settings).find_input(str(path))
 
 
 def describe_evidence(incentive: Incentive) -> str:

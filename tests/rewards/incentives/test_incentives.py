@@ -6,6 +6,7 @@ import itertools
 import json
 import logging
 import random
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ import pyarrow
 import pyarrow.parquet as pq
 import pytest
 import torch
+import yaml
 
 import rlzoo
 from rlzoo.cli import why as command
@@ -196,6 +198,15 @@ def test_why_prints_finding_examples_and_command(hacked, capsys):
     assert lines[5].startswith("    correct, bonus 0") and "<|end|>" not in lines[6]
     assert lines[7].endswith("step_000002.ckpt resume=weights ++reward.parts.bonus.weight=0")
     assert lines[-1].endswith("384 responses in 48 groups, from 4 of 4 rollout steps.")
+
+
+def test_command_finds_the_first_checkpoint_from_another_directory(hacked, tmp_path):
+    run = shutil.copytree(hacked, tmp_path / "run", ignore=shutil.ignore_patterns("checkpoints"))
+    settings = yaml.safe_load((run / "config.yaml").read_text())
+    settings |= {"run_dir": "run", "ckpt_path": "start.ckpt"}
+    (run / "config.yaml").write_text(yaml.safe_dump(settings))
+    (tmp_path / "start.ckpt").touch()
+    assert str(tmp_path / "start.ckpt") in rlzoo.why(run).commands["bonus"]
 
 
 @pytest.mark.parametrize(
