@@ -61,7 +61,7 @@ def in_slurm_shell() -> bool:
     named = os.environ.get("SLURM_JOB_NAME") in ("bash", "interactive")
     # The job name "bash" does not prove that a shell is interactive, since `srun bash job.sh` gets
     # the same name.
-    started = "SLURM_STEP_ID" in os.environ and slurm_tasks() > 1
+    started = os.environ.get("SLURM_STEP_ID", "").isdecimal() and slurm_tasks() > 1
     return "SLURM_PTY_PORT" in os.environ or (named and not started)
 
 

@@ -232,6 +232,15 @@ def test_a_world_of_the_launchers_size_is_accepted(monkeypatch, variables):
     check_processes(OmegaConf.create(trainer | {"accelerator": "cpu"}), sweep=False)
 
 
+@pytest.mark.parametrize("variables", [JOB, JOB | {"SLURM_STEP_ID": "-5"}])
+def test_a_batch_job_named_interactive_needs_no_srun(monkeypatch, variables):
+    launched(monkeypatch, variables)
+    with pytest.raises(UserError, match="SLURM_JOB_NAME=interactive"):
+        check_launcher(1, 2)
+    monkeypatch.setenv("SLURM_JOB_NAME", "interactive")
+    check_launcher(1, 1)
+
+
 def rlzoo(*arguments: str, cwd: Path, **variables: str) -> tuple[int, str]:
     """The exit code of a program in a process of its own, and what it said."""
     environment = os.environ | variables
