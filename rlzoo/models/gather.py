@@ -306,7 +306,7 @@ def lost_update_fraction(parameters: Iterable[Tensor], lr: float) -> float:
     count = 0
     for parameter in parameters:
         shard = local_shard(parameter.detach())
-        lost += int((shard.abs() > 2 * lr / torch.finfo(shard.dtype).eps).sum())
+        lost += int((shard + lr == shard).sum())
         count += shard.numel()
     return lost / max(count, 1)
 

@@ -46,11 +46,11 @@ def test_reference_has_the_weights_of_the_policys_precision(
     assert tied == (head is reference.get_input_embeddings().weight)
 
 
-@pytest.mark.parametrize("lr", [1e-6, 1e-4, 1e-2])
+@pytest.mark.parametrize("lr", [1e-6, 5e-5, 1e-4, 1e-2])
 def test_updates_that_half_weights_lose_are_counted(lr):
     weights = (0.02 * torch.randn(20_000, generator=torch.Generator().manual_seed(0))).to(HALF)
-    lost = (weights + lr == weights).float().mean().item()
-    assert lost_update_fraction([weights], lr) == pytest.approx(lost, abs=0.15)
+    lost = ((weights.float() + lr).to(HALF) == weights).float().mean().item()
+    assert lost_update_fraction([weights], lr) == pytest.approx(lost, abs=0.01)
 
 
 @pytest.mark.slow
