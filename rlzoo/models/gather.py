@@ -161,6 +161,10 @@ def full_state(module: nn.Module, keep: bool) -> dict[str, Tensor]:
     # Maps the `id` of each tensor to its first name, to detect tied weights.
     first_names: dict[int, str] = {}
     for name, tensor in module.state_dict(keep_vars=True).items():
+        if not isinstance(tensor, Tensor):  # `get_extra_state` may return any object.
+            if keep:
+                state[name] = tensor
+            continue
         first_name = first_names.setdefault(id(tensor), name)
         if first_name != name:
             if keep:
@@ -187,6 +191,10 @@ def load_full_state(module: nn.Module, state: Mapping[str, Tensor], strict: bool
     elif missing := dict(module.named_parameters()).keys() - state.keys():
         raise RuntimeError(f"These weights are missing: {sorted(missing)[:5]}")
     for name, tensor in state.items():
+        owner, _, attribute = name.rpartition(".")
+        if attribute == "_extra_state" and name in targets:
+            module.get_submodule(owner).set_extra_state(tensor)
+            continue
         shape = full_shape(targets[name]) if name in targets else None
         if shape != tensor.shape:
             raise RuntimeError(f"{name} has shape {tuple(tensor.shape)}, the model's is {shape}")

@@ -11,6 +11,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.engines.base import weights_checksum
 from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.models.gather import full_state
 from rlzoo.models.lora.adapters import merged_weights
 from tests.conftest import make_tiny_model
 from tests.engines.vllm.vllm_families import make_policy as make_family
@@ -48,3 +49,12 @@ def test_each_rank_holds_half_and_its_engine_gets_all(family: str, tmp_path: Pat
         held, checksum = torch.load(tmp_path / f"{rank}.pt", weights_only=True)
         assert 0.45 * size < held < 0.55 * size
         assert checksum == weights_checksum(merged_weights(whole))
+
+
+def test_the_full_state_has_extra_state_that_is_no_tensor():
+    class Counting(torch.nn.Linear):
+        def get_extra_state(self):
+            return {"steps": 3}
+
+    assert full_state(Counting(1, 1), keep=True)["_extra_state"] == {"steps": 3}
+    assert full_state(Counting(1, 1), keep=False) == {}
