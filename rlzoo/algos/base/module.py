@@ -368,6 +368,7 @@ class PolicyModule(lightning.LightningModule):
             self.policy_source.require_images()
         if not self.is_built:
             self._build_and_restore()
+        self._update_float_buffers()
         # Check here that the policy accepts images, since the policy may have been built before the
         # data module was known.
         if self.policy_source.reads_images:
@@ -378,6 +379,12 @@ class PolicyModule(lightning.LightningModule):
         # default may be "auto", which only that loop can adjust.
         if self.loop is not None and choice.is_default and not choice.is_fixed:
             choice.fix(choice.default(count_base_parameters(self.policy), choice.declared))
+
+    def _update_float_buffers(self) -> None:
+        """Saves the current values of the buffers that still have their original dtype."""
+        for name, buffer in self.named_buffers():
+            if name in self.float_buffers and buffer.dtype == self.float_buffers[name].dtype:
+                self.float_buffers[name] = buffer.clone()
 
     def _allow_unused_towers(self) -> None:
         """Tells DDP not to wait for gradients of a vision or audio encoder unused by text."""
@@ -436,7 +443,9 @@ class PolicyModule(lightning.LightningModule):
             self.configure_model()
         if FROZEN_WEIGHTS in state_dict:
             state_dict = with_frozen_weights(state_dict, self.state_dict())
-        return super().load_state_dict(state_dict, *args, **kwargs)
+        result = super().load_state_dict(state_dict, *args, **kwargs)
+        self._update_float_buffers()
+        return result
 
     def log(self, name: str, value: Any, *args: Any, **settings: Any) -> None:
         """Logs a value as Lightning does, also from rlzoo's hooks, such as `compute_advantages`.

@@ -15,6 +15,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlzoo import GRPO, PPO, RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.export import export
+from rlzoo.models.gather import restore_buffers
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
@@ -187,3 +188,20 @@ def test_main_process_of_ddp_spawn_has_the_trained_model(tmp_path):
     torch.testing.assert_close(logprobs(model), expected, atol=2e-4, rtol=0)
     assert_saved(tmp_path / "out", expected)
     assert (tmp_path / "out" / "rlzoo_config.yaml").is_file()
+
+
+@pytest.mark.parametrize("way", ["loaded", "trained"])
+def test_conversion_of_the_dtype_keeps_the_latest_value_of_a_buffer(way):
+    algo = GRPO("tiny")
+    algo.register_buffer("baseline", torch.tensor(0.0))
+    algo.configure_model()
+    latest = torch.tensor(0.123)
+    if way == "loaded":
+        algo.load_state_dict(algo.state_dict() | {"baseline": latest})
+    else:
+        algo.baseline = latest
+        algo.configure_model()
+    algo.bfloat16()
+    algo.configure_model()
+    restore_buffers(algo, algo.float_buffers)
+    assert algo.baseline == latest
