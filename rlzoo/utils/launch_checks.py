@@ -51,7 +51,8 @@ def check_processes(trainer: Node, sweep: bool, run_dir: str = "") -> None:
             " hydra/launcher=submitit_slurm (pip install hydra-submitit-launcher)."
         )
     check_launcher(devices, trainer["num_nodes"], run_dir)
-    if size > 1 and is_first() and not under_torchrun():
+    # After an earlier run of the same program, this process holds the port itself.
+    if size > 1 and is_first() and not under_torchrun() and not torch.distributed.is_initialized():
         check_port()
 
 

@@ -265,6 +265,19 @@ def test_a_port_that_another_program_listens_on_is_named(tmp_path):
     assert f"The port {port}" in output and "Set MASTER_PORT to a free one" in output
 
 
+def test_a_second_run_accepts_the_port_of_its_own_group(monkeypatch):
+    store = TCPStore("127.0.0.1", 0, 1, is_master=True)
+    launched(monkeypatch, TASK | {"SLURM_PROCID": "0", "MASTER_PORT": str(store.port)})
+    trainer = {"devices": 1, "num_nodes": 2, "accelerator": "cpu"}
+    with pytest.raises(UserError, match="in use"):
+        check_processes(trainer, sweep=False)
+    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+    try:
+        check_processes(trainer, sweep=False)
+    finally:
+        torch.distributed.destroy_process_group()
+
+
 def test_where_there_are_no_gpus_it_is_said_why(tmp_path):
     output = refused("trainer=gpu", cwd=tmp_path)
     reason = "no NVIDIA driver" if torch.backends.cuda.is_built() else "torch"
