@@ -21,6 +21,7 @@ FACTORIES = {
 }
 # These operations accept arguments from any device. Their result is on the first argument's device.
 TOLERANT = {"__setitem__", "copy_", "expand_as", "reshape_as", "view_as", "index_put", "index_put_"}
+TOLERANT |= {"new_tensor", "tensor_split"}
 ADVICE = (
     "Pass device=logprobs.device to a new tensor, keep a constant with self.register_buffer, and"
     " call cpu() before numpy()."
@@ -77,7 +78,7 @@ class ImaginedGPU(TorchFunctionMode):
         if name == "cpu" or (name in FACTORIES and not is_converted):
             return "host"
         first = self.place_of(inputs[0]) if inputs else None
-        if name in ("numpy", "__array__") and first == "gpu":
+        if name in ("numpy", "__array__") and first == "gpu" and not kwargs.get("force"):
             raise MixedDevices("NumPy cannot read a tensor on a GPU")
         if name in TOLERANT or (name == "__getitem__" and first != "host"):
             return first

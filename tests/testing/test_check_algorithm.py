@@ -19,6 +19,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from rlzoo.testing import LAWS, LawWarning, UncheckedWarning, check_algorithm
 from rlzoo.testing.credit_laws import check_follows_rewards
+from rlzoo.testing.devices import ImaginedGPU
 from rlzoo.testing.findings import ADVISORY, Undecided
 from tests.helpers.doc_pages import ROOT
 from tests.testing import methods, mistakes
@@ -267,3 +268,14 @@ def test_direction_is_undecided_with_one_response_per_prompt():
     probe = SimpleNamespace(rollouts=SimpleNamespace(group_ids=torch.arange(3)))
     with pytest.raises(Undecided, match="two responses"):
         check_follows_rewards(probe)
+
+
+@pytest.mark.filterwarnings("ignore:To copy construct")
+def test_operations_that_may_cross_devices_are_accepted():
+    values = torch.ones(3)
+    gpu = ImaginedGPU()
+    gpu.put([values], "gpu")
+    with gpu:
+        assert values.numpy(force=True).sum() == 3
+        results = [*values.tensor_split(torch.tensor([1])), values.new_tensor(torch.ones(3))]
+    assert {*map(gpu.place_of, results)} == {"gpu"}
