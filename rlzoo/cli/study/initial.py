@@ -1,6 +1,6 @@
 """Finds the runs of a study that can share one evaluation of their initial model."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,7 +23,7 @@ class Start(NamedTuple):
     # The result of `initial_digests`, since a path may have held other weights for another run.
     digests: dict[Path, list[str]]
     # For each suite, the conditions of the run's own evaluation, such as its template and tools.
-    conditions: dict[str, Conditions]
+    conditions: Mapping[str, Conditions]
 
     def matches(self, other: "Start") -> bool:
         if self.model != other.model or self.digests != other.digests:

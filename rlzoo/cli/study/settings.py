@@ -73,7 +73,7 @@ def variant_devices(variant: Variant) -> int:
     devices = value_at(settings, "trainer.devices")
     if not all(isinstance(number, int) for number in (devices, *(split or ()))):
         return 1
-    return max(1, devices + (split.num_gpus if split else 0))
+    return max(1, int(devices) + (split.num_gpus if split else 0))
 
 
 def is_branch(settings: Mapping[str, Any]) -> bool:

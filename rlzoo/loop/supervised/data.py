@@ -343,7 +343,8 @@ class SFTDataModule(lightning.LightningDataModule):
         """
         prompt = to_prompt(pair, name)
         if has_token_ids(pair):
-            return [BatchRow(prompt.token_ids, torch.tensor([*map(int, pair[1])]))]
+            token_ids: Any = pair[1]
+            return [BatchRow(prompt.token_ids, torch.tensor([*map(int, token_ids)]))]
         if prompt.source not in self._encoders:
             template = self.source.template.of_source(prompt.source)
             # The result is unused: encoding one prompt checks the chat template.

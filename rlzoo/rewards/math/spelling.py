@@ -356,7 +356,7 @@ def _ascii(answer: str) -> str:
     """Converts Unicode symbols to LaTeX commands, and variant digits and letters to ASCII."""
     for sign, names in (("^", _SUPERSCRIPTS), ("_", _SUBSCRIPTS)):
         answer = re.sub(f"([{''.join(names)}]+)", rf"{sign}{{\1}}", answer)
-        answer = answer.translate(str.maketrans(names))
+        answer = answer.translate({ord(symbol): name for symbol, name in names.items()})
     answer = re.sub("[¼½¾⅐-⅞]", _vulgar, answer)
     answer = re.sub(rf"{TEXT}\{{\s*([°º˚])\s*\}}", r"\1", answer)
     answer = re.sub(r"√\s*(?:(\d+(?:\.\d+)?|[A-Za-zπ])|\(([^()]*)\))", r"\\sqrt{\1\2}", answer)
