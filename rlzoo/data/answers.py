@@ -38,14 +38,22 @@ _SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)
 _WRAPPED_SENTENCE = re.compile(
     r"answer is\b(?:[:\s]|\*\*(?=[:\s])|(?:\\\[|\$\$)(?= *\r?\n))*+(?=([^\n]+))", re.IGNORECASE
 )
-# Matches the gap between a number or formula and a further sentence, as in "$5$. I hope so."
-_NEXT_SENTENCE = re.compile(r"(?<=[0-9$)}])\. +(?=[A-Z][a-z]*,? [a-z])")
+# Matches the gap between an answer and a reason or a further sentence, as in "$5$. I hope so."
+# A short word before the period, such as "St", may be an abbreviation.
+_NEXT_SENTENCE = re.compile(
+    r"(?:(?<=[0-9$)}%*])|(?<=[a-z]{3})|(?<=^[A-E]))"
+    r"(?:\. +(?=[A-Z][a-z]*,? [a-z])|, (?:because|since) )"
+)
 # `parser_version=1` uses this pattern, which finds only the first "answer is" of a line.
 _FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
 # Matches a serialized list of quoted answers. It does not match [1, 2], which is an interval.
 _LIST = re.compile(r"""\[".*"\]|\['(?=(?s:.*)'\]\Z).*',?\s+'.*'\]""")
 # Matches a list of one answer, as pandas writes it to a CSV file.
 _SINGLE_LIST = re.compile(r"\['[^']+'\]")
+# Matches a list in which Python has put double quotes around the texts with an apostrophe.
+_MIXED_LIST = re.compile(r"""\[(?:'[^']*', |"[^"]*", )+(?:'[^']*'|"[^"]*")\]""")
+# Matches a comma that separates no thousands, as in 0,125 or (3,100) or 1,2,100.
+_OTHER_COMMA = re.compile(r"^-?0,|(?<!\\)[(\[][^()\[\]]*,|\\\{[^{}]*,|\d,\d,|(?:\d{4}|\.\d+),\d")
 
 
 def plain(value: Any) -> str:
@@ -91,8 +99,7 @@ def hashes(value: Any) -> str:
         raise InvalidRow("holds no ####")
     # Keep only the first line, since MetaMath continues with "The answer is: ...".
     answer = answer.strip().partition("\n")[0]
-    # The commas of (3,100) and 0,125 separate no thousands.
-    if re.search(r"^-?0,|(?<!\\)[(\[][^()\[\]]*,", answer) and not began_before(0, 9):
+    if _OTHER_COMMA.search(answer) and not began_before(0, 9):
         return plain(answer)
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
@@ -104,7 +111,9 @@ def sentence(value: Any, pattern: re.Pattern[str] = _WRAPPED_SENTENCE) -> str:
         raise InvalidRow('holds no "answer is"')
     answer = answers[-1]
     if pattern is _WRAPPED_SENTENCE:
-        answer = _NEXT_SENTENCE.split(answer)[0]
+        # "Check that the answer is correct" does not replace an earlier answer.
+        stated = [x for x in answers if not re.match(r"correct\b", x)] or answers
+        answer = _NEXT_SENTENCE.split(stated[-1])[0]
         # If the whole sentence is bold, only its closing mark follows the answer.
         if answer.count("**") == 1:
             answer = re.sub(r"\*\*\.?\s*\Z", "", answer)
@@ -293,7 +302,8 @@ def has_answer_mark(text: str) -> bool:
     """Returns whether a text has ####, other than in a Markdown heading of a worked solution."""
     above, mark, rest = text.rpartition("####")
     line, _, below = rest.partition("\n")
-    has_answer = any(box in below for box in _BOXES)
+    is_titled = line.lstrip(" *")[:1].isalpha()
+    has_answer = any(box in (rest if is_titled else below) for box in _BOXES)
     # MetaMath repeats the answer below its mark.
     if below.strip() and line.strip() not in below:
         has_answer |= bool(_SENTENCE.search(below)) or any(box in above for box in _BOXES)
@@ -305,6 +315,8 @@ def cell_format(value: Any) -> str:
     """Guesses the answer format of a single cell."""
     text = value.strip() if isinstance(value, str) else ""
     if isinstance(value, list) or _LIST.fullmatch(text):
+        return ANY_OF
+    if _MIXED_LIST.fullmatch(text) and not began_before(0, 9):
         return ANY_OF
     if has_answer_mark(text):
         return "hashes"

@@ -248,3 +248,10 @@ def test_labelled_options_show_their_letters_once(tmp_path, count):
 def test_bold_sentence_gives_a_plain_answer(tmp_path, ending):
     rows = [{"question": "Q", "answer": f"**The answer is 5{ending}"}]
     assert load(tmp_path, rows)[0].answer == "5"
+
+
+@pytest.mark.parametrize("answer", ["5", "50%", "B", "Paris", "St. Kitts and Nevis"])
+@pytest.mark.parametrize("rest", [". It is so.", ", because it fits.", ".\nThe answer is correct."])
+def test_remark_after_an_answer_is_left_out(tmp_path, answer, rest):
+    (prompt,) = load(tmp_path, [{"question": "Q", "answer": f"The answer is {answer}{rest}"}])
+    assert prompt.answer == answer

@@ -172,6 +172,11 @@ def test_chat_as_text_stays_a_chat_beside_a_context(tmp_path):
     [
         ({"answer": "['18']"}, ("Q", "18"), ("Q", "['18']")),
         ({"answer": "#### (3,100)"}, ("Q", "(3,100)"), ("Q", "(3100)")),
+        ({"answer": "#### 1,2,100"}, ("Q", "1,2,100"), ("Q", "1,2100")),
+        ({"answer": r"#### \{1,100\}"}, ("Q", r"\{1,100\}"), ("Q", r"\{1100\}")),
+        ({"answer": "#### 0.5,100"}, ("Q", "0.5,100"), ("Q", "0.5100")),
+        ({"answer": r"#### Result: \boxed{4}"}, ("Q", "4"), ("Q", r"Result: \boxed{4}")),
+        ({"answer": str(["a", "b's"])}, ("Q", "a"), ("Q", str(["a", "b's"]))),
         ({"answer": "#### 0,125"}, ("Q", "0,125"), ("Q", "0125")),
         ({"answer": "#### Result\n\\boxed{4}"}, ("Q", "4"), ("Q", "Result")),
         ({"question": "[{'role': 'user', 'content': 'array(x)'}]"}, ("array(x)", "1"), ("x)", "1")),
