@@ -8,8 +8,8 @@ from typing import Any
 from rlzoo.types import Prompt
 from rlzoo.types.images import vision
 
-# Matches a closing tag or a closing bracket.
-CLOSING = re.compile(r"</(?!s>)|\[/|<\|?end_|\\end\{|\\?[)\]}]")
+# Matches a closing tag or a closing bracket, which may follow a quote.
+CLOSING = re.compile(r"""</(?!s>)|\[/|<\|?end_|\\end\{|[\\"']?[)\]}]""")
 # These delimiters open and close with the same characters.
 PAIRED = ("```", "$$", "$", "**")
 

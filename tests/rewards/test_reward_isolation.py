@@ -62,6 +62,7 @@ def score(reward, texts, stop=()):
         ("<answer>42</answer>", " Q:", ["Q:", "</answer>"]),
         ("```\n42\n```", "\nQ:", ["\n```"]),
         (r"\boxed{42}", ".", ["}"]),
+        ('{"answer": "42"}', ".", ['"}']),
     ],
 )
 def test_reward_reads_the_response_without_its_stop_string(response, rest, stop, tmp_path):
