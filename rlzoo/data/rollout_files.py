@@ -287,7 +287,9 @@ def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> d
         )
         gaps = [a - b if len(a) and not is_given else a[:0] for a, b, is_given in rows]
         columns[GAP] = to_lists(gaps, torch.float16)
-    for name in sorted(rollouts.scores.keys() & rollouts.attached):
+    # Without responses, it is unknown whether a score has one value per response or per token.
+    attached = rollouts.scores.keys() & rollouts.attached if len(rollouts) else set()
+    for name in sorted(attached):
         values = rollouts.scores[name]
         kind = PerToken if isinstance(values, list) else PerResponse
         columns |= to_columns(kind("float32"), ATTACHED + name, values, len(rollouts))

@@ -343,3 +343,11 @@ def test_folder_with_a_colon_is_no_address(tmp_path: Path, monkeypatch: pytest.M
     path.parent.mkdir()
     write_rollouts(path, recorded(), TOKENIZER)
     assert read_rollouts(path, 0).prompts == recorded().prompts
+
+
+def test_folder_with_an_empty_step_is_one_table(tmp_path: Path) -> None:
+    whole = recorded()
+    for i, (step, values) in enumerate([(whole, torch.ones(len(whole))), (whole.at([]), [])]):
+        scored = dataclasses.replace(step, scores={"x": values}, attached=frozenset("x"))
+        write_rollouts(tmp_path / f"{i}.parquet", scored, TOKENIZER)
+    assert pyarrow.parquet.read_table(tmp_path)["scores/x"].to_pylist() == [1.0] * len(whole)
