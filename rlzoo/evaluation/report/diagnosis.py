@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from statistics import fmean, median
 from typing import Literal, NamedTuple
 
-from rlzoo.evaluation.report.incentives import Z_95, explain, find_conflict
+from rlzoo.evaluation.report.incentives import Z_95, difference_noise, explain, find_conflict
 from rlzoo.evaluation.report.runs import READ_BY, Run, damage, numbered_files
 from rlzoo.evaluation.report.staleness_gain import (
     advised_staleness,
@@ -335,7 +335,7 @@ def has_fallen(run: Run) -> bool:
         return False
     peak = history.scores.index(max(history.first, history.best))
     errors = standard_errors(run)
-    return history.scores[peak] - history.final() > Z_95 * math.hypot(errors[peak], errors[-1])
+    return history.scores[peak] - history.final() > difference_noise(errors[peak], errors[-1])
 
 
 def standard_errors(run: Run) -> list[float]:
@@ -462,6 +462,10 @@ def slow_phase(run: Run) -> Iterator[Finding]:
         "teacher": "Set algo.teacher to the address of `vllm serve`, or replay its log-probs.",
         "weight sync": "Raise datamodule.responses_per_step: weights are sent once per step.",
     }
+    if run.config.get("callbacks.checkpoint.asynchronous"):
+        fixes["checkpointing"] = "Save less often."
+    if "://" in str(run.config.get("algo.teacher")):
+        fixes["teacher"] = "Give the teacher's server more GPUs, or replay its log-probs."
     for name, fix in fixes.items():
         if seconds[name] >= 0.4 * total:
             evidence = f"It takes {seconds[name] / total:.0%} of the time."
@@ -535,6 +539,8 @@ def validation_trend(run: Run) -> Iterator[Finding]:
         yield Finding("bad", titles[4], evidence, reward_fix or fix)
     elif last <= first:
         fix = f"Unless another finding explains it, train longer or change {lr_key(run)}."
+        if run.has_verdicts and first == 1:
+            fix = "Validate on harder questions: the first score cannot be exceeded."
         if early_share(run) > MOST:
             fix = "The first finding explains it."
         yield Finding("bad", titles[0], evidence, fix, is_cause=False)

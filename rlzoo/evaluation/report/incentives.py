@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.loggers import VAL_REWARD, first_comparable_row
+from rlzoo.logs.scores import scored_mean
 from rlzoo.rewards.incentives.analysis import CAUTION, Incentive
 from rlzoo.rewards.incentives.files import step_files
 from rlzoo.rewards.incentives.runs import Explanation, describe_evidence, describe_scores, why
@@ -29,6 +30,14 @@ class Conflict(NamedTuple):
     # The reward function whose weighted mean rose most in this period; None if no function is known
     # to have risen.
     part: str | None
+
+
+def difference_noise(first_error: float, last_error: float) -> float:
+    """Returns the 95% margin of the difference of two scores, given their standard errors.
+
+    A score of 0 or 100% has a standard error of 0 without being certain, so it takes the other's.
+    """
+    return Z_95 * math.hypot(first_error or last_error, last_error or first_error)
 
 
 def find_conflict(run: Run) -> Conflict | None:
@@ -56,7 +65,7 @@ def validation_conflict(run: Run) -> Conflict | None:
         return None
     end = rows[-1]
     for start in (rows[0], max(rows, key=lambda i: accuracy[i])):
-        noise = Z_95 * math.hypot(error[start], error[end])
+        noise = difference_noise(error[start], error[end])
         if accuracy[start] - accuracy[end] > noise and reward[end] > reward[start]:
             part = largest_gain(run, "val/reward/", [start], [end])
             rewards = reward[start], reward[end]
@@ -98,7 +107,8 @@ def largest_gain(run: Run, prefix: str, start: list[int], end: list[int]) -> str
     for part, weight in run.part_weights.items():
         if prefix + part in run.metrics:
             means = np.array(run.metrics[prefix + part], float)
-            gains[part] = weight * (means[end].mean() - means[start].mean())
+            before, after = (scored_mean(means[x], np.isnan(means[x])) for x in (start, end))
+            gains[part] = weight * (after - before)
     return max((part for part in gains if gains[part] > 0), key=gains.__getitem__, default=None)
 
 

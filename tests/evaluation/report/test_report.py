@@ -424,6 +424,7 @@ def test_gain_within_the_intervals_is_not_called_good(errors, level):
         ([0.400, 0.410, 0.399], [0.02] * 3),
         ([0.0, 7 / 30, 3 / 30], [0.0, 0.079, 0.056]),
         ([0.0, 4 / 30], [0.0, 0.063]),
+        ([4 / 30, 0.0], [0.063, 0.0]),
         ([26 / 30, 1.0], [0.063, 0.0]),
     ],
 )
@@ -546,3 +547,23 @@ def test_average_of_some_suites_names_them():
     notes = []
     benchmark_metrics([Result(("model",), 0, benchmarks=suites)], notes)
     assert notes == ["The average pass@4 covers only a, b."]
+
+
+@pytest.mark.parametrize(
+    ("columns", "advice"),
+    [
+        ({"val/avg_at_8": [1.0, 1.0]}, "train longer"),
+        ({"time/checkpointing": [9.0, 9.0]}, "asynchronous"),
+        ({"time/teacher": [9.0, 9.0]}, "vllm serve"),
+    ],
+)
+def test_advice_that_would_change_nothing_is_left_out(columns, advice):
+    config = {"callbacks.checkpoint.asynchronous": True, "algo.teacher": "http://localhost:8000"}
+    assert advice not in str(diagnose(make_run(**columns)._replace(config=config)))
+
+
+def test_part_that_skips_a_step_can_gain_most():
+    columns = {"accept_rate": [0.9] * 4 + [0.1] * 4, "num_groups": [64] * 8, "reward": [*range(8)]}
+    run = make_run(**columns, **{"reward/a": [None, *range(7)]})
+    config = {"reward.parts.a._target_": "a.a", "reward.parts.a.weight": 1.0}
+    assert "`a` gained most" in str(diagnose(run._replace(config=config)))
