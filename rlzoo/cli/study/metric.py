@@ -77,7 +77,7 @@ def why_not_validated(column: str, cfg: DictConfig) -> str | None:
         # A suite with greedy sampling has one response to each question, whatever its k.
         if column == "val/avg_at_1":
             return None
-    match = re.fullmatch(r"val/(avg|pass)_at_(\d+)", column)
+    match = re.fullmatch(r"val/(?:source/.+/)?(avg|pass)_at_(\d+)", column)
     if match is None or not isinstance(k, int):
         return None
     ks = [k] if match[1] == "avg" else sorted({k, *(2**i for i in range(k.bit_length()))})

@@ -366,6 +366,7 @@ def test_study_and_evaluation_count_the_same_overlap(tmp_path, calls, monkeypatc
         ("val/heldout/avg_at_4", [], "do not validate on heldout"),
         ("val/math500/avg_at_16", ["eval=math500", "eval.math500.k=4"], "have avg@4"),
         ("val/math500/avg_at_16", ["eval=math500", "eval.math500.k=16"], None),
+        ("val/source/a/avg_at_16", ["val_responses=6"], "have avg@6"),
         ("val/loss", [], "only algo=sft"),
         ("kl", [], "needs `drift: true`"),
         ("pass@k", [], None),
