@@ -406,7 +406,8 @@ def update_problems(run: Run) -> Iterator[Finding]:
     """Reports entropy collapse, and a growing log-prob mismatch between engine and trainer."""
     entropies = run.values("entropy")
     entropy = recent_mean(run, "entropy")
-    if entropies and entropy < min(0.02, 0.2 * entropies[0]):
+    is_solved = recent_mean(run, "accept_rate") >= 0.99
+    if entropies and entropy < min(0.02, 0.2 * entropies[0]) and not is_solved:
         yield Finding(
             "watch",
             "The entropy has collapsed",
@@ -440,7 +441,7 @@ def skipped_updates(run: Run) -> Iterator[Finding]:
             "Updates were skipped",
             f"Made: {num_updates:.0f}. Skipped: {skipped['non_finite']:.0f} with gradients that are"
             f" NaN or infinite, and {skipped['empty']:.0f} in which all advantages were 0.",
-            f"Lower {lr_key(run)}. In float16, set trainer.precision=bf16-mixed or 32-true."
+            f"Lower {lr_key(run)}."
             if skipped["non_finite"]
             else "Use prompts whose responses get different rewards.",
             is_cause=bool(skipped["non_finite"]) or skipped["empty"] >= num_updates,
@@ -549,13 +550,10 @@ def validation_trend(run: Run) -> Iterator[Finding]:
         yield Finding("watch", titles[1], evidence, reward_fix or fix)
     elif intervals_overlap(run, first, last):
         evidence += " The 95% intervals of the first and the last score overlap."
-        yield Finding(
-            "watch",
-            titles[3],
-            evidence,
-            "Validate on more questions, or train longer.",
-            is_cause=False,
-        )
+        fix = "Validate on more questions, or train longer."
+        if run.has_verdicts and last == 1:
+            fix = "Validate on more questions."
+        yield Finding("watch", titles[3], evidence, fix, is_cause=False)
     else:
         yield Finding(
             "good", titles[2], evidence, "Run other seeds to see the variance.", is_cause=False

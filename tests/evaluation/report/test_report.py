@@ -553,6 +553,9 @@ def test_average_of_some_suites_names_them():
     ("columns", "advice"),
     [
         ({"val/avg_at_8": [1.0, 1.0]}, "train longer"),
+        ({"val/avg_at_8": [26 / 30, 1.0], "val/stderr": [0.063, 0.0]}, "train longer"),
+        ({"entropy": [0.3] + [0.001] * 6, "accept_rate": [0.3] + [1.0] * 6}, "Lower lr"),
+        (PROBLEMS["Updates were skipped"], "trainer.precision"),
         ({"time/checkpointing": [9.0, 9.0]}, "asynchronous"),
         ({"time/teacher": [9.0, 9.0]}, "vllm serve"),
     ],
