@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from rlzoo.evaluation.metrics import majority_scores, suite_metrics
+from rlzoo.evaluation.report.comparison.means import mean_over_seeds
 from rlzoo.evaluation.responses import SuiteResponses
 from rlzoo.evaluation.statistics import (
     Difference,
@@ -119,6 +120,21 @@ def test_interval_of_a_mean_of_suites_covers_the_accuracy(sizes):
         means = [mean_of_suites([*map(suite, counts, sizes)]) for counts in draws]
         assert np.mean([x.low <= accuracy <= x.high for x in means]) > 0.93
         assert all(x.low > -1e-12 and x.high < 1 + 1e-12 for x in means)
+
+
+@pytest.mark.parametrize("k", [1, 16])
+@pytest.mark.parametrize("accuracy", [0.01, 0.03, 0.97, 0.99])
+def test_interval_of_one_suite_covers_accuracies_near_0_and_1(accuracy, k):
+    rng = np.random.default_rng(0)
+    pass_rates = rng.beta(accuracy, 1 - accuracy, (500, 30))
+    estimates = [estimate(scores, k) for scores in rng.binomial(k, pass_rates) / k]
+    assert np.mean([x.low <= accuracy <= x.high for x in estimates]) > 0.92
+
+
+@pytest.mark.parametrize("score", [0.0, 100 / 30, 100.0])
+def test_seeds_with_equal_scores_have_no_interval(score):
+    mean = mean_over_seeds([score] * 3)
+    assert math.isnan(mean.low) and math.isnan(mean.high)
 
 
 def test_mean_that_rounds_to_1_has_the_interval_of_solved_questions():

@@ -48,8 +48,12 @@ def pair_seeds(
 
 
 def mean_over_seeds(values: Sequence[float]) -> Mean:
-    """Averages scores over seeds, with a 95% interval if there are three or more seeds."""
-    low, high = statistics.seed_interval(values) if len(values) > 2 else (math.nan, math.nan)
+    """Averages scores over seeds, with a 95% interval if there are three or more seeds.
+
+    There is no interval if all scores are equal.
+    """
+    has_interval = len(values) > 2 and max(values) - min(values) >= ROUNDING
+    low, high = statistics.seed_interval(values) if has_interval else (math.nan, math.nan)
     return Mean(fmean(values), len(values), low, high, min(values), max(values))
 
 
