@@ -9,6 +9,7 @@ from rlzoo.data.cell_text import filled_columns, is_filled, json_value, parse_te
 from rlzoo.data.messages import called_functions, message_text
 from rlzoo.data.tables import InvalidRow, Row
 from rlzoo.types import get_cell
+from rlzoo.utils.first_release import began_before
 
 Turns = tuple[dict[str, Any], ...]
 # The usual names of a column that holds chats.
@@ -103,7 +104,23 @@ def read_arguments(value: Any) -> dict[str, Any]:
 
 def is_chat(value: Any) -> bool:
     """Returns whether a cell is a chat: a list of any kind, or serialized messages."""
-    return isinstance(value, list) or (isinstance(value, str) and bool(_CHAT.match(value)))
+    if isinstance(value, str):
+        return bool(_CHAT.match(value)) or first_role(value) in KNOWN_ROLES
+    return isinstance(value, list)
+
+
+def first_role(text: str) -> str | None:
+    """Returns the role of the first message in a serialized chat, or None for any other text."""
+    if not re.match(r"\s*\[\s*\{", text) or began_before(0, 9):
+        return None
+    try:
+        messages = parse_text(text, "chat")
+    except InvalidRow:
+        return None
+    match messages:
+        case [{"role": str(role), "content": _} | {"from": str(role), "value": _}, *_]:
+            return read_role(role)
+    return None
 
 
 def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:

@@ -24,6 +24,7 @@ from rlzoo.data.answers import (
 from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_number, to_text
 from rlzoo.data.chats import (
     Turns,
+    first_role,
     has_image_parts,
     is_answer,
     is_chat,
@@ -320,7 +321,7 @@ def read_answer(row: Row, columns: Columns, is_required: bool) -> str:
 def has_messages(cell: Any) -> bool:
     """Returns whether a solution cell holds one or more chat messages, possibly as a string."""
     if isinstance(cell, str):
-        return is_chat(cell) and bool(ANSWER_ROLE.search(cell))
+        return is_chat(cell) and (bool(ANSWER_ROLE.search(cell)) or first_role(cell) == "assistant")
     return isinstance(cell[0] if isinstance(cell, list) and cell else cell, dict)
 
 

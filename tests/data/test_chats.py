@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 
+from rlzoo.data.chats import is_chat
 from rlzoo.data.messages import missing_part
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
+from rlzoo.utils.first_release import begun_in
 
 ADD = {"role": "system", "content": "Add."}
 ASK = {"role": "user", "content": "1+1"}
@@ -113,3 +115,31 @@ def test_template_may_rewrite_a_turn_but_not_cut_it(role: str) -> None:
     assert missing(lambda text: text.replace("/no_think", "")) is None
     assert missing(json.dumps) is None
     assert missing(lambda text: text[:18]) == missing(lambda text: text[-18:]) == f"the {role} turn"
+
+
+@pytest.mark.parametrize("write", [json.dumps, str])
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        ({"name": "Ann", **ASK}, {"tool_calls": None, "role": "assistant", "content": "2"}),
+        ({"from": "Human", "value": "1+1"}, SHAREGPT[2]),
+        (ASK, {"role": "Assistant", "content": "2"}),
+    ],
+)
+def test_messages_as_text_are_read_like_a_list(tmp_path, write, question, answer):
+    def read(convert):
+        folder = tmp_path / convert.__name__
+        folder.mkdir()
+        row = {"prompt": convert([question]), "completion": convert([answer])}
+        (prompt,) = load(folder, [row], supervised=True)
+        return prompt.turns, prompt.solution, prompt.completion
+
+    assert read(write) == read(list)
+
+
+def test_other_lists_and_those_of_older_runs_stay_text():
+    assert not is_chat('[{"name": "Ann", "role": "user"}]')
+    assert not is_chat('[{"from": "Ann", "value": 5}]')
+    assert not is_chat('[{"name": "Ann"}] has how many items?')
+    with begun_in("0.8.0"):
+        assert not is_chat(json.dumps([{"name": "Ann", **ASK}]))
