@@ -30,7 +30,10 @@ Truncated = Sequence[bool]
 # The two ends of a length-dependent reward: its value for an empty response, and for a response
 # with `max_length` tokens.
 Range = tuple[float, float]
-_FORMULAS = re.compile(r"\$\$[^$]*\$\$|\$[^$]*\$|\\[A-Za-z]+")
+# A price opens no formula: the next dollar sign begins a price or formula, as in "$5 or $6".
+_FORMULAS = re.compile(
+    r"\\[\\$]|\$\$[^$]*\$\$|\$(?!\d[^$]*(?:\$\d|\s\$[a-zA-Z\\]))[^$]*\$|\\[A-Za-z]+"
+)
 _HASHES = re.compile(r"#### (-?[0-9.,]+)")
 
 

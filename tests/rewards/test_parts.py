@@ -92,5 +92,7 @@ def test_language_is_the_share_of_letters_outside_formulas():
     assert language(*given(texts), script="CJK")[:3] == [0.0, 0.5, 1.0]
     formulas = ["所以 $$x + y$$", "$$\nx\n$$ 所以 $y$", "$x$$y$ 所以 $$z$$"]
     assert language(*given(formulas), script="cjk") == [1.0, 1.0, 1.0]
+    prices = ["所以 $5 or $6", r"所以 \$5 or \$6", "所以 $5 or $x$", "所以 $2x $ or $3y$"]
+    assert language(*given(prices)) == [0.5] * 4
     with pytest.raises(UserError, match="script=lattin: no letter's Unicode name"):
         language(*given(texts), script="lattin")

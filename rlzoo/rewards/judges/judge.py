@@ -74,7 +74,7 @@ SCALE = (
 SCORE = re.compile(
     # Skips a quoted line of a rubric, such as "Score 1: The response is wrong".
     r"(?!\w{1,9} [\d.]+ ?:)"
-    r"(?:(?<!max.)(?<!maximum.)(?<!possible.)(?<!confidence.)"
+    r"(?:(?<!max.)(?<!maximum.)(?<!possible.)(?<!confidence.)(?<!\b[a-z]-)"
     r"(?:score|(?-i:(?<![a-z])r|R)ating)"
     r"\s?(?:\((?P<range>[^()]{0,40})\))?"
     r"\W{1,9}?(?:boxed\W)?|\[\[(?=[^][,]{1,40}\]\])\s?)"

@@ -352,6 +352,7 @@ def test_one_row_without_a_column_is_refused_at_the_start(server, kind, settings
         " (full marks are Score: 1)",
         ". A correct one would get Score: 1.",
         "\nCorrect answers score 1.",
+        "\nThe reference has z-score = 1.",
         "\nReasons for the score:\n1. It has no unit.",
         "\n\n**Why this score:**\n\n1) **Unit:** missing",
         "\nIf it named the unit, Score: 1",
