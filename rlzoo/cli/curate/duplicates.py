@@ -64,6 +64,7 @@ _LAYOUT = re.compile(
 )
 _THOUSANDS = re.compile(r"(?<=\d)(?:,|\{,\}|\\,|,\\!)(?=\d{3}(?!\d))")
 _EXPONENT = re.compile("[⁻⁰¹²³⁴-⁹]+")
+_FRACTION_SIGN = re.compile("[¼-¾⅐-⅞]")
 _ZEROS = re.compile(r"(?<=\d)\.0+(?!\d)")
 _SHORT_FRACTION = re.compile(r"(frac)\s*(\d)\s*(\d)(?!\d)")
 # Thai, Japanese and Chinese are written without spaces, so each character counts as a word.
@@ -84,6 +85,7 @@ _UP_TO_19 = (
 _TENS = "twenty thirty forty fifty sixty seventy eighty ninety"
 _NUMBERS = {word: value for value, word in enumerate(_UP_TO_19.split(), start=2)}
 _NUMBERS |= {word: 10 * value for value, word in enumerate(_TENS.split(), start=2)}
+_TENS_AND_ONE = re.compile(rf"\b({'|'.join(_TENS.split())})-one\b")
 
 
 def words(question: str) -> list[str]:
@@ -93,9 +95,11 @@ def words(question: str) -> list[str]:
     Pictures, dollar signs, braces and spacing are removed.
     """
     text = _EXPONENT.sub(r"^\g<0>", FIGURE.sub(" ", question))
+    text = _FRACTION_SIGN.sub(r" \g<0>", text)
     text = unicodedata.normalize("NFKC", text).lower().replace("\u2212", "-")
     text = _SHORT_FRACTION.sub(r"\1 \2 \3", _THOUSANDS.sub("", text))
     text = _ZEROS.sub("", _LAYOUT.sub(" ", text))
+    text = _TENS_AND_ONE.sub(lambda match: str(_NUMBERS[match[1]] + 1), text)
     tokens = [_SPELLINGS.get(token, token) for token in _TOKEN.findall(text)]
     if not _NUMBERS.keys().isdisjoint(tokens):
         tokens = list(numbers_in_digits(tokens))

@@ -232,6 +232,7 @@ def test_the_first_of_a_chain_of_similar_questions_stays():
         (r"\begin{cases}x=1\end{cases}", "x = 1"),
         ("Two hundred five, ninety-three and ten", "205 93 and 10"),
         ("two, three; three hundred. One of them", "2 3 300 one of them"),
+        ("2½ cups, twenty-one eggs, ten one-way trips", "2 1 2 cups 21 eggs 10 one - way trips"),
         ("2×3 ≤ x ≠ 4·5 ≥ y", "2 * 3 le x ne 4 * 5 ge y"),
         ("कितनी किताबें हैं?", "कितनी किताबें हैं"),
         (r"5² \lt x⁻¹⁰ \gt 2", "5 ^ 2 < x ^ - 10 > 2"),
