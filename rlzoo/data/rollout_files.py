@@ -24,6 +24,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.data.image_columns import BASE64_IMAGE
 from rlzoo.data.json_text import json_excess
 from rlzoo.data.saved_rows import array_values
+from rlzoo.data.typed_cells import from_tagged, needs_tags, to_tagged
 from rlzoo.errors import UserError
 from rlzoo.logs.early_ends import abort_cause
 from rlzoo.models.loading import limits_of
@@ -89,6 +90,10 @@ GRADER = "grader"
 # written only if some prompt has one of them.
 DETAILS = "prompt_details"
 DETAIL_FIELDS = ("turns", "is_text", "opens_think", "ground_truth", "observation")
+# Only evaluations add these fields to the details, so that a training's files stay small.
+RESCORE_FIELDS = ("solution", "completion", "template_arguments", "row_hash")
+# Under this key, an evaluation's details repeat the cells whose types the column `row` loses.
+TYPED_CELLS = "typed_cells"
 # A rollout file stores `Rollouts.training_record` as JSON under this metadata key. `replay=` needs
 # that data to repeat the training step.
 TRAINING_RECORD = b"training_record"
@@ -117,14 +122,17 @@ HASHED_BYTES = 65536
 class RolloutWriter:
     """Writes rollout files in a background thread, one at a time, while the run continues."""
 
-    def __init__(self) -> None:
+    def __init__(self, for_rescore: bool = False) -> None:
+        self.for_rescore = for_rescore
         self._writing: Future[None] | None = None
 
     def write(self, path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
         """Waits until the previous file is written, then starts writing `rollouts` to `path`."""
         self.wait()
         executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="rlzoo-rollouts")
-        self._writing = executor.submit(write_without_media, path, rollouts, tokenizer)
+        self._writing = executor.submit(
+            write_without_media, path, rollouts, tokenizer, self.for_rescore
+        )
         # The worker thread exits once it has written the file.
         executor.shutdown(wait=False)
 
@@ -136,14 +144,16 @@ class RolloutWriter:
             writing.result()
 
 
-def write_without_media(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
+def write_without_media(
+    path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase, for_rescore: bool = False
+) -> None:
     """Writes rollouts, omitting the images and binary data embedded in their data rows.
 
     Every response would repeat them, and a replay does not need them, since it calls no reward.
     `rescore=` refuses a reward that reads them. The prompt's own images are kept in separate files.
     """
     prompts = [replace(prompt, row=without_media(prompt.row)) for prompt in rollouts.prompts]
-    write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer)
+    write_rollouts(path, replace(rollouts, prompts=prompts), tokenizer, for_rescore)
 
 
 def without_media(cell: Any) -> Any:
@@ -151,32 +161,41 @@ def without_media(cell: Any) -> Any:
     if isinstance(cell, Mapping):
         return {name: without_media(value) for name, value in cell.items()}
     if isinstance(cell, list | tuple):
-        return [*map(without_media, cell)]
+        items = [*map(without_media, cell)]
+        return tuple(items) if isinstance(cell, tuple) else items
     is_media = isinstance(cell, bytes) or (isinstance(cell, str) and EMBEDDED_IMAGE.match(cell))
     return f"<{len(cell):,} bytes>" if is_media and len(cell) > MAX_MEDIA_BYTES else cell
 
 
 def had_binary_data(cell: Any) -> bool:
     """Returns whether a cell of a stored row has text in place of binary data."""
-    if isinstance(cell, dict | list):
+    if isinstance(cell, dict | list | tuple):
         return any(map(had_binary_data, cell.values() if isinstance(cell, dict) else cell))
     return isinstance(cell, str) and bool(BINARY_AS_TEXT.fullmatch(cell))
 
 
-def write_rollouts(path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Writes one row per rollout, in order. The write is atomic."""
+def write_rollouts(
+    path: Path, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase, for_rescore: bool = False
+) -> None:
+    """Writes one row per rollout, in order. The write is atomic.
+
+    Args:
+        for_rescore: whether to add what only a reward reads of a prompt, such as its solution.
+    """
     metadata = {DROP_TRUNCATED: json.dumps(bool(rollouts.drop_truncated))}
     if rollouts.training_record is not None:
         metadata[TRAINING_RECORD] = json.dumps(rollouts.training_record, default=str)
-    table = rollouts_table(rollouts, tokenizer).replace_schema_metadata(metadata)
+    table = rollouts_table(rollouts, tokenizer, for_rescore).replace_schema_metadata(metadata)
     with atomic_write(path) as partial:
         pyarrow.parquet.write_table(table, partial)
 
 
-def rollouts_table(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> pyarrow.Table:
+def rollouts_table(
+    rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase, for_rescore: bool = False
+) -> pyarrow.Table:
     # The columns get explicit types. Tools that read a folder take the types from its first file,
     # which may have no rows, or only missing values.
-    columns = prompt_columns(rollouts) | derived_columns(rollouts, tokenizer)
+    columns = prompt_columns(rollouts, for_rescore) | derived_columns(rollouts, tokenizer)
     for name, value in rollouts.present_fields().items():
         if column := FIELDS[name].column:
             columns |= to_columns(FIELDS[name], column, value, len(rollouts))
@@ -212,7 +231,7 @@ def to_columns(
     return {column: pyarrow.repeat(pyarrow.scalar(value), num_rows)}
 
 
-def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
+def prompt_columns(rollouts: Rollouts, for_rescore: bool) -> dict[str, pyarrow.Array]:
     """Returns the columns that describe the prompt of each response."""
     prompts = rollouts.prompts
     texts: dict[str, Sequence[str | None]] = {
@@ -229,7 +248,7 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
         texts[MEDIA] = [prompt.media_hash for prompt in prompts]
     if any(prompt.images for prompt in prompts):
         texts[IMAGES] = [prompt.images and prompt.images.to_json() for prompt in prompts]
-    if any(details := [*map(write_details, prompts)]):
+    if any(details := [write_details(prompt, for_rescore) for prompt in prompts]):
         texts[DETAILS] = details
     columns = {name: pyarrow.array(values, pyarrow.string()) for name, values in texts.items()}
     token_ids = [prompt.token_ids for prompt in prompts]
@@ -238,17 +257,30 @@ def prompt_columns(rollouts: Rollouts) -> dict[str, pyarrow.Array]:
     return {name: column.take(groups) for name, column in columns.items()}
 
 
-def write_details(prompt: Prompt) -> str | None:
+def write_details(prompt: Prompt, for_rescore: bool) -> str | None:
     values = {name: getattr(prompt, name) for name in DETAIL_FIELDS}
     details = {name: x for name, x in values.items() if x is not None and x is not False}
+    if for_rescore:
+        details |= {name: value for name in RESCORE_FIELDS if (value := getattr(prompt, name))}
+        if cells := {name: to_tagged(x) for name, x in prompt.row.items() if needs_tags(x)}:
+            details[TYPED_CELLS] = cells
     return json.dumps(for_json(details), default=str) if details else None
 
 
 def read_details(text: str | None) -> dict[str, Any]:
     values = json.loads(text or "{}")
-    if "turns" in values:
-        values["turns"] = tuple(values["turns"])
-    return {name: values[name] for name in DETAIL_FIELDS if name in values}
+    for name in ("turns", "completion"):
+        if name in values:
+            values[name] = tuple(values[name])
+    return {name: values[name] for name in (*DETAIL_FIELDS, *RESCORE_FIELDS) if name in values}
+
+
+def read_row(text: str | None, details: str | None) -> Any:
+    """Returns `Prompt.row` from the columns `row` and `prompt_details`."""
+    row = json.loads(text or "{}")
+    for name, tagged in json.loads(details or "{}").get(TYPED_CELLS, {}).items():
+        row[name] = from_tagged(tagged)
+    return row
 
 
 def without_observation(question: str, details: str | None) -> str:
@@ -382,7 +414,7 @@ def table_rollouts(
                 prompt_id,
                 without_observation(row["question"], row.get(DETAILS)),
                 row["answer"],
-                row=json.loads(row.get(ROW) or "{}"),
+                row=read_row(row.get(ROW), row.get(DETAILS)),
                 token_ids=tuple(token_ids.as_py()),
                 source=row.get(SOURCE),
                 media_hash=row.get(MEDIA) or "",

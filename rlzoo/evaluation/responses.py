@@ -228,7 +228,7 @@ def generate_missing(
     on_first_rank(lambda: store_conditions(folder, conditions))
     generator.ledger.record_responses(STREAM, stored.lengths)
     rank, num_ranks = world()
-    writer = RolloutWriter()
+    writer = RolloutWriter(for_rescore=True)
     number = stored.next_file
     ungraded = on_first_rank(lambda: find_ungraded(folder, stored.counts, num_responses))
     ungraded_ids = {x.response.prompt_id for responses in ungraded.values() for x in responses}
@@ -330,7 +330,7 @@ def replace_ungraded(
     order = np.arange(len(old))
     replaced = [row for x in requests for row in range(x.row, x.row + x.size)]
     order[replaced] = len(old) + np.arange(len(replaced))
-    tables = [old, rollouts_table(rollouts, generator.tokenizer)]
+    tables = [old, rollouts_table(rollouts, generator.tokenizer, for_rescore=True)]
     with atomic_write(path) as partial:
         pq.write_table(
             pyarrow.concat_tables(tables, promote_options="default").take(order), partial
@@ -430,7 +430,7 @@ def rescore(
         rescored = replace(rollouts, **scores._asdict(), ungraded_mask=table.ungraded_mask)
         rescored.verdicts[failed] = int(Verdict.UNVERIFIABLE)
         rescored.rewards[failed] = 0.0
-        write_rollouts(target / path.name, rescored, tokenizer)
+        write_rollouts(target / path.name, rescored, tokenizer, for_rescore=True)
     if (source / CURRENT).exists():
         (target / CURRENT).write_bytes((source / CURRENT).read_bytes())
     write_json(target / CONDITIONS, conditions | dict(about))

@@ -1,10 +1,12 @@
 """A reward sees the response and nothing else, and a failure never gains."""
 
 import copy
+import datetime
 import json
 import random
 from contextlib import nullcontext
 from dataclasses import replace
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -205,6 +207,40 @@ def test_missing_reference_answer_is_none():
         return [float(answer == ground_truth == [None])]
 
     assert to_weighted(is_missing)([Prompt("p", "?", "")], ["x"], [False]).rewards.tolist() == [1]
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        datetime.date(2020, 1, 2),
+        datetime.datetime(2020, 1, 2, 3, tzinfo=datetime.UTC),
+        [datetime.time(3, 4), None, "2020-01-02"],
+        {"wait": datetime.timedelta(-1, 2, 3)},
+        Decimal("0.10"),
+        {1: (2, 3)},
+    ],
+)
+def test_rescoring_keeps_the_whole_prompt(cell, tmp_path):
+    def is_unchanged(completions, due):
+        return [float(x == cell) for x in due]
+
+    prompt = replace(
+        PROMPT,
+        row={"due": cell},
+        solution="6 * 7",
+        completion=({"role": "assistant", "content": "6 * 7"},),
+        template_arguments={"enable_thinking": False},
+        row_hash=2**63 + 1,
+    )
+    rollouts = replace(score(zero, ["42"]), prompts=[prompt])
+    write_without_media(tmp_path / "part_0.parquet", rollouts, TOKENIZER, for_rescore=True)
+    (tmp_path / CONDITIONS).write_text("{}")
+    rescore(tmp_path, tmp_path / "again", to_weighted(is_unchanged), TOKENIZER, {})
+    rescored = read_rollouts(tmp_path / "again" / "part_0.parquet", 0)
+    assert rescored.rewards.tolist() == [1.0]
+    assert rescored.prompts == [prompt]
+    write_without_media(tmp_path / "step.parquet", rollouts, TOKENIZER)
+    assert read_rollouts(tmp_path / "step.parquet", 0).prompts[0].solution is None
 
 
 @pytest.mark.parametrize("size", [4, 4000])
