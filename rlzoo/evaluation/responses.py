@@ -54,6 +54,7 @@ from rlzoo.evaluation.scores import (
 )
 from rlzoo.models.tokenizer import response_text
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.by_source import mark_source_verdicts
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import find_sparse_columns, warn_of_guess
 from rlzoo.rewards.inputs import without_stop
@@ -397,6 +398,7 @@ def rescore(
     conditions = load_json_file(source / CONDITIONS)
     stop = conditions.get("stop") or ()
     stored_end_ids = value_at(conditions, f"{GENERATION}.settings.end_tokens")
+    source_verdicts: dict[str | None, bool] = {}
     for path in response_files(source):
         rollouts = replace(read_rollouts(path, 0), episodes=read_episodes(path))
         check_binary_columns(path, rollouts.prompts, reward)
@@ -428,6 +430,8 @@ def rescore(
         table.failed_episodes = failed.tolist()
         scores = reward.score_all(table)
         rescored = replace(rollouts, **scores._asdict(), ungraded_mask=table.ungraded_mask)
+        rescored.sources_without_verdicts = frozenset(table.sources_without_verdicts)
+        mark_source_verdicts(rescored, source_verdicts)
         rescored.verdicts[failed] = int(Verdict.UNVERIFIABLE)
         rescored.rewards[failed] = 0.0
         write_rollouts(target / path.name, rescored, tokenizer, for_rescore=True)

@@ -243,6 +243,19 @@ def test_rescoring_keeps_the_whole_prompt(cell, tmp_path):
     assert read_rollouts(tmp_path / "step.parquet", 0).prompts[0].solution is None
 
 
+@pytest.mark.parametrize("value, has_verdicts", [(1.0, True), (-3.7, False)])
+def test_rescoring_takes_verdicts_from_the_new_reward(value, has_verdicts, tmp_path):
+    def constant(completions):
+        return [value] * len(completions)
+
+    assert score(constant, ["42"]).has_verdicts == has_verdicts
+    stored = replace(score(zero, ["42"]), has_verdicts=not has_verdicts)
+    write_rollouts(tmp_path / "part_0.parquet", stored, TOKENIZER)
+    (tmp_path / CONDITIONS).write_text("{}")
+    rescore(tmp_path, tmp_path / "again", to_weighted(constant), TOKENIZER, {})
+    assert read_rollouts(tmp_path / "again" / "part_0.parquet", 0).has_verdicts == has_verdicts
+
+
 @pytest.mark.parametrize("size", [4, 4000])
 def test_rescoring_refuses_a_reward_that_reads_binary_cells(size, tmp_path):
     def reads_audio(completions, audio=None):
