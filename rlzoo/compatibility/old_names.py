@@ -93,6 +93,7 @@ BECAME_PACKAGES: dict[str, tuple[str, str]] = {
 SUPPORTED = (
     "rlzoo.agents",
     "rlzoo.algos.needs",
+    "rlzoo.cli.curate.duplicates.Overlap",
     "rlzoo.distillation",
     "rlzoo.report",
     "rlzoo.rewards.judge",
