@@ -175,7 +175,7 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
         given = () if scores.answers is None else scores.answers
         answers = [None if answer is None else str(answer) for answer in given]
         if verdicts is not None:
-            codes = to_numbers(verdicts).tolist()
+            codes = [int(x) if x % 1 == 0 else x for x in to_numbers(verdicts).tolist()]
             codes = [code if code == NO_VERDICT else Verdict(code) for code in codes]
             verdicts = torch.tensor(codes, dtype=torch.int8)
         optional = [verdicts, answers or None, *parts.values()]
