@@ -47,7 +47,7 @@ def test_verdicts_decide_correctness_everywhere(rewards, correct, tmp_path):
         torch.tensor(correct).to(torch.int8),
     )
     ids, num_correct = rollouts.group_ids, sum(correct)
-    gvm, dynamic = GVM(), Dynamic()
+    gvm, dynamic = GVM(unsolved="floor"), Dynamic()
     gvm.observe(Observation(["p"], [correct], [1.0]))
     dynamic.observe(Observation(["p"], [correct]))
     write_rollouts(tmp_path / "step_000000.parquet", rollouts, load_tokenizer("tiny"))

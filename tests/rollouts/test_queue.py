@@ -323,7 +323,8 @@ def test_a_resume_keeps_finished_groups_and_counts_the_tokens_of_the_others(stal
     later = VersionEngine() if staleness_after else WholeResponses()
     with queue_of(later, staleness_after, Agent(solve)) as queue:
         queue.ledger.load_state_dict(ledger)
-        queue.load_state_dict(steps, SimpleNamespace(train_prompts=as_lazy(queue.prompts)))
+        data = SimpleNamespace(train_prompts=as_lazy(queue.prompts), differs_from_checkpoint=False)
+        queue.load_state_dict(steps, data)
         update(queue)
         queue.start(queue.steps[0], is_due=True)
         _, rollouts = queue.take_oldest()
@@ -360,7 +361,8 @@ def test_groups_of_an_outage_start_again_after_a_resume(part):
     down.clear()
     with queue_of(engines[1], 1, Agent(solve), judge) as queue:
         queue.ledger.load_state_dict(ledger)
-        queue.load_state_dict(steps, SimpleNamespace(train_prompts=as_lazy(queue.prompts)))
+        data = SimpleNamespace(train_prompts=as_lazy(queue.prompts), differs_from_checkpoint=False)
+        queue.load_state_dict(steps, data)
         queue.start(queue.steps[0], is_due=True)
         _, rollouts = queue.take_oldest()
         assert rollouts.rewards.tolist() == [1.0] * 6 and not rollouts.failed
