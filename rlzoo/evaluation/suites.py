@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import Annotated, Any, Literal, NamedTuple
 
 from omegaconf import DictConfig
+from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.callbacks.source_metrics import (
@@ -73,8 +74,8 @@ class PreparedSuite(NamedTuple):
     def metrics(self, rollouts: Rollouts) -> dict[str, float]:
         """Computes the benchmark's metrics, which metrics.csv stores under `val/NAME/`."""
         metrics: dict[str, float] = {}
-        if rollouts.has_verdicts:
-            scores = question_scores(grades(rollouts).view(-1, self.k))
+        if rollouts.judged.any():
+            scores = question_scores(self.judged_grades(rollouts))
             avg = estimate(scores[f"avg_at_{self.k}"], self.k)
             metrics = {name: scored_mean(values, values.isnan()) for name, values in scores.items()}
             metrics |= {"low": avg.low, "high": avg.high, "stderr": avg.stderr}
@@ -86,6 +87,10 @@ class PreparedSuite(NamedTuple):
             **unscored_shares(rollouts),
             **self.group_scores(rollouts),
         }
+
+    def judged_grades(self, rollouts: Rollouts) -> Tensor:
+        """Returns the `grades` by question, [P, k], with NaN for sources without verdicts."""
+        return grades(rollouts).masked_fill(~rollouts.judged, math.nan).view(-1, self.k)
 
     def math_verify_metrics(
         self, rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase
@@ -100,9 +105,9 @@ class PreparedSuite(NamedTuple):
 
         If the reward gives no verdicts, it computes the mean reward instead.
         """
-        name = f"avg_at_{self.k}" if rollouts.has_verdicts else "reward"
-        if rollouts.has_verdicts:
-            scores = grades(rollouts).view(-1, self.k).nanmean(1)
+        name = f"avg_at_{self.k}" if rollouts.judged.any() else "reward"
+        if rollouts.judged.any():
+            scores = self.judged_grades(rollouts).nanmean(1)
         else:
             verdicts = rollouts.verdicts.view(-1, self.k)
             scores = prompt_rewards(rollouts.rewards.view(-1, self.k), verdicts)

@@ -166,3 +166,19 @@ def test_source_without_scores_is_left_out_of_a_weighted_mean():
     for name in ("avg_at_4", "pass_at_2", "reward", "stderr"):
         assert means[name] == by_source["a"][name]
         assert math.isnan(alone[name])
+
+
+def test_a_source_without_verdicts_enters_no_accuracy_of_a_benchmark():
+    rollouts = recorded_rollouts((2, 2))
+    pairs = zip(rollouts.prompts, ("math", "style"), strict=True)
+    prompts = [replace(prompt, source=name, row={"kind": name}) for prompt, name in pairs]
+    rollouts = replace(
+        rollouts,
+        prompts=prompts,
+        verdicts=torch.tensor([Verdict.RIGHT] * 2 + [Verdict.WRONG] * 2).char(),
+        sources_without_verdicts=frozenset({"style"}),
+    )
+    metrics = PreparedSuite(prompts, 2, SOBER, ("kind",)).metrics(rollouts)
+    assert metrics["avg_at_2"] == mean_scores(rollouts, 2)["avg_at_2"] == 1
+    assert "kind/style/avg_at_2" not in metrics
+    assert "avg_at_2" not in PreparedSuite(prompts[1:], 2, SOBER, ()).metrics(rollouts.at([2, 3]))
