@@ -317,7 +317,9 @@ class ProgressBars:
             table: the responses by column, as `rlzoo.data.rollout_files.readable` returns them.
         """
         rows = [dict(zip(table, row, strict=True)) for row in zip(*table.values(), strict=True)]
-        for row in rows[:: max(1, len(rows) // count)][:count]:
+        count = min(count, len(rows))
+        for i in range(count):
+            row = rows[i * len(rows) // count]
             self.print_line(f"\nQuestion: {row['question']}", style="bold")
             verdict = {"right": "correct, ", None: ""}.get(row["verdict"], f"{row['verdict']}, ")
             self.print_line(f"{row['response']}\n({verdict}reward {row['reward']:.3g})")
@@ -336,6 +338,8 @@ class ProgressBars:
         """Prints text above the bars, without Rich's markup parsing or line wrapping."""
         self._last_line = time.monotonic()
         if self.enabled:
+            encoding = self._console.encoding
+            text = text.encode(encoding, "backslashreplace").decode(encoding)
             # The style goes into a Text, because print(style=...) would also colour the live bars
             # below.
             self._console.print(Text(text, style=style), soft_wrap=True)

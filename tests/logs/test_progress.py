@@ -180,3 +180,11 @@ def test_paragraph_breaks_between_words_only_on_a_terminal(terminal, width):
         assert max(map(len, lines)) <= width
     else:
         assert lines == [text]
+
+
+def test_printed_responses_span_the_step_in_any_encoding():
+    out = io.TextIOWrapper(io.BytesIO(), encoding="latin-1")
+    columns = {"question": range(7), "response": "√" * 7, "verdict": [None] * 7, "reward": [0] * 7}
+    ProgressBars(console=Console(file=out)).print_responses(columns, 4)
+    out.seek(0)
+    assert re.findall(r"Question: (\d)", out.read()) == [*"0135"]
