@@ -359,18 +359,20 @@ def learning_rate(run: Run) -> Iterator[Finding]:
 
     The rate is judged by how much each rollout step changes the policy.
     """
-    names = "step_kl", "step_entropy", "rollout_step", "length/mean"
+    names = "step_kl", "step_entropy", "rollout_step", "length/mean", "lr"
+    rates = []
     shares = []
     targets = []
     response_entropies = []
-    for kl, entropy, step, length in zip(*(run.metrics.get(x, []) for x in names), strict=False):
-        if kl is not None and entropy and step and length:
+    columns = [run.metrics.get(name, []) for name in names]
+    for kl, entropy, step, length, rate in zip(*columns, strict=False):
+        if kl is not None and entropy and step and length and rate is not None:
+            rates.append(rate)
             shares.append(kl / entropy)
             targets.append(target_share(int(step), length))
             response_entropies.append(entropy * length)
-    rates = run.values("lr")
     key = lr_key(run)
-    if not shares or not rates or run.config.get(key) == "auto":
+    if not shares or run.config.get(key) == "auto":
         return
     share = median(shares)
     target = median(targets)
@@ -531,7 +533,7 @@ def validation_trend(run: Run) -> Iterator[Finding]:
             "The reward has fallen",
         )
     evidence = f"{name} went from {first:{style}} to {last:{style}}, best {best:{style}}."
-    reward_fix = "Change the reward; see the first finding." if is_reward_at_fault(run) else None
+    reward_fix = "Change the reward; see the finding on it." if is_reward_at_fault(run) else None
     if last < first and has_fallen(run):
         fix = (
             f"Training harms the policy. Lower {lr_key(run)}, and check the sign of advantages and"

@@ -39,3 +39,12 @@ def test_advice_is_about_the_rate_in_effect(key):
     assert not [*learning_rate(Run(Path("run"), {"lr": 1e-3, key: "auto"}, {}, {}, metrics))]
     (finding,) = learning_rate(Run(Path("run"), {"lr": "auto", key: 3e-4}, {}, {}, metrics))
     assert finding.fix == f"Try {key}=0.0001, or {key}=auto."
+
+
+@pytest.mark.parametrize("warmup", [0, 3])
+def test_steps_that_train_only_the_critic_do_not_change_the_advice(warmup):
+    step = {"step_kl": 0.027, "step_entropy": 0.1, "rollout_step": 4, "length/mean": 25}
+    metrics = {name: [None] * warmup + [value] for name, value in step.items()}
+    metrics["lr"] = [1e-5] * warmup + [3e-4]
+    (finding,) = learning_rate(Run(Path("run"), {"lr": 3e-4}, {}, {}, metrics))
+    assert finding.fix == "Try lr=0.0001, or lr=auto."
