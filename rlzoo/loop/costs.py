@@ -42,9 +42,7 @@ def describe_costs(
         notes.append("The algorithm may generate more in each step; trial=true measures how much.")
     if validation:
         interval = validation.interval(data, extra_pilots)
-        is_reached = interval > 0 and (length is None or interval < length[0])
-        when = every(interval) if is_reached else "at the start and at the end"
-        rows["validation"] = f"{validation.cost(data):,} responses {when}"
+        rows["validation"] = describe_validation(validation, data, interval, length)
         if length and (share := validation.share(data, length[0], extra_pilots)) > 0.5:
             notes.append(f"Validation is {share:.0%} of all responses.")
     if ends := describe_ends(length, limits):
@@ -93,6 +91,24 @@ def describe_ends(length: tuple[int, str] | None, limits: Limits) -> str:
     if limits.max_seconds:
         ends.append(f"no new step after {format_duration(limits.max_seconds)}")
     return ", ".join(ends)
+
+
+def describe_validation(
+    validation: Validation, data: RolloutDataModule, interval: int, length: tuple[int, str] | None
+) -> str:
+    """Describes the responses of a validation, then those of benchmarks with their own interval."""
+    texts = [f"{validation.cost(data):,} responses {describe_interval(interval, length)}"]
+    for name, suite in validation.prepared.items():
+        if (own_interval := validation.suites[name].every) is not None:
+            when = describe_interval(own_interval, length)
+            texts.append(f"{len(suite.prompts) * suite.k:,} for {name} {when}")
+    return "; ".join(texts)
+
+
+def describe_interval(interval: int, length: tuple[int, str] | None) -> str:
+    """Says when a validation takes place. `length` is the result of `run_length`."""
+    is_reached = interval > 0 and (length is None or interval < length[0])
+    return every(interval) if is_reached else "at the start and at the end"
 
 
 def every(steps: int) -> str:

@@ -433,6 +433,9 @@ def optimizer_name(algo: Trainable) -> str:
 def optimizer_moments(algo: Trainable) -> int | None:
     """Returns the bytes of optimizer state per parameter, or None for an unknown optimizer."""
     moments = MOMENTS.get(optimizer_name(algo))
+    # AMSGrad keeps a third moment. A resumed run keeps the estimate that chose its microbatches.
+    if moments == 8 and optimizer_arguments(algo).get("amsgrad") and not began_before(0, 9):
+        return 12
     return 4 if moments == 0 and optimizer_arguments(algo).get("momentum") else moments
 
 

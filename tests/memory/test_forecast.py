@@ -660,3 +660,8 @@ def test_only_what_says_auto_is_settled():
 def test_sharded_states_are_a_rank_s_part():
     whole, part = (formulas.states("zero3", 8000, ranks, half=True) for ranks in (1, 8))
     assert all(part[name] * 8 == whole[name] for name in formulas.PARTS)
+
+
+def test_amsgrad_has_a_third_moment(large):
+    forecast = foreseen(large["1.5B"], "trainer=gpu", "+algo.optimizer.amsgrad=true")
+    assert forecast.training["optimizer"] == 12 * forecast.inputs.shape.parameters

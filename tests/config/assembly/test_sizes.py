@@ -374,3 +374,12 @@ def test_resume_without_its_only_limit_gets_the_default(limits, passes):
     cfg = compose("model=hf", "model.path=tiny")
     resolve_sizes(cfg, GPT2Config(), DataSize(200, 10), {"limits": limits})
     assert cfg.limits.max_responses == (passes and passes * 200 * 8)
+
+
+def test_costs_list_a_benchmark_with_its_own_interval():
+    data = data_of(512)
+    data.sampler = GVM()
+    validation = Validation(5, {"aime": SimpleNamespace(every=2)})
+    validation.prepared["aime"] = SimpleNamespace(prompts=range(30), k=32)
+    text = describe_costs(data, StepCosts(1024, 4), Limits(), validation)
+    assert "every 5 steps; 960 for aime every 2 steps" in text
