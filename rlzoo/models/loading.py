@@ -166,8 +166,8 @@ def explain_errors(source: str, load: Callable[[], T]) -> T:
         message = one_line(error).replace("attn_implementation", "model.attention")[:500]
         hint = " A file is cut short or damaged." if isinstance(error, SafetensorError) else ""
         # A mistyped folder also gives a connection error, because its name is looked up on the hub.
-        if "connect to" in message:
-            name = source.split("=", 1)[-1].partition(" with model.path=")[0]
+        name = source.split("=", 1)[-1].partition(" with model.path=")[0]
+        if "connect to" in message and not Path(name).is_dir():
             raise UserError(
                 f"{source}: there is no folder {name}, and the Hugging Face hub did not give a"
                 f" model of that name ({type(error).__name__}: {message})."

@@ -16,6 +16,7 @@ from transformers import CompileConfig, GenerationConfig, LlavaConfig
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models import loading
+from rlzoo.models.loading import explain_errors
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.model_files import copy_processor, write_generation_config
 from rlzoo.models.paths import model_directory
@@ -333,3 +334,11 @@ def test_generation_config_of_a_compiled_model_loads_again(tmp_path):
     config = GenerationConfig(eos_token_id=3, compile_config=CompileConfig())
     write_generation_config(config, tmp_path)
     assert GenerationConfig.from_pretrained(tmp_path).eos_token_id == 3
+
+
+def test_folder_whose_code_is_on_the_hub_is_not_called_missing(tmp_path):
+    def load():
+        raise OSError("We couldn't connect to the hub")
+
+    with pytest.raises(UserError, match="could not be loaded"):
+        explain_errors(f"model.path={tmp_path}", load)
