@@ -189,6 +189,7 @@ class CachedDecoder:
     # [R] each row's next position id minus the row's length. It is set only for prompts with
     # images, whose position ids may differ from the token count.
     shifts: Tensor | None = None
+    max_columns: int | None = None
 
     def __init__(self, model: PreTrainedModel, pad_token_id: int) -> None:
         self.pad_token_id = pad_token_id

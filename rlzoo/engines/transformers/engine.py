@@ -609,7 +609,13 @@ class PromptCache:
         rows = [*responses]
         lengths = decoder.lengths.tolist() if responses else []
         unread = [self.requests[responses[row].request].token_ids[lengths[row] :] for row in rows]
+        batches = []
         for batch in self._batches(unread):
+            # Padding may exceed the model's context, although each row fits by itself.
+            width = max(lengths[rows[i]] for i in batch) + len(unread[batch[0]])
+            fits = decoder.max_columns is None or width <= decoder.max_columns
+            batches += [batch] if fits else [[i] for i in batch]
+        for batch in batches:
             part = self.new_decoder()
             indices = torch.tensor([rows[i] for i in batch])
             part.join((decoder, indices.to(decoder.device)), spare=len(unread[batch[0]]))

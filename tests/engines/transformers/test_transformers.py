@@ -5,6 +5,8 @@ import torch
 from transformers import (
     GPT2Config,
     GPT2LMHeadModel,
+    GPTNeoConfig,
+    GPTNeoForCausalLM,
     MptConfig,
     MptForCausalLM,
     Phi3Config,
@@ -16,7 +18,12 @@ from rlzoo.engines.base import Request, SamplingParams, truncate_logits, weights
 from rlzoo.engines.transformers import decoding
 from rlzoo.engines.transformers import engine as transformers
 from rlzoo.engines.transformers.decoding import CachedDecoder, PackedLinear
-from rlzoo.engines.transformers.engine import TransformersEngine, sample_tokens
+from rlzoo.engines.transformers.engine import (
+    PendingResponse,
+    PromptCache,
+    TransformersEngine,
+    sample_tokens,
+)
 from rlzoo.engines.transformers.kv_cache import KVCache
 from rlzoo.models import loading
 from rlzoo.models.logprobs import response_scores, sequence_logprobs
@@ -435,3 +442,16 @@ def test_finished_rows_do_not_widen_the_cache_beyond_the_context():
     response = engine.generate(wanted, SamplingParams(1.0, 8), 0)[1][0]
     (expected,) = engine.score([[3, 4, *response.token_ids.tolist()]])
     assert torch.allclose(response.logprobs, expected[1:], atol=1e-5)
+
+
+@torch.no_grad()
+def test_long_reply_beside_a_long_conversation_fits_the_context():
+    sizes = {"hidden_size": 8, "num_layers": 1, "num_heads": 1, "max_position_embeddings": 32}
+    model = GPTNeoForCausalLM(GPTNeoConfig(attention_types=[[["global"], 1]], **sizes)).eval()
+    tokens = tuple(range(25))
+    decoder = CachedDecoder(model, 0)
+    decoder.prefill([tokens[:24], tokens[:3]])
+    cache = PromptCache([Request(tokens, (0, 1))], lambda: CachedDecoder(model, 0))
+    started = cache.resume(decoder, {row: PendingResponse(0, row, row, None) for row in (0, 1)})
+    expected = CachedDecoder(model, 0).prefill([tokens, tokens])
+    torch.testing.assert_close(torch.cat([part.hidden for part in started]), expected)
