@@ -31,7 +31,8 @@ INLINE_CALLS = calls([x for page in (*PAGES, *REPORTS) for x in INLINE.findall(p
 BLOCK_CALLS = calls([line for page in (*PAGES, *REPORTS) for line in block_lines(page)])
 COMMANDS = sorted(INLINE_CALLS | BLOCK_CALLS)
 # tests/manual runs or composes these, with the files and modules of their pages
-OF_MANUAL = calls([line for page in ROOT.glob("docs/**/*.md") for line in block_lines(page)])
+FOLLOWED = [*ROOT.glob("docs/**/*.md"), ROOT / "experiments/distillation/README.md"]
+OF_MANUAL = calls([line for page in FOLLOWED for line in block_lines(page)])
 WORDS = {c: {c[0], *shlex.split(c[1])} for c in COMMANDS if c[0] in HYDRA and c not in OF_MANUAL}
 WIDEST = [c for c in WORDS if not any(WORDS[c] < words for words in WORDS.values())]
 
