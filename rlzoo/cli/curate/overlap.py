@@ -237,7 +237,7 @@ class Overlap:
     def __init__(self, suites: Mapping[str, Any], *, reworded: bool = True) -> None:
         if not suites:
             raise UserError(
-                "curate.overlap.suites names no evaluation set. Add one, or remove the stage:"
+                "The overlap stage has empty `suites`. Add an evaluation set, or remove the stage:"
                 " ~curate.overlap."
             )
         self.suites = suites

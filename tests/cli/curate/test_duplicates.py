@@ -250,5 +250,5 @@ def test_likeness_of_one_removes_only_equal_words():
 
 
 def test_overlap_needs_an_evaluation_set():
-    with pytest.raises(UserError, match="names no evaluation set"):
+    with pytest.raises(UserError, match="has empty `suites`"):
         Overlap({})
