@@ -1,12 +1,14 @@
 """Lets a resumed run keep the defaults of the older release that started it."""
 
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Final
 
 from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.compatibility.settings import is_auto, is_gvm
 
-PARSER_VERSION = 4  # the default of data.parser_version
+# The default of `data.parser_version`. Increase it when a parser fix changes the prompts, because a
+# resumed run compares its prompts with those in the checkpoint.
+PARSER_VERSION: Final = 4
 # The defaults that have changed in the `sizes` section of `model=tiny`. Each maps to a pair:
 # (values in older releases, current value).
 CHANGED_SIZES = {

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.cell_text import (
     is_filled,
     normalize_number,
@@ -14,7 +15,6 @@ from rlzoo.data.cell_text import (
     to_number,
     to_text,
 )
-from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.tables import InvalidRow
 from rlzoo.errors import UserError
 from rlzoo.rewards.math.extraction import (

@@ -8,8 +8,9 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.answers import ANY_OF, cell_format, is_single_list
-from rlzoo.data.formats import CHOICE_ANSWERS, PARSER_VERSION
+from rlzoo.data.formats import CHOICE_ANSWERS
 from rlzoo.data.options import count_matches, has_options
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import InvalidRow, Row, column_names

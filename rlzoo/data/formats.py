@@ -14,7 +14,7 @@ from functools import partial
 from itertools import chain, islice, pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Any, NamedTuple
 from zipfile import ZipFile
 
 import fsspec
@@ -25,6 +25,7 @@ import pyarrow.csv
 import pyarrow.feather
 import pyarrow.parquet
 
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.json_text import MARKING, array_elements, line_blocks
 from rlzoo.errors import UserError
 from rlzoo.utils.first_release import began_before
@@ -60,9 +61,6 @@ BATCH_ROWS = 4096
 BATCH_BYTES = 2**25
 # JSON and text files are read in blocks of this many characters.
 BLOCK = 2**22
-# Increase this version when a parser fix changes the prompts, because a resumed run compares its
-# prompts with those in the checkpoint.
-PARSER_VERSION: Final = 4
 # A text file is read into a table with a single column of this name, with one prompt per line.
 PROMPT = "prompt"
 # A JSON file is read into a table with a single column of this name. Each cell holds one unparsed

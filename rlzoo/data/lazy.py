@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, overload
 import numpy as np
 from numpy.typing import NDArray
 
-from rlzoo.data.formats import PARSER_VERSION
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_hash, to_bytes

@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 import numpy as np
 
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.answers import ANY
 from rlzoo.data.columns import AUTO, OPTIONAL, REQUIRED, Columns
 from rlzoo.data.detection import detect_layout
 from rlzoo.data.files import has_splits, path_text
-from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.lazy import Array, LazyPrompts, SourceIndex, uniform
 from rlzoo.data.rows import RowReader
 from rlzoo.data.source_column import column_weights, read_sources

@@ -22,8 +22,9 @@ import pyarrow.feather
 import pyarrow.parquet
 from numpy.typing import NDArray
 
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.files import cache_file, find_files, path_text
-from rlzoo.data.formats import JSON, PARSER_VERSION, Content, detect_content, read_batches
+from rlzoo.data.formats import JSON, Content, detect_content, read_batches
 from rlzoo.data.oversized import read_excess, screen, to_metadata
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line

@@ -16,6 +16,7 @@ from rlzoo.compatibility import (
     renamed_attribute,
     upgrade_data_state,
 )
+from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.config import local
 from rlzoo.config.assembly.arguments import (
     check_arguments,
@@ -25,7 +26,6 @@ from rlzoo.config.assembly.data_builder import DataBuilder, callback_sampler
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.components import Choices
 from rlzoo.data.environment import context_tokens
-from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,

@@ -5,6 +5,7 @@ import pytest
 from rlzoo import GRPO
 from rlzoo.compatibility.defaults import (
     ADDED_SETTINGS,
+    PARSER_VERSION,
     keep_released_behavior,
     keep_released_defaults,
     keep_released_sizes,
@@ -13,7 +14,6 @@ from rlzoo.config.assembly.released import keep_released_arguments
 from rlzoo.config.composition import compose_in_program, hydra_config
 from rlzoo.config.config_file import repeated_settings
 from rlzoo.config.records import Record
-from rlzoo.data.formats import PARSER_VERSION
 from rlzoo.utils.introspection import constructor_arguments
 
 RELEASED = [
