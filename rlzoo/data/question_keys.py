@@ -14,12 +14,12 @@ from pathlib import Path
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet as pq
 
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, index_prompts
 from rlzoo.data.rollout_files import DETAILS, MEDIA, without_observation
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_key
+from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import reserve
 
@@ -61,7 +61,7 @@ def keys_of_rollouts(paths: Iterable[Path]) -> Array:
 
 
 def read_row_keys(path: Path) -> set[int]:
-    with pq.ParquetFile(path.absolute()) as file:
+    with parquet.open_file(path) as file:
         columns = [name for name in ("question", MEDIA, DETAILS) if name in file.schema_arrow.names]
         rows = file.read(columns).to_pylist()
     questions = {(row["question"], row.get(MEDIA) or "") for row in rows}

@@ -43,6 +43,7 @@ from rlzoo.types.fields import (
 from rlzoo.types.images import Images
 from rlzoo.types.rollout_fields import FIELDS
 from rlzoo.types.turns import Turn, turns_fit
+from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write
 
 # A file can be replayed only if it has these columns.
@@ -383,7 +384,7 @@ def read_rollouts(
     names = column_names(path)
     try:
         columns = [name for name in names if name != GAP]
-        table = pyarrow.parquet.read_table(Path(path).absolute(), columns=columns)
+        table = parquet.read_table(path, columns=columns)
     except (pyarrow.ArrowInvalid, OSError) as error:
         raise invalid_file(path, error) from error
     try:
@@ -513,7 +514,7 @@ def column_names(path: Path) -> list[str]:
         UserError: the file is damaged, or lacks a column that a replay needs.
     """
     try:
-        names: list[str] = pyarrow.parquet.read_schema(Path(path).absolute()).names
+        names: list[str] = parquet.read_schema(path).names
     except (pyarrow.ArrowException, OSError) as error:
         raise invalid_file(path, error) from error
     if missing := [name for name in REQUIRED if name not in names]:

@@ -63,6 +63,7 @@ from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt
 from rlzoo.types.images import IMAGE
 from rlzoo.types.prompts import to_bytes
+from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write, write_json
 from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.plain_values import value_at
@@ -288,9 +289,7 @@ def check_no_gaps(folder: Path) -> None:
         if any(counts[id_] < first for id_, first in indices.items()):
             after_gap.append(path.name)
         else:
-            counts.update(
-                pq.read_table(path.absolute(), columns=["prompt_id"])["prompt_id"].to_pylist()
-            )
+            counts.update(parquet.read_table(path, columns=["prompt_id"])["prompt_id"].to_pylist())
     if after_gap:
         raise UserError(
             f"{folder} lacks a file whose responses were continued with a larger k. Restore it, or"
@@ -327,7 +326,7 @@ def replace_ungraded(
     )
     if world()[0] != 0:
         return
-    old = pq.read_table(path.absolute())
+    old = parquet.read_table(path)
     order = np.arange(len(old))
     replaced = [row for x in requests for row in range(x.row, x.row + x.size)]
     order[replaced] = len(old) + np.arange(len(replaced))
@@ -467,7 +466,7 @@ def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> lis
     """
     task_ids = {prompt.id for prompt in prompts if only_tasks}
     if GRADER in column_names(path):
-        rows = pq.read_table(path.absolute(), columns=["prompt_id", GRADER]).to_pylist()
+        rows = parquet.read_table(path, columns=["prompt_id", GRADER]).to_pylist()
         task_ids |= {row["prompt_id"] for row in rows if row[GRADER] == TaskPool.__name__}
     if any(ENTRY in prompt.row and prompt.id not in task_ids for prompt in prompts):
         log.warning(
@@ -485,7 +484,7 @@ def read_episodes(path: Path) -> list[Episode]:
     columns = ["tool_calls", "environment_error"]
     if columns[1] not in column_names(path):
         return []
-    rows = pq.read_table(path.absolute(), columns=columns).to_pylist()
+    rows = parquet.read_table(path, columns=columns).to_pylist()
     return [Episode(calls=row["tool_calls"], failed=row["environment_error"]) for row in rows]
 
 

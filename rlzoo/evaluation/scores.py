@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet as pq
 
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import scored_mean
+from rlzoo.utils import parquet
 from rlzoo.utils.input_limits import load_json_file
 
 # This file lists the ids of the benchmark's current questions. The folder may also have responses
@@ -106,8 +106,8 @@ def read_columns(folder: Path, *columns: str, optional: Sequence[str] = ()) -> p
     tables = []
     for path in response_files(folder):
         try:
-            present = [name for name in optional if name in pq.read_schema(path.absolute()).names]
-            tables.append(pq.read_table(path.absolute(), columns=[*columns, *present]))
+            present = [name for name in optional if name in parquet.read_schema(path).names]
+            tables.append(parquet.read_table(path, columns=[*columns, *present]))
         except (pyarrow.ArrowException, KeyError, OSError) as error:
             raise UserError(
                 f"{path} cannot be read ({error}). Remove it, and run the command again: only its"
@@ -140,7 +140,7 @@ def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[
     earlier = Counter[str]()
     ungraded: dict[Path, list[Ungraded]] = {}
     for path in response_files(folder):
-        in_file = enumerate(islice(rows, pq.read_metadata(path.absolute()).num_rows))
+        in_file = enumerate(islice(rows, parquet.read_metadata(path).num_rows))
         for id_, members in groupby(in_file, lambda item: item[1]["prompt_id"]):
             flags = {row: cells["ungraded"] for row, cells in members}
             group = ResponseRange(id_, min(flags), earlier[id_], len(flags))

@@ -28,6 +28,7 @@ from rlzoo.config.comparison import compare, summary, with_action
 from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.records import Record
 from rlzoo.errors import UserError
+from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write
 
 log = logging.getLogger(__name__)
@@ -111,7 +112,7 @@ def run_stages(
             check_new_columns(name, result.columns, taken)
             seconds = time.perf_counter() - started
             write_result(path, indices, result, records[name], inputs.hexdigest(), seconds)
-        table = pyarrow.parquet.read_table(path.absolute())
+        table = parquet.read_table(path)
         # The names of the new columns are checked again here, since the stage's result may have
         # been loaded from an earlier attempt.
         check_new_columns(name, table.column_names[2:], taken)
@@ -144,7 +145,7 @@ def is_result_of(path: Path, indices: NDArray[np.int64], inputs: str) -> bool:
     """
     if not path.exists() or read_metadata(path).get("inputs", inputs) != inputs:
         return False
-    stored = pyarrow.parquet.read_table(path.absolute(), columns=[ROW])[ROW]
+    stored = parquet.read_table(path, columns=[ROW])[ROW]
     return np.array_equal(stored.to_numpy(), indices)
 
 
@@ -205,7 +206,7 @@ def write_result(
 
 def read_metadata(path: Path) -> dict[str, Any]:
     """Returns the metadata of a stage's result file: the stage's settings and its duration."""
-    metadata = pyarrow.parquet.read_schema(path.absolute()).metadata[b"about"]
+    metadata = parquet.read_schema(path).metadata[b"about"]
     return json.loads(metadata)  # type: ignore[no-any-return]
 
 

@@ -17,7 +17,6 @@ from typing import Any
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from rlzoo.evaluation.report.budget_reasons import budget_reason
@@ -41,6 +40,7 @@ from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.prompt_counts import format_share
 from rlzoo.logs.status import read_status
+from rlzoo.utils import parquet
 from rlzoo.utils.own_files import write_text
 
 ACCURACIES = ("none correct", "under half correct", "half or more correct", "all correct")
@@ -289,7 +289,7 @@ def budget_data(run: Run, prompts: dict[str, Any]) -> dict[str, Any]:
         prompts: the entry `prompts` of `rollout_data`, which has the questions by id.
     """
     allocations = [
-        pq.read_table(path.absolute()) for _, path in numbered_files(run.folder / "budgets", "plan")
+        parquet.read_table(path) for _, path in numbered_files(run.folder / "budgets", "plan")
     ]
     steps = numbered_files(run.folder / "rollouts")
     data = {

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-import pyarrow.parquet as pq
 import torch
 from matplotlib.figure import Figure
 from torch import Tensor
@@ -22,6 +21,7 @@ from rlzoo.evaluation.report.plots import BLUE, GREY, ORANGE
 from rlzoo.evaluation.report.runs import numbered_files
 from rlzoo.evaluation.report.steps import read_groups
 from rlzoo.samplers.rates import INITIAL_MOMENTS, beta_parameters, moments
+from rlzoo.utils import parquet
 from rlzoo.utils.own_files import own_write
 
 RATES = torch.arange(1, 20, dtype=torch.float64) / 20
@@ -137,9 +137,7 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
     pilots: dict[str, tuple[int, int]] = {}
     counts = Counter[tuple[float, ...]]()
     outcomes = Counter[Outcome]()
-    verdicts = (
-        pq.read_table(path.absolute(), columns=["verdict"])["verdict"] for *_, path in steps
-    )
+    verdicts = (parquet.read_table(path, columns=["verdict"])["verdict"] for *_, path in steps)
     if steps and all({"right", "wrong"}.isdisjoint(column.to_pylist()) for column in verdicts):
         raise UserError(f"{folder} has no accuracies: the reward of the run is only a number.")
     # Sorting puts a step's pilot responses before its training responses. The sampler generates
@@ -148,7 +146,7 @@ def load_groups(folder: Path) -> tuple[Groups, Counter[Outcome]]:
         groups = read_groups(path)
         if not is_step:
             pilots = {group.prompt_id: (group.num_correct, group.size) for group in groups}
-        elif "advantage" in pq.read_schema(path.absolute()).names:
+        elif "advantage" in parquet.read_schema(path).names:
             for prompt_id, num_correct, size, _, *advantages in groups:
                 pilot_correct, num_pilots = pilots.get(prompt_id, (0, 0))
                 num_wrong = size - num_correct + num_pilots - pilot_correct

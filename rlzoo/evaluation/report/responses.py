@@ -10,7 +10,6 @@ from zlib import crc32
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet as pq
 import torch
 
 from rlzoo.data.rollout_files import GAP, GENERATED, answer_spans
@@ -22,6 +21,7 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.failures import failure_column
 from rlzoo.types import Turn
 from rlzoo.types.images import Images, vision
+from rlzoo.utils import parquet
 
 MAX_RESPONSES = 5_000  # A report shows about this many responses at most.
 # The limit on the total tokens of all responses in a report. Tokens that the policy read but did
@@ -67,15 +67,13 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     total = sum(num_responses for num_responses, _ in sizes)
     num_tokens = sum(num_tokens for _, num_tokens in sizes)
     share = page_share * min(MAX_RESPONSES / max(1, total), MAX_TOKENS / max(1, num_tokens))
-    columns = (
-        pq.read_table(path.absolute(), columns=["prompt_id"])["prompt_id"] for _, path in steps
-    )
+    columns = (parquet.read_table(path, columns=["prompt_id"])["prompt_id"] for _, path in steps)
     num_prompts = len({id_ for column in columns for id_ in column.unique().to_pylist()})
     follows_prompts = share * num_prompts >= MIN_PROMPTS
     reader = ResponseReader(run.part_weights, token_decoder(run) if total else None)
     rows = list[Row]()
     for step, path in steps:
-        table = pq.read_table(path.absolute())
+        table = parquet.read_table(path)
         table = table.append_column("lacks_answer", pyarrow.array(lacks_answer(table, run)))
         ids = table["prompt_id"].to_pylist()
         keys = ids if follows_prompts else [f"{step}/{id_}" for id_ in ids]
@@ -86,9 +84,7 @@ def rollout_data(run: Run, page_share: float = 1.0) -> dict[str, Any]:
     validated = list[Row]()
     validations = numbered_files(run.folder / "validation")
     for step, path in [validations[0], validations[-1]] if len(validations) > 1 else []:
-        validated += reader.rows(
-            with_distinct_ids(pq.read_table(path.absolute()), reader.prompts), step
-        )
+        validated += reader.rows(with_distinct_ids(parquet.read_table(path), reader.prompts), step)
     description = f"{len(rows):,} of {total:,} responses"
     if len(rows) < total:
         description += ": all responses to a random sample of prompts"
@@ -124,7 +120,7 @@ def file_size(path: Path) -> tuple[int, int]:
 
     The count includes tokens that the policy only read, such as tool results.
     """
-    metadata = pq.read_metadata(path.absolute())
+    metadata = parquet.read_metadata(path)
     groups = (metadata.row_group(i) for i in range(metadata.num_row_groups))
     chunks = (group.column(i) for group in groups for i in range(group.num_columns))
     tokens = (x.num_values for x in chunks if x.path_in_schema.startswith("response_ids."))

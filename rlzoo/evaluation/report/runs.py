@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet as pq
 
 from rlzoo.compatibility.defaults import idle_arguments
 from rlzoo.compatibility.old_names import EQUIVALENTS
@@ -30,6 +29,7 @@ from rlzoo.logs.part_settings import PART_KEY, part_settings
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import has_ended, read_json, read_summary
+from rlzoo.utils import parquet
 from rlzoo.utils.plain_values import leaves
 
 # Maps a Hydra config group to the setting that identifies the chosen option. Choosing an option
@@ -81,7 +81,7 @@ def damage(path: Path) -> str:
 @functools.cache
 def _damage(path: Path, modified: int) -> str:
     try:
-        for batch in pq.ParquetFile(path.absolute()).iter_batches():
+        for batch in parquet.open_file(path).iter_batches():
             batch.validate(full=True)
     except (OSError, ValueError, pyarrow.ArrowException) as error:
         return str(error).partition("\n")[0] or type(error).__name__

@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
-import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from rlzoo.data.rollout_files import GRADER, REUSED, SOURCE
 from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.part_settings import SOURCE_KEY, part_settings
 from rlzoo.rewards.incentives.files import ADDED, own_mask
+from rlzoo.utils import parquet
 
 GIVEN_TOKENS = "given_tokens"
 ANSWER_COLUMNS = ("verdict", "answer_read", SOURCE, GRADER)  # `lacks_answer` needs these columns.
@@ -46,8 +46,8 @@ class Group(NamedTuple):
 
 def read_columns(path: Path, *names: str) -> pyarrow.Table:
     """Reads the named columns of a parquet file, skipping those that it lacks."""
-    present = pq.read_schema(path.absolute()).names
-    return pq.read_table(path.absolute(), columns=[name for name in names if name in present])
+    present = parquet.read_schema(path).names
+    return parquet.read_table(path, columns=[name for name in names if name in present])
 
 
 def read_own(path: Path, *names: str) -> pyarrow.Table:

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow
 import pyarrow.compute as pc
-import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
@@ -21,6 +20,7 @@ from rlzoo.rewards.incentives.sample import (
     has_failed,
     without_end_token,
 )
+from rlzoo.utils import parquet
 
 # At most this many rollout files, one per step, are read.
 MAX_STEPS = 32
@@ -97,7 +97,7 @@ def read_groups(path: Path, step: int, share: float, drops_truncated: bool) -> l
 
     Columns with a value for each token are not read.
     """
-    with pq.ParquetFile(path.absolute()) as file:
+    with parquet.open_file(path) as file:
         names = [x for x in file.schema_arrow.names if x in OPTIONAL or x.startswith(PART)]
         table = file.read([*REQUIRED, *names]).select([*REQUIRED, *names])
         metadata = file.schema_arrow.metadata or {}
