@@ -126,6 +126,12 @@ def test_refused_value_is_saved_with_one_warning(caplog, tmp_path):
     assert torch.load is torch.serialization.load
 
 
+def test_arrays_are_restored_inside_an_allowed_named_tuple():
+    state = {"mine": Pair(np.arange(3), [np.float32(0.5)])}
+    with torch.serialization.safe_globals([Pair]):
+        assert_same(load_safely(stream(state)), state)
+
+
 def test_settings_are_saved_as_the_run_saw_them():
     config = OmegaConf.create({"beta": 0.9, "options": {"betas": ["${beta}", 0.95]}})
     state = {"mine": {"options": config.options}}

@@ -28,6 +28,7 @@ UNCHECKED = {  # names that need not exist, with what shows that their use has i
     "_hparams_name": "tests/compatibility/test_released.py, by load_from_checkpoint",
     "_weight_conversions": "tests/models/test_saving.py; only loaded models have it",
     "_hf_peft_config_loaded": "is read before it is set",
+    "_make": "tests/models/test_serialization.py; it is a public method of named tuples",
     "_parameters": "is read before it is set",
 }
 
