@@ -306,6 +306,12 @@ def test_start(capsys, monkeypatch):
 
 
 @pytest.mark.heavy
+def test_step(capsys):
+    found = figures("step", capsys, str(warm.ROOT), "--repeats", "1", "--model", "tiny")
+    assert found["processor_seconds_low"] == found["processor_seconds"] > 0
+
+
+@pytest.mark.heavy
 def test_memory(capsys):
     sizes = ("--width", "64", "--layers", "1")
     found = figures("memory", capsys, *sizes, "--strategies", "ddp", "zero2")

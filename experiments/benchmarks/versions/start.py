@@ -38,6 +38,11 @@ ONE_STEP = (
 )
 
 
+def require_checkout(folder: Path) -> None:
+    if not (folder / "rlzoo" / "run.py").is_file():
+        raise UserError(f"{folder} has no rlzoo/run.py. Name a checkout of rlzoo.")
+
+
 def run_rlzoo(checkout: Path, *arguments: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -72,8 +77,7 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("--repeats", type=int, default=5, help="pairs, after one that is not timed")
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES)
     options = parser.parse_args(argv)
-    if not (options.checkout / "rlzoo" / "run.py").is_file():
-        raise UserError(f"{options.checkout} has no rlzoo/run.py. Name a checkout of rlzoo.")
+    require_checkout(options.checkout)
     result = {"help_seconds": round(slowest_help(), 2)}
     for engine in options.engines:
         result |= compare_runs(options.checkout.absolute(), engine, options.repeats)
