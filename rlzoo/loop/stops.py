@@ -25,6 +25,7 @@ class Loop(Protocol):
     @property
     def data(self) -> DataPosition: ...
     def estimate_progress(self) -> RunProgress: ...
+    def validates(self, trainer: Trainer) -> bool: ...
     def clean_up(self) -> None: ...
 
 
@@ -53,9 +54,12 @@ class Stops:
     def postpone_within_step(self, trainer: Trainer) -> None:
         """If the algorithm's `on_train_batch_end` requests a stop, delays it to the step's end.
 
-        Lightning calls that hook after the loop's, so the loop's hook cannot see the request.
+        Lightning calls that hook after the loop's, so the loop's hook cannot see the request. After
+        a step's last update, a loop that validates runs one more step, to end with a validation.
         """
-        if self.loop.training_phase.is_open:
+        loop = self.loop
+        needs_validation = loop.run.ended_by is None and loop.validates(trainer)
+        if loop.training_phase.is_open or needs_validation:
             self.postpone(trainer)
 
     def end_if_requested(self, trainer: Trainer) -> None:

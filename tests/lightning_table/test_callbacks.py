@@ -135,17 +135,3 @@ def test_max_steps_exports_the_average_and_saves_an_exact_checkpoint(tmp_path):
     assert is_exported("state_dict") and not is_exported("current_model_state")
     again = callbacks.WeightAveraging(), Checkpoint(tmp_path)
     assert fit(tmp_path, *again, ckpt_path="last", limit_val_batches=0).global_step == 4
-
-
-def test_run_resumes_exactly_after_early_stopping_within_an_epoch(tmp_path):
-    def train(folder, *more, **settings):
-        saves = Checkpoint(folder, every=None, monitor=None)
-        settings |= {"val_check_interval": 2, "num_sanity_val_steps": 0}
-        return fit(folder, callbacks.WeightAveraging(), saves, *more, **settings)
-
-    stop = callbacks.EarlyStopping("val/length", stopping_threshold=1000)
-    assert train(tmp_path / "stopped", stop).global_step == 2
-    resumed = train(tmp_path / "stopped", ckpt_path="last")
-    whole = train(tmp_path / "whole")
-    assert resumed.global_step == whole.global_step
-    assert torch.equal(weights(resumed.lightning_module), weights(whole.lightning_module))

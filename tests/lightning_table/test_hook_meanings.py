@@ -189,10 +189,11 @@ def test_callbacks_of_the_algorithm_work_like_those_of_the_trainer(tmp_path):
     class WithCallbacks(GRPO):
         def configure_callbacks(self):
             limit = StopAtLimits(Limits(max_updates=8))
-            return [*super().configure_callbacks(), StopsAndScores(), limit]
+            return [*super().configure_callbacks(), StopsAndScores(), limit, Validation()]
 
     algo = make_algo(WithCallbacks)
-    trainer = fit(tmp_path, Validation(), EarlyStopping("val/mine"), algo=algo)
+    trainer = fit(tmp_path, EarlyStopping("val/mine"), watch := Watch(), algo=algo)
+    assert watch.validations == [algo.updates]
     assert trainer.global_step == algo.updates
     trainer.save_checkpoint(path := tmp_path / "other_engine.ckpt")
     checkpoint = torch.load(path)

@@ -23,6 +23,7 @@ from rlzoo.utils.private_names import require_private
 from rlzoo.utils.ranks import raise_errors_of_others
 
 Method = Callable[..., Any]
+TrainerHook = Callable[[Trainer], None]
 
 
 def wrap_method(owner: object, name: str, wrapper: Callable[..., Any], *arguments: Any) -> None:
@@ -34,6 +35,24 @@ def wrap_method(owner: object, name: str, wrapper: Callable[..., Any], *argument
 
 def unwrap_method(owner: object, name: str) -> None:
     vars(owner).pop(name, None)
+
+
+def call_hook_first(method: Method, hook: TrainerHook, trainer: Trainer) -> None:
+    hook(trainer)
+    method()
+
+
+# --- callbacks ------------------------------------------------------------------------------------
+
+
+def call_before_setup(trainer: Trainer, hook: TrainerHook) -> None:
+    """Calls `hook` once, when the Trainer has the algorithm's callbacks but has set none up."""
+    wrap_method(trainer.strategy, "setup_environment", set_up_environment, hook, trainer)
+
+
+def set_up_environment(method: Method, hook: TrainerHook, trainer: Trainer) -> None:
+    unwrap_method(trainer.strategy, "setup_environment")
+    call_hook_first(method, hook, trainer)
 
 
 # --- checkpoints ----------------------------------------------------------------------------------
@@ -136,6 +155,16 @@ def call_unless_others_failed(method: Method, *args: Any, **kwargs: Any) -> Any:
 # --- the end of a run -----------------------------------------------------------------------------
 
 
+def call_before_ends(trainer: Trainer, of_epoch: TrainerHook, of_training: TrainerHook) -> None:
+    """Calls two hooks before Lightning ends an epoch and the training, for the current fit.
+
+    Its own hooks are too late for an exact checkpoint. In `on_train_epoch_end`, even an unfinished
+    epoch counts as done. In `on_train_end`, WeightAveraging has replaced the weights.
+    """
+    wrap_method(trainer.fit_loop, "on_advance_end", call_hook_first, of_epoch, trainer)
+    wrap_method(trainer.fit_loop, "on_run_end", call_hook_first, of_training, trainer)
+
+
 def release_at_end(trainer: Trainer) -> None:
     """Registers a cleanup for the end of the current `fit`, `validate` or `test`.
 
@@ -148,6 +177,8 @@ def release_at_end(trainer: Trainer) -> None:
     cleanup = ExitStack()
     cleanup.enter_context(restored_malloc())
     cleanup.callback(unbind_logging, trainer)
+    for name in ("on_advance_end", "on_run_end"):
+        cleanup.callback(unwrap_method, trainer.fit_loop, name)
     wrap_method(trainer, "_teardown", tear_down, trainer, cleanup)
 
 
