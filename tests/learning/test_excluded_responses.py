@@ -6,6 +6,7 @@ import torch
 from lightning import Trainer
 
 import rlzoo
+from rlzoo.callbacks.rollout_log import rollout_metrics
 from rlzoo.loop import prepare_updates
 from rlzoo.rewards.base import Verdict
 from rlzoo.samplers import GRESO, GVM, Dynamic, Neyman, Observation
@@ -87,3 +88,10 @@ def test_overlong_filter_hides_truncated_ones_from_samplers(sampler_class, tmp_p
     trainer.fit(rlzoo.GRPO("tiny", overlong_filter=True), datamodule=data)
     assert observations
     assert not any(observation.num_responses.any() for observation in observations)
+
+
+@pytest.mark.parametrize(("excluded", "share"), [([], 0), ([3], 0.5), ([*range(8)], 1)])
+def test_degenerate_groups_ignore_excluded_responses(excluded: list[int], share: float) -> None:
+    rollouts = judged(recorded_rollouts((4, 4)), REWARDS)
+    rollouts.verdicts[excluded] = int(Verdict.UNVERIFIABLE)
+    assert rollout_metrics(rollouts)["degenerate_groups"] == share
