@@ -17,6 +17,8 @@ from rlzoo.utils.cleanup import warn_on_error
 class OpenReward:
     # The value that the algorithm passed as `reward=`. If it passed a list, this is one item of the
     # list.
+    given: Any
+    # A copy of that value if it is a mapping, which the algorithm may change.
     choice: Any
     reward: WeightedReward
     # Whether the reward was built in the current rollout step.
@@ -65,7 +67,7 @@ class CallRewards:
             return self.latest
         entry = next((x for x in self.entries if x.is_for(choice)), None)
         if entry is None:
-            entry = OpenReward(copy_containers(choice), as_reward(choice))
+            entry = OpenReward(choice, copy_containers(choice), as_reward(choice))
             self.entries.append(entry)
         entry.is_used = True
         self.latest = entry.reward
@@ -82,7 +84,7 @@ class CallRewards:
         new_kinds = {x.kind for x in self.entries if x.is_new}
         if replaced := [x for x in self.entries if not x.is_used and x.kind in new_kinds]:
             held = {*map(id, attribute_values(algo))}
-            self.remove([x for x in replaced if id(x.choice) not in held])
+            self.remove([x for x in replaced if id(x.given) not in held or not x.is_for(x.given)])
         for entry in self.entries:
             entry.is_new = False
             entry.is_used = False

@@ -619,10 +619,11 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         num_prompts = len(self.train_prompts)
         add_data_position(state, self.steps_per_epoch, self.prompts_per_epoch, num_prompts)
         self.differs_from_checkpoint = False
+        is_scoring = self.trainer is not None and self.trainer.state.fn in ("validate", "test")
         try:
             self.check_same_data(state, exact)
         except UserError:
-            if self.trainer is None or self.trainer.state.fn not in ("validate", "test"):
+            if not is_scoring:
                 raise
             self.differs_from_checkpoint = True
             return
@@ -632,6 +633,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.next_prompt = state["next_prompt"]
         self.drawn = state["drawn"]
         self.order.load_state_dict(state["shard"])
+        # `validate` and `test` use no sampler, so the checkpoint may be from another one.
+        if is_scoring and state["allocator"].keys() != self.sampler.state_dict().keys():
+            return
         self.sampler.load_state_dict(state["allocator"])
         if state["has_released_sampler"]:
             self.builder.restore_sampler_defaults(self)

@@ -1,4 +1,5 @@
 import re
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.loading import limits_of
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, add_further_rounds
-from rlzoo.samplers import GVM, Dynamic, Observation, TwoRounds, Uniform
+from rlzoo.samplers import GVM, Dynamic, Neyman, Observation, TwoRounds, Uniform
 from rlzoo.types import Rollouts
 from rlzoo.utils import rng
 from tests.helpers.recorded import judged
@@ -210,3 +211,10 @@ def test_bounds_of_lazy_lengths_do_not_decide_what_fits(slack, monkeypatch):
     load(longest)
     with pytest.raises(UserError, match=f"the longest prompt has {longest}"):
         load(longest - 1)
+
+
+def test_validation_accepts_the_checkpoint_of_another_sampler():
+    data = make(Neyman())
+    data.trainer = SimpleNamespace(state=SimpleNamespace(fn="validate"))
+    data.load_state_dict(make(GVM()).state_dict() | {"rollout_step": 3})
+    assert data.rollout_step == 3

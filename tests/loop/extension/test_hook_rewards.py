@@ -234,3 +234,17 @@ def test_async_close_of_a_call_reward_is_awaited():
 def test_method_as_a_call_reward_is_built_once():
     rewards, client = CallRewards(as_reward(AsyncClient())), AsyncClient()
     assert rewards.get(client.__call__) is rewards.get(client.__call__)
+
+
+def test_held_mapping_stays_open_as_a_call_reward():
+    class Holder:
+        def __init__(self):
+            self.reward = {"_target_": f"{__name__}.AsyncClient"}
+
+    algo = Holder()
+    rewards = CallRewards(as_reward(AsyncClient()))
+    built = rewards.get(algo.reward)
+    rewards.end_step(algo)
+    rewards.get(AsyncClient())
+    rewards.end_step(algo)
+    assert rewards.get(algo.reward) is built
