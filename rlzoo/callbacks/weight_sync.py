@@ -44,8 +44,8 @@ def refuse_broken(policy: nn.Module) -> None:
         raise UserError(
             f"The policy's weights are not finite ({dtype}): {', '.join(names[:3])}{more}."
             " If the run has just started, set model.path or init_from to other weights. Otherwise"
-            " resume the last checkpoint with model.dtype=float32, a lower algo.optimizer.lr or"
-            " trainer.gradient_clip_val."
+            " resume the last checkpoint with a lower algo.optimizer.lr or"
+            " trainer.gradient_clip_val. In half precision, try model.dtype=float32."
         )
 
 

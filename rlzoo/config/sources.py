@@ -97,9 +97,10 @@ def expand_sources(
         return
     update_old_keys(cfg)
     inherited = inherited_settings(cfg)
+    names = [unescape(source["name"]) for source in sources.values()]
     for key in pending:
         source = sources[key]
-        with naming_source(unescape(source["name"])):
+        with naming_source(unescape(source["name"]), names):
             common = shared_values(shared, [*sources].index(key), len(sources))
             node, reward = compose_source(key, source, common, inherited, rewards.get(key), folder)
         sources[key] = {"_target_": SOURCE, "name": source["name"], "weight": source["weight"]}

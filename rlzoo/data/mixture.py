@@ -104,7 +104,7 @@ class Mixture:
     def read_each(self, split: str, read: Callable[[PromptSource], Any]) -> dict[str, Any]:
         parts = {}
         for name, source in self.sources.items():
-            with naming_source(name):
+            with naming_source(name, self.sources):
                 parts[name] = read(source)
                 if not len(parts[name]):
                     raise UserError(f"its {split} split has no prompts. Add some, or leave it out.")

@@ -18,6 +18,8 @@ WITHOUT_GRADIENT = {
     *(torch.detach, Tensor.detach, Tensor.data.__get__),  # type: ignore[attr-defined]
     *SHAPE_ONLY,
 }
+# These methods read only the dtype, device or shape of their argument.
+CONVERSIONS = {Tensor.to, Tensor.type_as, Tensor.expand_as, Tensor.view_as, Tensor.reshape_as}
 TO_PYTHON = {Tensor.numpy, Tensor.__array__, Tensor.tolist}
 
 
@@ -46,9 +48,10 @@ class Dependents(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         result = func(*args, **kwargs)
-        if self.follows(func, args) and any(
-            tensor in self for tensor in float_tensors([*args, *kwargs.values()])
-        ):
+        if not self.follows(func, args):
+            return result
+        inputs = args[0] if func in CONVERSIONS else [*args, *kwargs.values()]
+        if any(tensor in self for tensor in float_tensors(inputs)):
             outputs = args[0] if func is Tensor.__setitem__ else result
             self.tensors |= {id(tensor): tensor for tensor in float_tensors(outputs)}
         return result

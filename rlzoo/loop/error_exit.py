@@ -320,5 +320,5 @@ def refuse_broken_update(module: nn.Module, updates: int) -> None:
     if broken:
         raise UserError(
             f"{broken[0]} is NaN or infinite after update {updates}. Resume the last checkpoint"
-            " with resume=weights, and a lower lr or model.dtype=float32."
+            " with resume=weights and a lower lr. In half precision, try model.dtype=float32."
         )

@@ -32,7 +32,9 @@ from rlzoo.memory.reductions import (
     read_reductions,
     write_reductions,
 )
+from rlzoo.models.lora.adapters import lora_of
 from rlzoo.models.policy import set_checkpointing
+from rlzoo.models.quantization import quantization_of
 from rlzoo.types.images import SMALLER_IMAGES
 from rlzoo.utils.ranks import all_gather, world
 
@@ -45,10 +47,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-SMALLER_RUN = (
-    "Lower datamodule.max_response_tokens, or use model.lora, model.quantization=nf4 or more GPUs."
-)
 
 
 class Failure(NamedTuple):
@@ -304,8 +302,15 @@ class MemoryGuard:
 
     def smaller_run(self) -> str:
         """Returns advice for when smaller microbatches and gradient checkpointing do not help."""
-        has_images = self.algo.policy_source.reads_images
-        return f"{SMALLER_IMAGES} {SMALLER_RUN}" if has_images else SMALLER_RUN
+        # The policy does not exist if loading it ran out of memory.
+        policy = self.algo.policy if self.algo.is_built else None
+        remedies = "a smaller model"
+        if policy is None or lora_of(policy) is None:
+            remedies = "model.lora, model.quantization=nf4 or more GPUs"
+        elif quantization_of(policy) is None:
+            remedies = "model.quantization=nf4 or more GPUs"
+        advice = f"Lower datamodule.max_response_tokens, or use {remedies}."
+        return f"{SMALLER_IMAGES} {advice}" if self.algo.policy_source.reads_images else advice
 
     # --- checkpoints ------------------------------------------------------------------------
 

@@ -117,7 +117,7 @@ def finite(weights: NamedWeights, folder: Path) -> Iterator[tuple[str, Tensor]]:
         if not_finite([(name, weight)]):
             raise UserError(
                 f"The policy is not written to {folder}, because {name} holds NaN or inf. Export an"
-                " earlier checkpoint. Train with a lower lr or with model.dtype=float32."
+                " earlier checkpoint. Train with a lower lr."
             )
         yield name, weight
 

@@ -80,7 +80,7 @@ def try_reward(
     """
     if isinstance(reward, RewardBySource):
         for source, indices in reward.split(prompts).items():
-            with naming_source(source):
+            with naming_source(source, reward.keys):
                 own = [prompts[i] for i in indices]
                 try_sum(reward.rewards[source], own, environment, group_sizes)
     else:

@@ -205,17 +205,18 @@ def source_keys(names: Iterable[str]) -> dict[str, str]:
 
 
 @contextmanager
-def naming_source(name: str | None) -> Iterator[None]:
+def naming_source(name: str | None, names: Iterable[str | None]) -> Iterator[None]:
     """Adds the name of a mixture's data set to any UserError that the block raises.
 
     The message gets the source's name as a prefix, and the settings that it names point to that
-    source.
+    source. Its key depends on the `names` of all sources, in their order.
     """
     try:
         yield
     except UserError as error:
         if name is None:
             raise
-        prefix = f"data.sources.{source_key(name)}."
+        key = source_keys(filter(None, names)).get(name, source_key(name))
+        prefix = f"data.sources.{key}."
         message = re.sub(r"(?<![\w./-])data\.(?=[a-z]+[_=]|(?:path|subset)\b)", prefix, str(error))
         raise UserError(f"Source {name!r}: {message}") from None

@@ -71,7 +71,11 @@ def declared_needs(algorithm: type) -> dict[str, Needs | None]:
         if inspect.isfunction(vars(cls).get("__init__")):
             needs |= declared_by(vars(cls)["__init__"], Needs)
     for hook in hooks_in_use(algorithm):
-        needs |= getattr(hook, "ignored_arguments", {})
+        ignored = getattr(hook, "ignored_arguments", {})
+        # A distillation that keeps the policy gradient clips and weights it with any divergence.
+        if getattr(algorithm, "keeps_policy_gradient", False):
+            ignored = {name: need for name, need in ignored.items() if need is None}
+        needs |= ignored
     return needs
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from transformers import PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.data.rollout_files import TEACHER, column_names
@@ -249,9 +249,22 @@ def check_recorded(rollouts: Rollouts) -> None:
         )
 
 
+def teacher_config(path: str) -> PretrainedConfig:
+    """Loads a teacher's config. Call it first, so that an error names `algo.teacher`."""
+    try:
+        return load_config(path, key="algo.teacher")
+    except UserError as error:
+        if "trust_remote_code" not in str(error.__cause__):
+            raise
+        raise UserError(
+            f"algo.teacher={path} needs code of its own, which rlzoo does not run for a teacher."
+            " If you trust it, pass a function that loads it, or the address of"
+            " `vllm serve MODEL --trust-remote-code`."
+        ) from error
+
+
 def load_teacher(path: str, dtype: torch.dtype, images: bool = False) -> PreTrainedModel:
-    # The config is loaded first, so that an error in reading it names the setting `algo.teacher`.
-    config = load_config(path, key="algo.teacher")
+    config = teacher_config(path)
     if images:
         check_takes_images(config, f"algo.teacher={path}")
     return load_frozen(path, str(dtype).removeprefix("torch."), images=images)
@@ -262,6 +275,7 @@ def check_tokenizers(tokenizer: Any, teacher: str) -> None:
 
     Warns if the teacher ends its responses with a different token.
     """
+    teacher_config(teacher)
     other = load_tokenizer(teacher)
     vocabulary = tokenizer.get_vocab()
     others = other.get_vocab()

@@ -43,7 +43,7 @@ def reward_by_source(
     rewards: dict[str, WeightedReward] = {}
     for name, node in nodes.items():
         if node is not None:
-            with naming_source(name):
+            with naming_source(name, nodes):
                 equal = (reward for other, reward in rewards.items() if nodes[other] == node)
                 rewards[name] = next(equal, None) or as_reward(node)
     return RewardBySource(default, rewards, len(rewards) < len(nodes)) if rewards else default

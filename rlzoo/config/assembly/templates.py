@@ -59,7 +59,7 @@ def choose_template(
     for name, data in nodes.items():
         if data.get("template"):
             own = trained and trained.get(SOURCES, {}).get(name, trained)
-            with naming_source(name):
+            with naming_source(name, nodes):
                 choose_data_template(cfg, data, own, was_recorded=bool(before))
             if not resumed and is_first() and (change := difference(data.template, own)):
                 owner = "this run" if name is None else f"source {name!r}"

@@ -97,9 +97,10 @@ def check_inputs(cfg: DictConfig) -> None:
 
 
 def check_data(cfg: DictConfig) -> None:
-    for name, data in data_nodes(cfg).items():
+    nodes = data_nodes(cfg)
+    for name, data in nodes.items():
         if "FilePrompts" in ancestors(data._target_) and not cfg.datamodule.get("rollouts"):
-            with naming_source(name):
+            with naming_source(name, nodes):
                 check_files(cfg, data)
 
 
