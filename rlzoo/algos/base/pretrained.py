@@ -83,11 +83,16 @@ def applied_template(data: Any) -> dict[str, Any] | None:
     settings = template_arguments(template) | {"only_with_answer": False}
     if isinstance(template, TemplateBySource):
         settings[SOURCES] = {name: template_arguments(x) for name, x in template.templates.items()}
-    if template.only_with_answer:
-        prompts = data.train_prompts if hasattr(data, "train_prompts") else data.source.load("val")
-        if not has_answers(prompts):
-            settings |= NO_TEXTS
+    if template.only_with_answer and not trains_with_answers(data):
+        settings |= NO_TEXTS
     return settings
+
+
+def trains_with_answers(data: Any) -> bool:
+    if hasattr(data, "train_prompts"):
+        return has_answers(data.train_prompts)
+    # A supervised corpus of token ids has no questions, so the validation split counts too.
+    return has_answers(data.source.load("val")) or has_answers(data.sample_prompts())
 
 
 def template_arguments(template: PromptTemplate) -> dict[str, Any]:

@@ -263,6 +263,11 @@ class SFTDataModule(lightning.LightningDataModule):
             return keys_of_corpus(self._given_corpus)
         return None if self._train_index is None else keys_of_prompts(self._train_index)
 
+    def sample_prompts(self) -> list[Prompt]:
+        """Returns the corpus as prompts; see `sampling_step` for one that is not a list."""
+        indices = range(0, len(self.corpus), sampling_step(self.corpus))
+        return [to_prompt(self.corpus[i]) for i in indices]
+
     def mix_sources(self, val: Sequence[Prompt]) -> None:
         """Logs each data set's share of the corpus, and applies the mixture weights, if any."""
         if isinstance(self.corpus, WorkedSolutions):
