@@ -15,6 +15,8 @@ import numpy as np
 # scipy.special is faster to import than scipy.stats.
 from scipy.special import ndtr, ndtri, stdtr, stdtrit
 
+from rlzoo.utils.uncertainty import has_spread
+
 # PyTorch takes seconds to import, and `rlzoo evaluate compare=` runs without it.
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
@@ -267,11 +269,14 @@ def seed_interval(values: ArrayLike) -> tuple[float, float]:
     """Returns the 95% interval of the mean over three or more seeds (Student's t).
 
     For two seeds, it returns the smaller and the larger value instead, since their interval would
-    be 13 times as wide as their distance and say nothing. For a single seed, it returns NaN.
+    be 13 times as wide as their distance and say nothing. For a single seed, or for more than two
+    equal ones, it returns NaN.
     """
     numbers = np.asarray(values, float)
     if len(numbers) == 2:
         return float(numbers.min()), float(numbers.max())
+    if not has_spread(numbers):
+        return math.nan, math.nan
     mean, margin = mean_and_margin(numbers)
     return mean - margin, mean + margin
 
@@ -306,7 +311,9 @@ def format_ratio(ratios: Sequence[float]) -> str:
     logs = np.log(ratios)
     low, high = np.exp(seed_interval(logs))
     text = f"{math.exp(logs.mean()):.2f}"
-    return f"{text}, one seed" if math.isnan(low) else f"{text} ({low:.2f}–{high:.2f})"
+    if math.isnan(low):
+        return f"{text}, {'one seed' if len(ratios) == 1 else 'equal in all seeds'}"
+    return f"{text} ({low:.2f}–{high:.2f})"
 
 
 def majority(num_correct: int, wrong: Sequence[int]) -> float:

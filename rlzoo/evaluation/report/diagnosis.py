@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from statistics import fmean, median
 from typing import Literal, NamedTuple
 
-from rlzoo.evaluation.report.incentives import Z_95, difference_noise, explain, find_conflict
+from rlzoo.evaluation.report.incentives import explain, find_conflict, validation_noise
 from rlzoo.evaluation.report.runs import READ_BY, Run, damage, numbered_files
 from rlzoo.evaluation.report.staleness_gain import (
     advised_staleness,
@@ -16,7 +16,7 @@ from rlzoo.evaluation.report.staleness_gain import (
     run_has_server,
 )
 from rlzoo.evaluation.report.steps import ANSWER_COLUMNS, column_values, lacks_answer, read_own
-from rlzoo.evaluation.statistics import TOLERANCE, wilson_interval
+from rlzoo.evaluation.statistics import wilson_interval
 from rlzoo.learning.auto_lr import (
     PolicyChange,
     clamp,
@@ -27,6 +27,7 @@ from rlzoo.learning.auto_lr import (
 from rlzoo.logs.early_ends import MOST, EarlyEnds, count_early_ends
 from rlzoo.logs.panels import phase_columns
 from rlzoo.rewards.incentives.analysis import CAUTION
+from rlzoo.utils.uncertainty import MIN_ERROR, Z_95
 
 # The recent value of a metric is its mean over this many rollout steps.
 LAST = 5
@@ -335,7 +336,7 @@ def has_fallen(run: Run) -> bool:
         return False
     peak = history.scores.index(max(history.first, history.best))
     errors = standard_errors(run)
-    return history.scores[peak] - history.final() > difference_noise(errors[peak], errors[-1])
+    return history.scores[peak] - history.final() > validation_noise(run, errors[peak], errors[-1])
 
 
 def standard_errors(run: Run) -> list[float]:
@@ -567,14 +568,14 @@ def intervals_overlap(run: Run, first: float, last: float) -> bool:
     if "val/stderr" not in run.metrics:
         return False
     first_error, *_, last_error = standard_errors(run)
-    margin = Z_95 * (first_error + last_error)
+    margin = max(Z_95 * (first_error + last_error), validation_noise(run, first_error, last_error))
     # A validation with only one question has no standard error.
     if math.isnan(margin) or last - first <= margin:
         return True
     # Near 0 and 100%, an accuracy needs Wilson's interval. A standard error of 0 does not tell the
     # sample size, so that of the other validation is used.
     pairs = (first, first_error), (last, last_error)
-    sizes = [x * (1 - x) / error**2 for x, error in pairs if error > TOLERANCE and 0 < x < 1]
+    sizes = [x * (1 - x) / error**2 for x, error in pairs if error >= MIN_ERROR and 0 < x < 1]
     if not run.has_verdicts or not sizes:
         return False
     _, high = wilson_interval(first, sizes[0], Z_95)

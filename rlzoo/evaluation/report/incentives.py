@@ -6,17 +6,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
-from rlzoo.evaluation.report.runs import Run
+from rlzoo.evaluation.report.runs import Run, numbered_files
 from rlzoo.logs.loggers import VAL_REWARD, first_comparable_row
 from rlzoo.logs.scores import scored_mean
 from rlzoo.rewards.incentives.analysis import CAUTION, Incentive
 from rlzoo.rewards.incentives.files import step_files
 from rlzoo.rewards.incentives.runs import Explanation, describe_evidence, describe_scores, why
+from rlzoo.utils.uncertainty import Z_95, difference_noise
 
-Z_95 = 1.96  # half the width of a 95% interval, in standard errors
 MAX_TEXT = 20_000  # Examples are cut to this many characters.
 
 
@@ -32,12 +33,12 @@ class Conflict(NamedTuple):
     part: str | None
 
 
-def difference_noise(first_error: float, last_error: float) -> float:
-    """Returns the 95% margin of the difference of two scores, given their standard errors.
-
-    A score of 0 or 100% has a standard error of 0 without being certain, so it takes the other's.
-    """
-    return Z_95 * math.hypot(first_error or last_error, last_error or first_error)
+def validation_noise(run: Run, first_error: float, last_error: float) -> float:
+    """Returns the `difference_noise` of two validations, given their standard errors."""
+    # A run saves one response to each of its first validation questions.
+    files = numbered_files(run.folder / "validation")
+    count = pq.read_metadata(files[-1][1].absolute()).num_rows if files else 0
+    return difference_noise(first_error, last_error, count)
 
 
 def find_conflict(run: Run) -> Conflict | None:
@@ -65,7 +66,7 @@ def validation_conflict(run: Run) -> Conflict | None:
         return None
     end = rows[-1]
     for start in (rows[0], max(rows, key=lambda i: accuracy[i])):
-        noise = difference_noise(error[start], error[end])
+        noise = validation_noise(run, error[start], error[end])
         if accuracy[start] - accuracy[end] > noise and reward[end] > reward[start]:
             part = largest_gain(run, "val/reward/", [start], [end])
             rewards = reward[start], reward[end]

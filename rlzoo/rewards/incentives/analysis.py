@@ -11,6 +11,7 @@ from rlzoo.rewards.incentives.behaviours import Behaviour, Pattern
 from rlzoo.rewards.incentives.phrases import Phrases
 from rlzoo.rewards.incentives.sample import WHOLE, Group, Response, Values
 from rlzoo.rewards.incentives.statistics import Grouping
+from rlzoo.utils.uncertainty import difference_noise
 
 # The significance level: the allowed probability of reporting at least one spurious correlation.
 LEVEL = 0.05
@@ -47,6 +48,7 @@ class Point(NamedTuple):
     step: float  # mean step number of the averaged rollout steps
     mean: float
     error: float  # standard error, with each group as one observation
+    num_groups: int = 1
 
 
 class Incentive(NamedTuple):
@@ -113,7 +115,8 @@ def describe_trend(curve: Sequence[Point], unit: str | None) -> str | None:
     if abs(last.mean - first.mean) <= MIN_CHANGE * scale:
         return None
     verb = "went"
-    if abs(last.mean - first.mean) > 2 * math.hypot(first.error, last.error):
+    count = min(first.num_groups, last.num_groups)
+    if abs(last.mean - first.mean) > difference_noise(first.error, last.error, count):
         verb = "rose" if last.mean > first.mean else "fell"
     subject = "Their share" if unit is None else "The mean of all responses"
     return f"{subject} {verb} from {format_mean(first.mean, unit)} to {with_unit(last.mean, unit)}."
@@ -296,7 +299,7 @@ class Analysis:
             rows = np.isin(steps, chunk)
             error = means[rows].std(ddof=1) / np.sqrt(rows.sum()) if rows.sum() > 1 else math.inf
             mean = np.average(means[rows], weights=self.grouping.sizes[rows])
-            points.append(Point(float(chunk.mean()), float(mean), float(error)))
+            points.append(Point(float(chunk.mean()), float(mean), float(error), int(rows.sum())))
         return points
 
     def examples(self, favoured: Values, scores: Values) -> tuple[Response, Response]:

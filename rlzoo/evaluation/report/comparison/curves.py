@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from scipy.optimize import isotonic_regression
 
 from rlzoo.evaluation.statistics import seed_interval, student_quantile
+from rlzoo.utils.uncertainty import has_spread
 
 # A tolerance for floating-point rounding. The mean of identical scores may differ from that score
 # by this much.
@@ -74,9 +75,11 @@ def mean_band(curves: Sequence[Curve]) -> NDArray[np.float64]:
 
     The result is [2, validations]: the lower and the upper bound of `seed_interval`. That is the
     95% interval of the mean for three or more seeds, the two scores for two seeds, and NaN for one.
+    Where equal scores give no interval, the band closes on the curve, so that it has no gap.
     """
     _, scores = align(curves)
-    return np.transpose([seed_interval(validation) for validation in scores.T])
+    bounds = np.transpose([seed_interval(validation) for validation in scores.T])
+    return np.where(np.isnan(bounds), scores[0], bounds) if len(curves) > 1 else bounds
 
 
 def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
@@ -102,15 +105,24 @@ def cost_ratio(pairs: Sequence[tuple[Curve, Curve]]) -> float:
     return math.nan
 
 
+def jackknife_logs(pairs: Sequence[tuple[Curve, Curve]]) -> NDArray[np.float64]:
+    """Returns the logarithm of `cost_ratio` without each seed in turn, [seeds]."""
+    ratios = [cost_ratio([*pairs[:i], *pairs[i + 1 :]]) for i in range(len(pairs))]
+    return np.asarray(np.log(ratios), np.float64)
+
+
 def ratio_interval(pairs: Sequence[tuple[Curve, Curve]]) -> tuple[float, float]:
     """Returns the 95% interval of `cost_ratio`, using a jackknife over seeds in log space.
 
-    The bounds are NaN with fewer than three seeds, or if leaving out a seed makes the ratio NaN.
+    The bounds are NaN with fewer than three seeds, or if the `jackknife_logs` are equal or include
+    a NaN.
     """
     count = len(pairs)
     if count < 3:
         return math.nan, math.nan
-    logs = np.log([cost_ratio([*pairs[:i], *pairs[i + 1 :]]) for i in range(count)])
+    logs = jackknife_logs(pairs)
+    if not has_spread(logs):
+        return math.nan, math.nan
     factor = math.exp(student_quantile(count) * math.sqrt((count - 1) * logs.var()))
     ratio = cost_ratio(pairs)
     return ratio / factor, ratio * factor

@@ -8,9 +8,9 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from rlzoo.evaluation import statistics
-from rlzoo.evaluation.report.comparison.curves import ROUNDING
 from rlzoo.evaluation.report.comparison.metrics import Metric
 from rlzoo.evaluation.report.comparison.results import Result
+from rlzoo.utils.uncertainty import has_spread
 
 Value = TypeVar("Value")
 
@@ -52,8 +52,7 @@ def mean_over_seeds(values: Sequence[float]) -> Mean:
 
     There is no interval if all scores are equal.
     """
-    has_interval = len(values) > 2 and max(values) - min(values) >= ROUNDING
-    low, high = statistics.seed_interval(values) if has_interval else (math.nan, math.nan)
+    low, high = statistics.seed_interval(values) if len(values) > 2 else (math.nan, math.nan)
     return Mean(fmean(values), len(values), low, high, min(values), max(values))
 
 
@@ -63,7 +62,7 @@ def difference_over_seeds(pairs: Sequence[tuple[float, float]]) -> Mean:
     The difference is `first - second`. There is no test if all differences are equal.
     """
     first, second = np.transpose(pairs)
-    if np.ptp(first - second) < ROUNDING:
+    if not has_spread(first - second):
         return Mean(fmean(first - second), len(pairs))
     value, low, high, p = statistics.difference(first, second)
     return Mean(value, len(pairs), low, high, p=p)

@@ -8,7 +8,13 @@ from typing import NamedTuple
 
 from rlzoo.evaluation.conditions import difference_notes, question_notes
 from rlzoo.evaluation.report.comparison import means
-from rlzoo.evaluation.report.comparison.curves import Curve, cost_ratio, mean_curve, ratio_interval
+from rlzoo.evaluation.report.comparison.curves import (
+    Curve,
+    cost_ratio,
+    jackknife_logs,
+    mean_curve,
+    ratio_interval,
+)
 from rlzoo.evaluation.report.comparison.means import Mean, pair_seeds
 from rlzoo.evaluation.report.comparison.metrics import (
     Metric,
@@ -284,8 +290,10 @@ def add_cost_ratio(row: Row, pairs: Sequence[tuple[Curve, Curve]]) -> None:
     row.cost_ratio = Mean(ratio, len(pairs), *ratio_interval(pairs))
     if len(pairs) < 3:
         row.notes.append("No interval of the ratio below three seeds.")
-    elif math.isnan(row.cost_ratio.low):
+    elif any(map(math.isnan, jackknife_logs(pairs))):
         row.notes.append("No interval of the ratio: without one of the seeds there is no ratio.")
+    elif math.isnan(row.cost_ratio.low):
+        row.notes.append("No interval of the ratio: it is the same whichever seed is left out.")
 
 
 def correct_p_values(comparison: Comparison) -> None:
