@@ -161,7 +161,8 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
     table = read_graded(folder, "prompt_id", "verdict", "reward")
     if (folder / CURRENT).exists():
         current = {*load_json_file(folder / CURRENT)}
-        table = table.filter(pyarrow.array([x in current for x in table["prompt_id"].to_pylist()]))
+        is_current = [x in current for x in table["prompt_id"].to_pylist()]
+        table = table.filter(pyarrow.array(is_current, pyarrow.bool_()))
     if not len(table):
         raise UserError(f"{folder} has no responses to evaluate.")
     groups = dict[str, list[dict[str, Any]]]()

@@ -301,8 +301,10 @@ def make_suite(name: str, node: DictConfig) -> Suite:
 
 def use_suite_keys(suite: str, message: str) -> str:
     """Replaces config keys `data.*` in a message with the benchmark's `eval.NAME.data.*`."""
-    message = re.sub(r"(?<![\w./-])data\.(test_)?path\b", f"eval.{suite}.path", message)
-    return re.sub(r"(?<![\w./-])data\.(?=[a-z]+[_=])", f"eval.{suite}.data.", message)
+    # A file may be named like a key, as data.test_v2.jsonl is.
+    prefix = r"(?<![\w./-])data\.(?![\w.-]+\.(?:jsonl?|[ct]sv|parquet|arrow|txt)\b)"
+    message = re.sub(rf"{prefix}(test_)?path\b", f"eval.{suite}.path", message)
+    return re.sub(rf"{prefix}(?=[a-z]+[_=])", f"eval.{suite}.data.", message)
 
 
 def ask(

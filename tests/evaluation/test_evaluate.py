@@ -13,6 +13,7 @@ import torch
 from rlzoo.cli.evaluate import configuration
 from rlzoo.evaluation.metrics import group_metrics
 from rlzoo.evaluation.responses import SuiteResponses, pass_rates
+from rlzoo.evaluation.suites import use_suite_keys
 from rlzoo.models.loading import TINY
 from rlzoo.rollouts.generate import RolloutGenerator
 from tests.evaluation.evaluations import ASKED, passed, run
@@ -316,3 +317,8 @@ def test_groups_are_in_the_order_of_their_numbers(values, expected):
     rows = [{"level": value} for value in values]
     responses = SuiteResponses([*map(str, values)], rows, ones, ones, ones == 0, [])
     assert [*group_metrics(responses, "level")] == expected
+
+
+def test_file_names_in_messages_are_not_taken_for_keys():
+    message = use_suite_keys("x", "data.test_v2.jsonl has no answers. Set data.answer_column.")
+    assert message == "data.test_v2.jsonl has no answers. Set eval.x.data.answer_column."

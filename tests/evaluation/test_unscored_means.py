@@ -17,11 +17,12 @@ from rlzoo.callbacks.rollout_log import rollout_metrics
 from rlzoo.callbacks.source_metrics import training_scores, weighted_scores
 from rlzoo.callbacks.validation import Validation, mean_scores
 from rlzoo.data.rollout_files import write_rollouts
+from rlzoo.errors import UserError
 from rlzoo.evaluation.metrics import metrics_tables, suite_metrics
 from rlzoo.evaluation.report.comparison.folders import Folder, compare_folders
 from rlzoo.evaluation.report.comparison.metrics import make_benchmark
 from rlzoo.evaluation.responses import pass_rates, read_responses, set_current_questions
-from rlzoo.evaluation.scores import read_scores, suite_folder
+from rlzoo.evaluation.scores import CURRENT, read_scores, suite_folder
 from rlzoo.evaluation.statistics import difference
 from rlzoo.evaluation.suites import SOBER, PreparedSuite
 from rlzoo.rewards.base import Verdict
@@ -182,3 +183,9 @@ def test_a_source_without_verdicts_enters_no_accuracy_of_a_benchmark():
     assert metrics["avg_at_2"] == mean_scores(rollouts, 2)["avg_at_2"] == 1
     assert "kind/style/avg_at_2" not in metrics
     assert "avg_at_2" not in PreparedSuite(prompts[1:], 2, SOBER, ()).metrics(rollouts.at([2, 3]))
+
+
+def test_suite_without_responses_has_no_scores(tmp_path):
+    (tmp_path / CURRENT).write_text('["a"]')
+    with pytest.raises(UserError, match="no responses"):
+        read_scores(tmp_path)

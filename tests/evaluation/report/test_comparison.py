@@ -18,7 +18,8 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.report import __main__ as report
 from rlzoo.evaluation.report.command import parse_folder
 from rlzoo.evaluation.report.comparison.folders import path_names, read_result
-from rlzoo.evaluation.report.comparison.formats import data_frame, format_comparison
+from rlzoo.evaluation.report.comparison.formats import all_pairs, data_frame, format_comparison
+from rlzoo.evaluation.report.comparison.metrics import make_benchmark
 from rlzoo.evaluation.report.comparison.results import Benchmark, Design
 from rlzoo.evaluation.report.comparison.study_files import read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
@@ -260,3 +261,23 @@ def test_stored_suite_without_any_score_leaves_the_others(tmp_path):
         result.benchmarks["x"] = Benchmark(1, {"reward": score, "avg": score}, {})
     write_results(tmp_path, results, Design(["algo"]))
     assert compare(read_results(tmp_path, ["algo"]))[1] == compare(results)[1]
+
+
+def benchmark_of(**scores):
+    return make_benchmark(1, {"avg": scores, "reward": scores}, scores)
+
+
+def test_initial_model_is_scored_on_the_common_questions():
+    (result,) = make_results("a", [20, 40])
+    result.benchmarks = {"sums": benchmark_of(x=1.0, y=1.0)}
+    result.initial = {"sums": benchmark_of(x=1.0, y=1.0, z=0.0)}
+    (row,) = compare_results([result], Design(["algo"])).rows
+    assert [mean.value for mean in row.initial.values()] == [100]
+
+
+def test_benchmark_named_validation_does_not_hide_the_validation_score():
+    (result,) = make_results("a", [20, 40])
+    result.benchmarks = {"validation": benchmark_of(x=1.0, y=1.0)}
+    scores = all_pairs(compare_results([result], Design(["algo"])))["scores"]["a"]
+    values = {name: score["value"] for name, score in scores.items()}
+    assert values == {"final validation": 0.4, "validation": 1.0}

@@ -23,11 +23,12 @@ class Metric(NamedTuple):
     # score.
     suites: tuple[str, ...] = ()
     final_validations: int = 1
+    validation_name: str = "validation"
 
     @property
     def source(self) -> str:
         if not self.suites:
-            return "validation"
+            return self.validation_name
         return self.suites[0] if len(self.suites) == 1 else "average"
 
     @property
@@ -81,7 +82,8 @@ def validation_metric(results: Sequence[Result], final_validations: int) -> Metr
     if not runs:
         return None
     ks = [run.k for run in runs if run.values("rollout_step")] or [None]
-    return Metric("reward" if None in ks else "avg", common_k(ks), (), final_validations)
+    name = "final validation" if "validation" in suite_names(results) else "validation"
+    return Metric("reward" if None in ks else "avg", common_k(ks), (), final_validations, name)
 
 
 def suite_names(results: Sequence[Result]) -> list[str]:
@@ -116,9 +118,10 @@ def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metri
 
 def on_common_questions(results: Sequence[Result], notes: list[str]) -> list[Result]:
     """Restricts each benchmark's scores to the questions that all evaluations have answered."""
-    results = [replace(result, benchmarks={**result.benchmarks}) for result in results]
+    results = [replace(x, benchmarks={**x.benchmarks}, initial={**x.initial}) for x in results]
     for suite in suite_names(results):
         evaluated = [x.benchmarks for x in results if suite in x.benchmarks]
+        evaluated += [x.initial for x in results if suite in x.initial]
         evaluated = [benchmarks for benchmarks in evaluated if benchmarks[suite].by_question]
         ids = [{*benchmarks[suite].by_question["reward"]} for benchmarks in evaluated]
         if all(other == ids[0] for other in ids):
