@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from transformers import PreTrainedModel
@@ -62,18 +63,23 @@ class Capabilities(NamedTuple):
 def capabilities(engine: object) -> Capabilities:
     """Returns the optional features of an engine, which may be an instance or a class.
 
-    They are read from its current attributes.
+    They are read from its current attributes. A class has the default in place of a property.
     """
     defaults = Capabilities(
         # `beside` is the old name of the attribute `runs_in_own_process`.
-        runs_in_own_process=getattr(engine, "beside", False),
+        runs_in_own_process=attribute_value(engine, "beside", False),
         takes_follow_ups=has_follow_ups_parameter(engine),
         class_name=getattr(engine, "__name__", type(engine).__name__),
     )
     values: dict[str, Any] = {
-        name: getattr(engine, name, default) for name, default in defaults._asdict().items()
+        name: attribute_value(engine, name, default) for name, default in defaults._asdict().items()
     }
     return Capabilities(**values)
+
+
+def attribute_value(engine: object, name: str, default: Any) -> Any:
+    value = getattr(engine, name, default)
+    return default if isinstance(value, property | cached_property) else value
 
 
 def has_follow_ups_parameter(engine: object) -> bool:

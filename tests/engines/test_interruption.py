@@ -142,3 +142,18 @@ def test_lost_weights_are_noticed_during_a_long_call(tmp_path, monkeypatch):
     calls.take = restart
     with recorder(server.answer) as replica, pytest.raises(ServerError, match="restarted"):
         synced([replica.address], tmp_path).generate([], PARAMS, 0, calls.add, calls)
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_error_in_a_callback_leaves_no_responses_for_the_next_call(engine):
+    engine.load_weights(tiny_policy().named_parameters(), 0)
+
+    def generate(prompt, on_response=None):
+        (group,) = engine.generate([Request(prompt, (1, 2))], PARAMS, 0, on_response)
+        return [response.token_ids.tolist() for response in group]
+
+    expected = generate((5, 6, 7))
+    with pytest.raises(ZeroDivisionError):
+        generate((9, 8), lambda *_: 1 / 0)
+    assert generate((5, 6, 7)) == expected

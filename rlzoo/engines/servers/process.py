@@ -121,6 +121,7 @@ class EngineProcess(TransformersEngine):
         add: OnResponse,
         follow_ups: FollowUps | None = None,
     ) -> None:
+        self._drop_abandoned_call()
         self._generating = True
         self._interruption.value = is_interrupted(follow_ups)
         remote_class = InterruptibleFollowUps if is_interruptible(follow_ups) else RemoteFollowUps
@@ -139,8 +140,17 @@ class EngineProcess(TransformersEngine):
 
     def checksum(self) -> int:
         """Returns the checksum of the weights as the engine's process sees them."""
+        self._drop_abandoned_call()
         self._send(CHECKSUM)
         return int(self._receive())
+
+    def _drop_abandoned_call(self) -> None:
+        """Restarts the process if an error in a callback has left responses in the pipe."""
+        if self._generating and self._process is not None and self._process.is_alive():
+            version = self.version
+            self.close()
+            self.wake()
+            self.version = version  # The weights have stayed in shared memory.
 
     def _send(self, message: object) -> None:
         # If the engine's process has ended, the next `_receive` reports it.
@@ -165,6 +175,7 @@ class EngineProcess(TransformersEngine):
                 ' if your script trains outside of `if __name__ == "__main__":`.'
             ) from error
         if isinstance(message, Exception):
+            self._generating = False
             raise message
         return message
 

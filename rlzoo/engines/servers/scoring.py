@@ -29,7 +29,8 @@ class ScoringServer:
         tokenizer: the policy's tokenizer. The server must split a sample text into the same tokens.
 
     Raises:
-        UserError: the server's model has a different vocabulary than the policy.
+        UserError: the server's model has a different vocabulary than the policy, or the servers
+            have different models.
         ServerError: the server does not answer.
     """
 
@@ -48,7 +49,13 @@ class ScoringServer:
                     f"algo.teacher={address}: {name} has another vocabulary than the policy. Choose"
                     " a teacher of the same family."
                 )
-            self.name = name
+        names = sorted({name for name, _ in descriptions})
+        if len(names) > 1:
+            raise UserError(
+                f"algo.teacher={address}: the servers have different models ({', '.join(names)})."
+                " Start all with the same model and --served-model-name."
+            )
+        self.name = names[0]
 
     async def _describe(self, session: Any, address: str) -> tuple[str, list[int]]:
         """Returns the name of the server's model, and its token ids for the sample text."""

@@ -42,18 +42,22 @@ def with_kernel_defaults(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return result
 
 
+def compilation_settings(config: Any) -> Any:
+    """Converts vLLM's `compilation_config` to a mapping, unless it is an instance of its class."""
+    if config is None:
+        return {}
+    if isinstance(config, str):
+        config = json.loads(config)
+    return {"mode": config} if isinstance(config, int) else config
+
+
 def without_fused_all_reduce(config: Any) -> Any:
     """Turns off FlashInfer's fusion of all-reduce and norm, unless `config` sets it.
 
     Args:
         config: vLLM's `compilation_config`. An instance of vLLM's class is returned unchanged.
     """
-    if config is None:
-        config = {}
-    elif isinstance(config, str):
-        config = json.loads(config)
-    if isinstance(config, int):
-        config = {"mode": config}
+    config = compilation_settings(config)
     if not isinstance(config, Mapping):
         return config
     passes = {"fuse_allreduce_rms": False, **(config.get("pass_config") or {})}

@@ -16,7 +16,7 @@ from rlzoo.algos.distillation.divergence import token_divergence
 from rlzoo.algos.distillation.teachers import Teachers, check_tokenizers
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.data.templates import PromptTemplate
-from rlzoo.engines.servers.scoring import ScoringServer
+from rlzoo.engines.servers.scoring import SAMPLE, ScoringServer
 from rlzoo.environments import Environment
 from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
@@ -380,3 +380,18 @@ def test_teacher_is_not_blamed_if_responses_hardly_ever_ended(caplog):
         rollouts.truncated = torch.arange(32) < truncated
         teachers.warn_if_endless(rollouts)
     assert not caplog.records
+
+
+def test_replicas_of_a_teacher_must_serve_one_model(monkeypatch):
+    tokenizer = load_tokenizer("tiny")
+
+    async def describe(self, session, address):
+        return address, tokenizer(SAMPLE, add_special_tokens=False).input_ids
+
+    monkeypatch.setattr(ScoringServer, "_describe", describe)
+    with (
+        serve(None, tokenizer) as first,
+        serve(None, tokenizer) as second,
+        pytest.raises(UserError, match="served-model-name"),
+    ):
+        ScoringServer(f"{first.address},{second.address}", tokenizer)

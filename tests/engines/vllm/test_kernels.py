@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from rlzoo.engines.servers import command
+from rlzoo.engines.vllm import engine as vllm_engine
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.engines.vllm.kernels import (
     kernel_variables,
@@ -60,3 +61,19 @@ def test_server_inherits_only_the_users_number_of_threads(is_users, monkeypatch)
     monkeypatch.setenv("OMP_NUM_THREADS", "8")
     monkeypatch.setattr(command, "USER_SETS_THREADS", is_users)
     assert ("OMP_NUM_THREADS" in command.inherited_variables()) == is_users
+
+
+def test_start_keeps_the_rotary_workaround_and_forgets_earlier_ranks(monkeypatch):
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr(vllm_engine, "vllm_release", lambda: (0, 32))
+    options = {"compilation_config": {"mode": 0}}
+    engine = VLLMEngine("tiny", [0], max_prompt_tokens=8, max_response_tokens=8, options=options)
+    with monkeypatch.context() as two_ranks:
+        two_ranks.setattr(vllm_engine, "world", lambda: (0, 2))
+        two_ranks.setattr("torch.distributed.get_rank", lambda: 0)
+        two_ranks.setenv("RANK", "0")
+        two_ranks.setenv("LOCAL_RANK", "0")
+        assert engine._prepare_start()["distributed_executor_backend"] == "external_launcher"
+    arguments = engine._prepare_start()
+    chosen = arguments.get("distributed_executor_backend"), arguments["compilation_config"]
+    assert chosen == (None, {"mode": 0, "custom_ops": ["-rotary_embedding"]})

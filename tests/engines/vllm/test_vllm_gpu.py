@@ -104,7 +104,7 @@ def draw_on_a_pair(rank: int, folder: str) -> None:
         drawn = engine.generate(requests(3, 0, 5, 2), PARAMS, version)
         gap = float(gaps(make_policy(version), engine, version).mean())
         engine.sleep()
-    executor = engine.options["distributed_executor_backend"]
+    executor = engine._llm.llm_engine.vllm_config.parallel_config.distributed_executor_backend
     tokens = [response.token_ids.tolist() for group in drawn for response in group]
     torch.save((executor, tokens, gap), f"{folder}/{rank}.pt")
     dist.barrier()
