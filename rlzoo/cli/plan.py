@@ -262,7 +262,7 @@ def planned_gpu(cfg: DictConfig) -> gpu_specs.Gpu | None:
         )
     if cfg.plan is True and torch.cuda.is_available():
         device = torch.cuda.get_device_properties(0)
-        return gpu_specs.installed_gpu(float(device.total_memory), cfg.trainer.devices)
+        return gpu_specs.installed_gpu(float(device.total_memory), range(cfg.trainer.devices))
     return gpu_specs.GPUS[DEFAULT_GPU if cfg.plan is True else cfg.plan]
 
 

@@ -123,11 +123,18 @@ def trainer_hardware(trainer: Trainer) -> Hardware:
         num_nodes=trainer.num_nodes,
         precision=str(trainer.precision),
         sharding=sharding(type(strategy), zero.get("stage", 0)),
-        offload="offload_optimizer" in zero,
+        offload=offloads_optimizer(zero),
         saves_asynchronously=saves_asynchronously(trainer),
         bucket=bucket_size(zero),
         device_ids=tuple(trainer.device_ids),
     )
+
+
+def offloads_optimizer(zero: Node, default: bool = False) -> bool:
+    """Returns whether ZeRO's options move the optimizer's states off the device."""
+    if "offload_optimizer" not in zero:
+        return default
+    return value_at(zero, "offload_optimizer.device") not in (None, "none")
 
 
 def bucket_size(zero: Node) -> int | None:
@@ -178,8 +185,9 @@ def configured_hardware(cfg: Node) -> Hardware:
     )
     if "strategy" not in cfg:
         return hardware
+    options = cfg["strategy"].get("options") or {}
     return hardware._replace(
         sharding=sharding_of(cfg),
-        offload=bool(cfg["strategy"].get("offload")),
-        bucket=bucket_size(cfg["strategy"].get("options") or {}),
+        offload=offloads_optimizer(options, bool(cfg["strategy"].get("offload"))),
+        bucket=bucket_size(options),
     )

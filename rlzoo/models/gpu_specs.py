@@ -1,6 +1,7 @@
 """Lists the specifications of GPUs, and finds those of the installed one."""
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -66,13 +67,14 @@ def find_gpu(name: str, memory: float = 0) -> Gpu:
     return nearest._replace(memory=memory, nvlink=nvlink)
 
 
-def installed_gpu(memory: float, num_devices: int = 1, index: int = 0) -> Gpu:
-    """Returns the specifications of this machine's GPU `index`, given its memory in bytes.
+def installed_gpu(memory: float, device_ids: Sequence[int] = (0,)) -> Gpu:
+    """Returns the specifications of the first of a run's GPUs, given its memory in bytes.
 
-    NVML says whether NVLink connects the run's `num_devices` GPUs. If it cannot, the name decides.
+    NVML says whether NVLink connects these GPUs. If it cannot, the name decides.
     """
+    index = device_ids[0]
     gpu = find_gpu(torch.cuda.get_device_name(index), memory)
-    is_linked = has_nvlink(num_devices)
+    is_linked = has_nvlink(device_ids)
     if is_linked is not None:
         gpu = gpu._replace(nvlink=(gpu.nvlink or BRIDGE_BANDWIDTH) if is_linked else None)
     is_integrated = getattr(torch.cuda.get_device_properties(index), "is_integrated", False)

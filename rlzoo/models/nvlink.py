@@ -2,20 +2,21 @@
 
 import itertools
 import os
+from collections.abc import Iterable
 from importlib import import_module
 
 import torch
 
 
-def has_nvlink(num_devices: int) -> bool | None:
-    """Returns whether every two of the first `num_devices` visible GPUs can use NVLink.
+def has_nvlink(device_ids: Iterable[int]) -> bool | None:
+    """Returns whether every two of these visible GPUs can use NVLink.
 
     Returns None if there is only one GPU, or if NVML gives no answer. Its Python package,
     nvidia-ml-py, is installed with vLLM.
     """
     if os.environ.get("NCCL_P2P_DISABLE") == "1" or os.environ.get("NCCL_P2P_LEVEL") == "LOC":
         return False
-    indices = range(min(num_devices, torch.cuda.device_count()))
+    indices = [index for index in device_ids if index < torch.cuda.device_count()]
     if len(indices) < 2:
         return None
     try:

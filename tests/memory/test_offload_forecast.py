@@ -165,3 +165,13 @@ def test_machine_needs_room_for_the_trainers_of_all_ranks(model, monkeypatch):
     forecasts.check_host_memory(forecast, SimpleNamespace(devices=1))
     with pytest.raises(UserError, match="moves 31.4 GB to host memory.*has 24.0"):
         forecasts.check_host_memory(forecast, SimpleNamespace(devices=2))
+
+
+@pytest.mark.parametrize("offload", [False, True])
+@pytest.mark.parametrize("device", ["cpu", "none"])
+def test_deepspeeds_own_option_decides_on_offloading(offload, device):
+    strategy = {"_target_": "lightning.pytorch.strategies.DeepSpeedStrategy", "stage": 2}
+    strategy |= {"offload": offload, "options": {"offload_optimizer": {"device": device}}}
+    trainer = {"accelerator": "gpu", "devices": 2, "precision": "bf16-mixed"}
+    hardware = configured_hardware({"trainer": trainer, "strategy": strategy})
+    assert hardware.offload == (device == "cpu")

@@ -35,15 +35,16 @@ def nvml_with(linked: int) -> SimpleNamespace:
 @pytest.mark.parametrize(
     ("name", "nvml", "devices", "expected"),
     [
-        (BOARD, nvml_with(4), 4, 450e9),
-        (BOARD, nvml_with(1), 4, None),
-        (BOARD, nvml_with(3), 2, None),
-        (BOARD, nvml_with(0), 4, 450e9),
-        (BOARD, None, 4, 450e9),
-        ("NVIDIA RTX A6000", nvml_with(2), 2, BRIDGE_BANDWIDTH),
-        ("NVIDIA RTX A6000", nvml_with(2), 4, None),
-        ("NVIDIA RTX A6000", nvml_with(2), 1, None),
-        ("NVIDIA H800", nvml_with(4), 8, BRIDGE_BANDWIDTH),
+        (BOARD, nvml_with(4), range(4), 450e9),
+        (BOARD, nvml_with(1), range(4), None),
+        (BOARD, nvml_with(3), range(2), None),
+        (BOARD, nvml_with(0), range(4), 450e9),
+        (BOARD, None, range(4), 450e9),
+        ("NVIDIA RTX A6000", nvml_with(2), range(2), BRIDGE_BANDWIDTH),
+        ("NVIDIA RTX A6000", nvml_with(2), range(4), None),
+        ("NVIDIA RTX A6000", nvml_with(2), range(1), None),
+        ("NVIDIA RTX A6000", nvml_with(2), [0, 2], None),
+        ("NVIDIA H800", nvml_with(4), range(8), BRIDGE_BANDWIDTH),
     ],
 )
 def test_links_of_the_runs_gpus_decide(name, nvml, devices, expected, monkeypatch):
@@ -61,4 +62,4 @@ def test_links_of_the_runs_gpus_decide(name, nvml, devices, expected, monkeypatc
 def test_specifications_are_those_of_the_chosen_gpu(monkeypatch):
     gpus = [SimpleNamespace(name=name) for name in ("NVIDIA H200", "NVIDIA H200 NVL")]
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: gpus[index])
-    assert installed_gpu(150e9, index=1).peak < installed_gpu(150e9).peak
+    assert installed_gpu(150e9, [1]).peak < installed_gpu(150e9).peak

@@ -24,7 +24,7 @@ def layout_speed(workspace: Workspace, report: ItemReport) -> None:
     chosen = layout_of(plan.memory.inputs)
     others = [x.layout for x in plan.layouts if x.layout != chosen]
     report.figures["chosen"] = str(chosen)
-    report.figures["nvlink_by_nvml"] = str(has_nvlink(workspace.gpus))
+    report.figures["nvlink_by_nvml"] = str(has_nvlink(range(workspace.gpus)))
     time_run(workspace, report, "chosen", settings)
     if not others:
         report.left_out.append(

@@ -135,13 +135,13 @@ def fit_memory(
 def this_machine(hardware: Hardware, size: DataSize | None) -> Assumptions:
     total = device_bytes(hardware)
     has_gpu = hardware.on_gpu and torch.cuda.is_available()
-    index = hardware.device_ids[0] if hardware.device_ids else 0
+    device_ids = hardware.device_ids or range(hardware.devices)
     return Assumptions(
         device_bytes=total,
         has_vllm=why_not_vllm(hardware.accelerator) is None,
         read_config=load_config,
         data_size=size,
-        gpu=installed_gpu(total, hardware.devices, index) if has_gpu else None,
+        gpu=installed_gpu(total, device_ids) if has_gpu else None,
         host_bytes=machine_bytes(),
         has_deepspeed=find_spec("deepspeed") is not None,
     )
