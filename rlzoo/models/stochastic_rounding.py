@@ -29,4 +29,5 @@ def round_stochastically(weight: Tensor, dtype: torch.dtype, seed: int) -> Tenso
     bits.bitwise_and_(size - 1)
     bits.add_(weight.view(torch.int32))
     bits.bitwise_and_(-size)
-    return bits.view(torch.float32).to(dtype)
+    # The noise can turn the bits of a NaN into those of a number.
+    return bits.view(torch.float32).masked_fill_(weight.isnan(), torch.nan).to(dtype)

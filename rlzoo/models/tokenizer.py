@@ -30,7 +30,7 @@ from rlzoo.models.loading import (
     model_directory,
     model_file,
 )
-from rlzoo.models.paths import LOADED_MODEL, no_tokenizer
+from rlzoo.models.paths import INCLUDED, LOADED_MODEL, no_tokenizer
 from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)
@@ -69,7 +69,8 @@ def load_tokenizer(
     if tokenizer_path is None:
         check_has_tokenizer(Path(directory))
     else:
-        directory = str(Path(tokenizer_path).expanduser())
+        local = Path(tokenizer_path).expanduser()
+        directory = str(local if local.is_dir() else INCLUDED.get(tokenizer_path, local))
         name = f"tokenizer={tokenizer_path}"
     tokenizer = explain_errors(name, lambda: read_tokenizer(directory, trust_remote_code))
     ids = explain_errors(name, lambda: tokenizer(SAMPLE_TEXT, add_special_tokens=False).input_ids)

@@ -176,3 +176,11 @@ def test_truncated_file_and_used_directory_are_refused(tmp_path: Path) -> None:
     file.write_bytes(file.read_bytes()[:5000])
     with pytest.raises(UserError, match="could not be loaded"):
         convert(file, tmp_path / "model")
+
+
+def test_rope_scaling_of_type_none_is_no_scaling(tmp_path: Path) -> None:
+    def change(writer: GGUFWriter) -> None:
+        writer.add_string("llama.rope.scaling.type", "none")
+
+    convert(write(tmp_path / "model.gguf", tiny_llama(), change), tmp_path / "model")
+    assert (tmp_path / "model" / "config.json").exists()

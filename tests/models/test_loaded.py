@@ -227,3 +227,7 @@ def test_model_cast_after_loading_has_the_rotary_frequencies_of_its_engine(dtype
 def test_deep_copy_keeps_the_description():
     source = copy.deepcopy(PolicySource(gpt2()))
     assert load_config(source.path).model_type == "gpt2"
+
+
+def test_tokenizer_may_name_the_included_model():
+    assert load_tokenizer("tiny", tokenizer_path="tiny").name_or_path == str(TINY)

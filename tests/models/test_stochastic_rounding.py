@@ -64,3 +64,9 @@ def test_engine_gets_the_update_of_a_short_training(tmp_path):
     )
     assert kept_share(exact.bfloat16() - base, exact - base) < 0.5
     assert kept_share(synced.bfloat16() - base, exact - base) == pytest.approx(1, abs=0.05)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_nans_stay_whatever_their_bits(dtype):
+    nans = torch.tensor([[0x7FFFFFFF, 0x7F800001, -1]], dtype=torch.int32).view(torch.float32)
+    assert round_stochastically(nans, dtype, 0).isnan().all()

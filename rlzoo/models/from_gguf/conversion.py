@@ -44,6 +44,9 @@ def convert(file: Path, directory: Path) -> None:
     gguf = import_optional("gguf", "gguf", str(file))
     reader: GGUFReader = explain_errors(str(file), lambda: gguf.GGUFReader(file))
     names = [*(tensor.name for tensor in reader.tensors), *reader.fields]
+    kinds = [x.contents() for x in reader.fields.values() if x.name.endswith(".rope.scaling.type")]
+    if kinds == ["none"]:
+        names = [name for name in names if ".rope.scaling." not in name]
     if scaled := [name for name in names if "rope_f" in name or ".rope.scaling." in name]:
         raise UserError(
             f"{file} scales its rotary positions ({scaled[0]}), which transformers ignores, so the"

@@ -326,7 +326,8 @@ def adapters_off(policy: PreTrainedModel) -> Iterator[PreTrainedModel]:
     peft's own switch also clears requires_grad, which sharding strategies have already read. So
     this function sets the private attribute behind that switch.
     """
-    layers = lora_layers(policy)
+    # Adapters that an outer context has turned off stay off.
+    layers = [x for x in lora_layers(policy) if not getattr(x, "disable_adapters", False)]
     for layer in layers:
         set_private(layer, "_disable_adapters", True, "peft")
         if not layer.disable_adapters:

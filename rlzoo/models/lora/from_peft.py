@@ -24,6 +24,7 @@ from rlzoo.models.lora.adapters import (
     prepare_adapters,
     target_names,
 )
+from rlzoo.models.lora.experts import is_expert_adapter
 
 TRANSLATED = {"r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora"}
 # These fields of a LoraConfig change neither the training nor the merged weights.
@@ -140,6 +141,11 @@ def check_adapters(policy: PreTrainedModel) -> None:
         raise UserError(
             f"The policy has the adapters {list(configs)}, but rlzoo trains one, named"
             f" {ADAPTER!r}. Load one without adapter_name. {MERGE}"
+        )
+    if lora_of(policy) and any(map(is_expert_adapter, lora_layers(policy))):
+        raise UserError(
+            "The policy's experts have the adapters of an earlier algorithm, which another cannot"
+            " take over. Save it with save_pretrained, which merges them, and pass the directory."
         )
     config = configs[ADAPTER]
     supported = TRANSLATED | WITHOUT_EFFECT | LAYER_CHOICE

@@ -19,6 +19,7 @@ from rlzoo.models.lora.adapters import (
     merged_weights,
 )
 from rlzoo.models.lora.coverage import frozen_expert_share
+from rlzoo.models.lora.from_peft import check_adapters
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.loop.whole_runs import UNIFORM, run, weights
@@ -93,3 +94,23 @@ def test_run_trains_resumes_and_exports_the_experts(tmp_path):
     export(whole / "checkpoints" / "last.ckpt", tmp_path / "exported")
     for other in (with_adapter.get_base_model(), load_policy(str(tmp_path / "exported"))):
         torch.testing.assert_close(scores(other), scores(policy), atol=1e-5, rtol=1e-5)
+
+
+def test_nested_switch_leaves_the_adapters_off():
+    policy = tiny_model("qwen3_moe")
+    initial = policy(TOKENS).logits
+    add_lora(policy, EXPERTS)
+    with initial_policy(stirred(policy)):
+        with initial_policy(policy):
+            pass
+        assert torch.equal(policy(TOKENS).logits, initial)
+
+
+def test_advice_for_reusing_adapted_experts_works(tmp_path):
+    policy = tiny_model("qwen3_moe")
+    add_lora(policy, EXPERTS)
+    with pytest.raises(UserError, match="save_pretrained"):
+        check_adapters(stirred(policy))
+    policy.save_pretrained(tmp_path)
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path)
+    torch.testing.assert_close(merged(TOKENS).logits, policy(TOKENS).logits, atol=1e-4, rtol=0)
