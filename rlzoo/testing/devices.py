@@ -1,7 +1,10 @@
 """Finds, on a CPU, the operations of a loss that would mix devices on a GPU."""
 
+import sys
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, Literal
+from unittest import mock
 
 import torch
 from torch import Tensor
@@ -11,7 +14,7 @@ from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS, names_used_b
 from rlzoo.testing.probes import Probe
 from rlzoo.utils.overriding import added_classes
 
-Place = Literal["host", "gpu"]
+Place = Literal["host", "gpu", "either"]
 # The test runs entirely on a CPU, and only simulates a GPU. This `device` marks the tensors that
 # would stay on the CPU in a real GPU run.
 HOST = torch.device("cpu", 0)
@@ -37,27 +40,49 @@ class ImaginedGPU(TorchFunctionMode):
 
     A tensor of unknown origin is compatible with both the host and the GPU. PyTorch's `meta` device
     cannot replace this class, since a loss may read the values of tensors.
+
+    Args:
+        device: the object that stands for the GPU, such as the algorithm's `device`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, device: torch.device | None = None) -> None:
         super().__init__()
+        self.device = device or torch.device("cpu")
         # Maps id(tensor) to (simulated device, tensor). Keeping the tensor stops Python from
         # reusing its id.
         self.places: dict[int, tuple[Place, Tensor]] = {}
+
+    @contextmanager
+    def tracking(self) -> Iterator[None]:
+        """Enters this mode, and also tracks the tensors that come from NumPy."""
+        original = torch.from_numpy
+
+        def from_numpy(array: Any) -> Tensor:
+            tensor = original(array)
+            self.put([tensor], "host")
+            return tensor
+
+        # PyTorch does not pass this function to `__torch_function__`.
+        with self, mock.patch.object(torch, "from_numpy", from_numpy):
+            yield
 
     def put(self, tensors: Iterable[Tensor], place: Place) -> None:
         self.places |= {id(tensor): (place, tensor) for tensor in tensors}
 
     def place_of(self, value: object) -> Place | None:
         """Returns where a tensor or a `device` argument would be, or None if unknown."""
+        if value is self.device:
+            return "gpu"
         if isinstance(value, str | torch.device):
-            return "host" if value in ("cpu", HOST) else "gpu"
+            # The imagined GPU is named "cpu" too, so only the literal is known to mean the host.
+            # Python interns it, but not the equal text that `tensor.device.type` returns.
+            return "host" if value is sys.intern("cpu") or value == HOST else "either"
         return self.places[id(value)][0] if id(value) in self.places else None
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if func == Tensor.device.__get__ and self.place_of(args[0]) == "host":
-            return HOST
+        if func == Tensor.device.__get__ and self.place_of(args[0]) != "either":
+            return HOST if self.place_of(args[0]) == "host" else self.device
         place = self.place_of_result(getattr(func, "__name__", ""), args, kwargs)
         result = func(*args, **kwargs)
         if place is None:
@@ -103,7 +128,7 @@ def check_device(probe: Probe) -> None:
     step = probe.step
     step.snapshot.restore()
     batch = step.batch(step.rows)
-    gpu = ImaginedGPU()
+    gpu = ImaginedGPU(algo.device)
     gpu.put([*batch.tensors().values(), *algo.parameters(), *algo.buffers()], "gpu")
     # The test assumes that the algorithm's constant tensors are on the CPU. But a hook that runs
     # before the loss may move them to the GPU. So if a class defines such a hook, the constants
@@ -113,7 +138,7 @@ def check_device(probe: Probe) -> None:
     may_move = {name for cls in movers for name in names_used_by(cls)}
     gpu.put((getattr(algo, name) for name in probe.constants if name not in may_move), "host")
     try:
-        with gpu:
+        with gpu.tracking():
             with torch.no_grad():
                 algo.score_batch(batch)
             scores = algo.policy_scores(batch)

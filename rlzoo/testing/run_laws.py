@@ -26,7 +26,7 @@ def weight_difference(run: CheckedLoop, weights: Weights, tolerance: float) -> s
         error = distance(expected, weights[name])
         change = change_of(run, name) or change_of(run, "self.policy")
         if not error <= tolerance * change:
-            differences.append(f"{name} is off by {error / max(change, error):.2g} of its change")
+            differences.append(f"{name} is off by {error / max(error, change):.2g} of its change")
     return ", ".join(differences) or None
 
 

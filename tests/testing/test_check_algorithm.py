@@ -9,6 +9,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Annotated
 
+import numpy as np
 import pytest
 import torch
 
@@ -19,8 +20,9 @@ from rlzoo.errors import UserError
 from rlzoo.models.policy import load_policy
 from rlzoo.testing import LAWS, LawWarning, UncheckedWarning, check_algorithm
 from rlzoo.testing.credit_laws import check_follows_rewards
-from rlzoo.testing.devices import ImaginedGPU
+from rlzoo.testing.devices import ImaginedGPU, MixedDevices
 from rlzoo.testing.findings import ADVISORY, Undecided
+from rlzoo.testing.run_laws import weight_difference
 from tests.helpers.doc_pages import ROOT
 from tests.testing import methods, mistakes
 
@@ -275,7 +277,39 @@ def test_operations_that_may_cross_devices_are_accepted():
     values = torch.ones(3)
     gpu = ImaginedGPU()
     gpu.put([values], "gpu")
-    with gpu:
+    with gpu.tracking():
         assert values.numpy(force=True).sum() == 3
         results = [*values.tensor_split(torch.tensor([1])), values.new_tensor(torch.ones(3))]
     assert {*map(gpu.place_of, results)} == {"gpu"}
+
+
+def test_devices_that_may_be_either_are_accepted():
+    values = torch.ones(3)
+    gpu = ImaginedGPU()
+    gpu.put([values], "gpu")
+    with gpu.tracking():
+        assert values.to(torch.device("cpu")).numpy().sum() == 3
+        assert (values + torch.ones(3, device=values.device.type)).sum() == 6
+        assert (values + torch.from_numpy(np.ones(3)).to(values.device)).sum() == 6
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        lambda x: x + torch.from_numpy(np.ones(3)),
+        lambda x: x + torch.ones(3, device="cpu"),
+        lambda x: torch.ones(3, device=x.device).numpy(),
+    ],
+)
+def test_devices_that_are_known_to_differ_are_refused(mistake):
+    values = torch.ones(3)
+    gpu = ImaginedGPU()
+    gpu.put([values], "gpu")
+    with gpu.tracking(), pytest.raises(MixedDevices):
+        mistake(values)
+
+
+def test_nan_weights_differ_from_unchanged_ones():
+    weights = {"self.policy": {"w": torch.ones(1)}}
+    run = SimpleNamespace(initial_weights=weights, final_weights=weights)
+    assert "nan" in weight_difference(run, {"self.policy": {"w": torch.tensor([torch.nan])}}, 0.1)

@@ -3,6 +3,7 @@
 import functools
 import math
 import pkgutil
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,8 +16,9 @@ from rlzoo.loop.supervised import SFT
 from rlzoo.models.logprobs import response_scores
 from rlzoo.testing import explain_algorithm
 from rlzoo.testing.explanation import explain
+from rlzoo.testing.explanation.examples import TEACHER_SCORES
 from rlzoo.testing.explanation.explain import Explanation
-from rlzoo.testing.explanation.measurements import Block
+from rlzoo.testing.explanation.measurements import FAILED, Block, Measurements
 from rlzoo.testing.explanation.table import LABEL_WIDTH, Behavior
 from tests.helpers.zoo import NAMES, options_of
 
@@ -370,3 +372,8 @@ def test_algorithm_has_a_table_or_a_reason(name):
     assert all(rows), "no hook raises an error"
     pushes = [x for row in rows for x in row if x is not None]
     assert any(pushes) and all(map(math.isfinite, pushes))
+
+
+def test_hook_that_raises_fails_the_row_of_the_extra_push():
+    runner = SimpleNamespace(score_names={*TEACHER_SCORES}, run=lambda example: None)
+    assert {*Measurements(runner).teacher_block().rows.values()} == {FAILED}

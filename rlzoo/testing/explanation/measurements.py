@@ -382,7 +382,7 @@ class Measurements:
         for distance in distances:
             first = replace(others[0], probability=probability_at(distance))
             changes.append(mean(self.change((first, *others[1:]), **{model: distance})))
-        return tuple(changes)
+        return FAILED if None in changes else tuple(changes)
 
     def reference_block(self) -> Block:
         off_policy = [
