@@ -126,6 +126,7 @@ def train_with_sleeping_vllm(folder):
         run(folder, *RANDOM, "sampler=uniform", *STEP, "algo.kl_coef=0.1", *engine, *memory, *sizes)
 
 
+@pytest.mark.heavy
 def test_item_of_gpu_check_passes(tmp_path):
     run_on_simulated_gpu(run_item, tmp_path)
 

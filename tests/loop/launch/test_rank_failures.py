@@ -42,6 +42,7 @@ def test_two_ranks_save_on_a_signal_and_resume_equally(reference, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 def test_second_rank_ends_and_names_a_killed_first_rank(tmp_path):
     run_dir = tmp_path / "killed"
     process = start(run_dir, *TWO_RANKS)
@@ -56,16 +57,18 @@ def test_second_rank_ends_and_names_a_killed_first_rank(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.heavy
-def test_when_another_rank_is_killed_the_first_ends_and_names_it(tmp_path):
+@pytest.mark.sweep("first")
+@pytest.mark.parametrize("killed", [0, 1], ids=["first", "second"])
+def test_when_a_rank_is_killed_the_other_ends_and_names_it(killed, tmp_path):
     run_dir = tmp_path / "killed"
     ranks = Ranks("rlzoo.run", [f"run_dir={run_dir}", *TWO_RANKS], tmp_path / "killed.txt")
     wait_for(run_dir / "rollouts" / "step_000000.parquet", ranks)
-    first, victim = ranks.programs
+    victim = ranks.programs[killed]
+    other = ranks.programs[1 - killed]
     victim.send_signal(signal.SIGKILL)
-    assert first.wait(timeout=BAR) == 70
-    said = first.said.read_text()
-    assert re.search(rf"rlzoo: rank 1 \(.*, process {victim.pid}\) is gone\.", said)
+    assert other.wait(timeout=BAR) == 70
+    said = other.said.read_text()
+    assert re.search(rf"rlzoo: rank {killed} \(.*, process {victim.pid}\) is gone\.", said)
 
 
 @pytest.mark.slow
