@@ -168,6 +168,7 @@ def test_every_known_gpu_can_be_planned_for():
     assert {*GPU_NAMES} == GPUS.keys()
 
 
+@pytest.mark.slow
 def test_plan_without_hours_for_an_unknown_gpu(monkeypatch):
     monkeypatch.setattr(plan, "planned_gpu", lambda cfg: Gpu("RTX 9000", 90e9))
     text = "\n".join(plan.plan_lines(compose("model=qwen25_math_15b", "trainer=gpu")))

@@ -40,6 +40,7 @@ def test_file_of_settings_names_sources(tmp_path):
     assert own[first[0]] is None and own["programs"].parts.code.isolation == "limits"
 
 
+@pytest.mark.slow
 def test_settings_of_the_run_reach_sources_without_their_own():
     cfg = settings(
         "data=[a.jsonl,b.jsonl,code]",

@@ -19,7 +19,7 @@ from rlzoo.samplers.base import Sampler
 from rlzoo.types import Credit, NoSuchScore, Rollouts, Update
 from tests.helpers import warm
 from tests.helpers.recorded import judged, recorded_rollouts
-from tests.helpers.zoo import build, each_kind, flat, prepared
+from tests.helpers.zoo import KINDS, NAMES, build, flat, prepared
 
 
 def nothing_drawn() -> Rollouts:
@@ -62,7 +62,9 @@ def built(name: str, changes: dict) -> PolicyAlgorithm | None:
         return None
 
 
-@each_kind
+@pytest.mark.quick("grpo")
+@pytest.mark.sweep(*KINDS)
+@pytest.mark.parametrize("name", NAMES)
 def test_any_step_is_prepared_and_trained_on_without_a_fault(name):
     """Its microbatches are as many as ever, its losses finite, in the first step and later."""
     for changes in VARIANTS + (PPOS if name == "ppo" else []):

@@ -281,7 +281,7 @@ def test_run_that_does_not_fit_is_refused_with_a_fix(case, large):
         assert words in message
 
 
-@pytest.mark.quick("options1")
+@pytest.mark.slow
 @pytest.mark.parametrize("card", ["a10g", "l4"])
 @pytest.mark.parametrize(
     ("options", "advice"),
@@ -380,6 +380,7 @@ def test_memory_is_that_of_the_chosen_gpus(monkeypatch):
     assert forecasts.device_bytes(Hardware(True, 1, 1, "32-true", device_ids=(1,))) == GPU
 
 
+@pytest.mark.slow
 def test_qlora_is_offered_to_a_sharded_run_only_with_ddp(large):
     sharded = ("trainer=gpu", "trainer.devices=2", "strategy=deepspeed_zero2")
     message = refusal(foreseen(large["7B"], *sharded, total=GPUS["a10g"].memory))
@@ -399,6 +400,7 @@ def test_rows_are_as_many_as_fit_at_their_longest(large):
     assert "engine.transformers.max_rows=auto" in refusal(forecast)
 
 
+@pytest.mark.slow
 def test_an_engine_larger_than_a_gpu_is_offered_several_gpus(large):
     nodes = ("trainer=gpu8", "trainer.num_nodes=8", "strategy=deepspeed_zero3")
     overrides = ("engine=vllm", "engine.gpu_memory_share=0.5")

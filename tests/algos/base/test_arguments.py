@@ -147,6 +147,7 @@ def test_facts_for_the_memory_forecast():
     assert type(GRPO("tiny", teacher="A", teacher_coef=1.0).teachers) is Teachers
 
 
+@pytest.mark.quick("Penalized")
 @pytest.mark.parametrize("kind, args", [(Penalized, ["tiny"]), (Saving, ["tiny"]), (Fixing, [])])
 def test_a_subclass_loads_from_its_checkpoint(kind, args, tmp_path):
     algo = kind(*args, strength=np.float64(0.5), lr=0.25, lora={"r": 4})

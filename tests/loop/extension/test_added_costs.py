@@ -20,6 +20,7 @@ from tests.loop.extension.counting import LIMIT, TOKENIZER, A, extended
 from tests.loop.whole_runs import ONLY_TRAINING, SHORT_RESPONSES
 
 
+@pytest.mark.slow
 def test_estimated_steps_are_those_until_the_ledger_ends_the_run():
     rng = random.Random(0)
     for _ in range(50):
