@@ -1,4 +1,4 @@
-"""Computes and compares the digests by which older releases identified weights."""
+"""Computes and compares the digests by which older releases identified weights and code."""
 
 import hashlib
 from pathlib import Path
@@ -12,9 +12,12 @@ NUM_BLOCKS = 1024
 BLOCK_BYTES = 4096
 END_BYTES = 1 << 16
 NUM_LEADING_VALUES = 4096
-# The number of colon-separated fields in a weight file's hash: two in rlzoo 0.6.0, and one in
-# 0.5.0.
-NUM_PARTS = (2, 1)
+# The number of colon-separated fields in a weight file's hash: two in rlzoo 0.6.0, one in 0.5.0,
+# and three in later releases.
+NUM_PARTS = (2, 1, 3)
+# A module's digest is that of rlzoo 0.8.0, this separator, and that of its syntax tree. The first
+# varies with the version of Python, and is empty for a module that 0.8.0 overlooked.
+TREE = "+"
 
 
 def leading_values_digest(tensor: "Tensor") -> str:
@@ -34,7 +37,19 @@ def released_part(digest: str, num_parts: int = 1) -> str:
 
     See `NUM_PARTS`.
     """
-    return ":".join(digest.split(":")[:num_parts])
+    return ":".join(digest.partition(TREE)[0].split(":")[:num_parts])
+
+
+def portable_part(digest: str) -> str:
+    """Returns a digest without the part that varies with the version of Python."""
+    return digest.rpartition(TREE)[2]
+
+
+def is_same_code(old: str, new: str) -> bool:
+    """Compares two digests of a module, in the released form if one of them has no other."""
+    if TREE in old and TREE in new:
+        return portable_part(old) == portable_part(new)
+    return released_part(old) == released_part(new)
 
 
 def have_same_parts(digest: str, other: str) -> bool:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from rlzoo.compatibility import present_name
 from rlzoo.compatibility.defaults import BECAME_AUTO, RELEASED_ARGUMENTS, RELEASED_DISCOUNT
-from rlzoo.compatibility.digests import have_same_parts
+from rlzoo.compatibility.digests import TREE, have_same_parts, is_same_code
 from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.config.composition import IMPORT_PATH
 from rlzoo.config.descriptions import as_sum, numbers_or_digest
@@ -167,6 +167,16 @@ class SettingComparison:
             yield from self.of_mappings(key, old, new)
         elif not are_equal(old, new):
             yield self.difference(key, old, new)
+        elif self.are_alike and is_node(old) != is_node(new):
+            yield from self.of_bound_arguments(key, old, new)
+
+    def of_bound_arguments(self, key: str, old: Any, new: Any) -> Iterator[Difference]:
+        """Yields the arguments that a node, such as a `partial`'s, adds to a bare import path."""
+        node, record = (old, self.old) if is_node(old) else (new, self.new)
+        for name in node:
+            if name != "_target_" and f"{key}.{name}" not in record.implied:
+                before, now = (value_at(x, name, MISSING) for x in (old, new))
+                yield self.difference(f"{key}.{name}", before, now)._replace(num_stated=0)
 
     def difference(self, key: str, old: Any, new: Any) -> Difference:
         effect = effect_of(key, self.old_effects if new in (MISSING, None) else self.new_effects)
@@ -270,6 +280,8 @@ def digest_differences(old: Record, new: Record) -> Iterator[Difference]:
 def are_same_digests(old: Any, new: Any) -> bool:
     if isinstance(old, dict | list) and isinstance(new, dict | list):
         return are_same_weights(old, new)
+    if any(isinstance(digest, str) and TREE in digest for digest in (old, new)):
+        return is_same_code(str(old or ""), str(new or ""))
     if isinstance(old, str) and isinstance(new, str):
         return have_same_parts(old, new)
     return bool(old == new)

@@ -10,10 +10,10 @@ from os.path import expanduser, expandvars, isdir, isfile
 from pathlib import Path
 from typing import Any
 
-from rlzoo.compatibility.digests import released_digests
+from rlzoo.compatibility.digests import TREE, released_digests
 from rlzoo.config.choices import option_names
 from rlzoo.config.composition import IMPORT_PATH
-from rlzoo.config.user_code import used_code
+from rlzoo.config.user_code import definition_path, used_code
 from rlzoo.data.files import folder_splits
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import is_checkpoint
@@ -68,17 +68,21 @@ def weights_key(setting: str) -> str:
 def code_digests(texts: Iterable[str], definitions: Sequence[Callable[..., Any]]) -> dict[str, Any]:
     """Hashes the user code that the given classes and functions depend on, one hash per module.
 
-    The keys are the modules' file names.
+    The keys are the modules' file names. `TREE` explains the form of the values.
 
     Args:
         texts: the string values of settings. Only import paths among them are followed.
         definitions: additional classes and functions.
     """
     paths = [text for text in texts if re.fullmatch(IMPORT_PATH, text) and not isfile(text)]
-    paths += [f"{getattr(x, '__module__', None)}.{x.__qualname__}" for x in definitions]
+    paths += map(definition_path, definitions)
+    released, trees = (
+        {module: short_digest(code.encode()) for module, code in codes.items()}
+        for codes in (used_code(paths, as_released=True), used_code(paths))
+    )
     return {
-        f"{module.replace('.', '/')}.py": short_digest(code.encode())
-        for module, code in used_code(paths).items()
+        f"{module.replace('.', '/')}.py": released.get(module, "") + TREE + digest
+        for module, digest in trees.items()
     }
 
 

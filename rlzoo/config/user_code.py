@@ -16,12 +16,21 @@ from pathlib import Path
 # In a set of used names, this value means that every name of the module is used.
 ALL = "*"
 SCRIPT = "__main__"
+LAMBDA = "<lambda>"
 PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
 # Code that mentions one of these names may use any name in its module.
 DYNAMIC = {ALL, "globals", "eval", "exec"}
 
 
-def used_code(import_paths: Iterable[str]) -> dict[str, str]:
+def definition_path(definition: Callable[..., object]) -> str:
+    """Returns the path of a class or function for `used_code`. A lambda's ends with its line."""
+    name = definition.__qualname__
+    if name == LAMBDA and (code := getattr(inspect.unwrap(definition), "__code__", None)):
+        name += str(code.co_firstlineno)
+    return f"{getattr(definition, '__module__', None)}.{name}"
+
+
+def used_code(import_paths: Iterable[str], as_released: bool = False) -> dict[str, str]:
     """Returns the user's source code that the given classes and functions depend on, by module.
 
     Comments and formatting are removed.
@@ -33,6 +42,8 @@ def used_code(import_paths: Iterable[str]) -> dict[str, str]:
     Args:
         import_paths: paths of the form MODULE.NAME. Strings that do not name a user module are
             ignored.
+        as_released: whether to return the text that rlzoo hashed up to 0.8.0. It varies with the
+            version of Python, and lacks a script's lambdas and assignments to several names.
     """
     modules: dict[str, ModuleCode] = {}
     find = cache(find_top_module)
@@ -44,7 +55,7 @@ def used_code(import_paths: Iterable[str]) -> dict[str, str]:
             continue
         if module not in modules:
             source = file.read_bytes() if file else script_source(script_names)
-            modules[module] = ModuleCode(source, is_script=module == SCRIPT)
+            modules[module] = ModuleCode(source, module == SCRIPT, as_released)
         package = module if file and file.stem == "__init__" else module.rpartition(".")[0]
         for statement in modules[module].use(name):
             pending += imported_paths(statement, package)
@@ -58,9 +69,11 @@ class ModuleCode:
     script.
     """
 
-    def __init__(self, source: bytes, is_script: bool) -> None:
+    def __init__(self, source: bytes, is_script: bool, as_released: bool = False) -> None:
         self.source = source
         self.is_script = is_script
+        self.as_released = as_released
+        self.lambdas: set[ast.Lambda] = set()
         self.statements = parse(source)
         self.used: set[int] = set()
         # Maps a name to the indices of the statements that define it. An entry is removed once its
@@ -70,11 +83,17 @@ class ModuleCode:
             name = defined_name(statement)
             if is_script and name is None:
                 name = getattr(statement, "name", "")
+                for assigned in () if as_released else assigned_names(statement):
+                    self.unused.setdefault(assigned, []).append(index)
             self.unused.setdefault(name, []).append(index)
 
     def use(self, name: str) -> Iterator[ast.stmt]:
-        """Marks the statements that `name` depends on as used; yields those not marked before."""
+        """Marks the statements that `name` depends on as used, and yields them."""
         pending = [None, name]
+        if name.startswith(LAMBDA) and not self.as_released:
+            for function in self.find_lambdas(name):
+                self.lambdas.add(function)
+                pending += mentioned_names(function) - {x.arg for x in function.args.args}
         while pending:
             needed = pending.pop()
             if needed in DYNAMIC:
@@ -82,8 +101,13 @@ class ModuleCode:
             for index in self.unused.pop(needed, ()):
                 statement = (self.statements or [])[index]
                 self.used.add(index)
-                pending += [node.id for node in ast.walk(statement) if isinstance(node, ast.Name)]
+                pending += mentioned_names(statement)
                 yield statement
+
+    def find_lambdas(self, name: str) -> list[ast.Lambda]:
+        """Returns the lambdas in the line that `name` ends with; see `definition_path`."""
+        nodes = () if self.statements is None else ast.walk(ast.parse(self.source))
+        return [x for x in nodes if isinstance(x, ast.Lambda) and name == f"{LAMBDA}{x.lineno}"]
 
     def reachable_names(self) -> list[str | None]:
         """Returns the names that `eval` may use. In a script, only functions and classes count."""
@@ -94,7 +118,41 @@ class ModuleCode:
     def text(self) -> str:
         if self.statements is None:
             return self.source.decode(errors="replace")
-        return "\n".join(ast.unparse(self.statements[index]) for index in sorted(self.used))
+        statements = [self.statements[index] for index in sorted(self.used)]
+        if self.as_released:
+            return "\n".join(map(ast.unparse, statements))
+        return "\n".join([*map(tree_text, statements), *sorted({*map(tree_text, self.lambdas)})])
+
+
+def tree_text(node: object) -> str:
+    """Returns a text of a syntax tree that is the same in every version of Python.
+
+    The quotes of `ast.unparse` vary, and so do the empty fields that `ast.dump` lists.
+    """
+    match node:
+        case ast.Constant(value):
+            return ascii(value)
+        case ast.JoinedStr(parts):
+            # Versions split the literal text of an f-string at different places.
+            texts = (x.value if isinstance(x, ast.Constant) else tree_text(x) for x in parts)
+            return "f" + ascii("".join(map(str, texts)))
+        case ast.AST():
+            fields = (f"{name}={tree_text(x)}" for name, x in sorted(ast.iter_fields(node)) if x)
+            return f"{type(node).__name__}({','.join(fields)})"
+        case list():
+            return f"[{','.join(map(tree_text, node))}]"
+    return ascii(node)
+
+
+def mentioned_names(tree: ast.AST) -> set[str]:
+    return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
+
+
+def assigned_names(statement: ast.stmt) -> list[str]:
+    """Returns the names that `a, b = ...` or `a = b = ...` defines."""
+    targets = statement.targets if isinstance(statement, ast.Assign) else []
+    nodes = (node for target in targets for node in ast.walk(target))
+    return [x.id for x in nodes if isinstance(x, ast.Name) and isinstance(x.ctx, ast.Store)]
 
 
 @lru_cache(maxsize=64)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlzoo.cli.evaluate import command_overrides, configuration
-from rlzoo.compatibility.digests import NUM_PARTS, released_part
+from rlzoo.compatibility.digests import NUM_PARTS, portable_part, released_part
 from rlzoo.config.digests import short_digest
 from rlzoo.config.effects import Caller
 from rlzoo.config.names import to_container
@@ -48,7 +48,7 @@ class Evaluation(NamedTuple):
         settings, question files or code may change the scores, so they get another folder.
         """
         sampling = [x for x in self.overrides if not KEEPS_RESPONSES.match(x)]
-        content = " ".join(sorted([*sampling, *self.files]))
+        content = " ".join(sorted([*sampling, *map(portable_part, self.files)]))
         parent = "initial_evaluation" if self.is_initial else "evaluation"
         return f"{parent}/study-{short_digest(content.encode())}"
 
@@ -66,7 +66,7 @@ class Evaluation(NamedTuple):
         """Returns a copy of this evaluation that reuses an older rlzoo version's folder, if any.
 
         It looks for that folder in the run directories under `runs`. The name differs between
-        versions if a setting names local weights, such as those of a reward model.
+        versions if a setting names the user's code, or local weights such as a reward model's.
         """
         for num_parts in NUM_PARTS:
             released = self._replace(files=tuple(released_part(x, num_parts) for x in self.files))
