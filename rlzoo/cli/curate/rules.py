@@ -338,7 +338,8 @@ class PassRate:
             raise UserError(
                 f"{self.column!r} could not be measured: rlzoo evaluate ended with exit code"
                 f" {process.returncode}. Its output above gives the reason. Its responses are in"
-                f" {folder}."
+                f" {folder}. If it refuses a question, remove that from the data that you curate:"
+                f" {path.name} is a copy, which each start writes again."
             )
         responses = suite_folder(folder, "file")
         if not all(read_columns(responses, "verdict")["verdict"].to_pylist()):

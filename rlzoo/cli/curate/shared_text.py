@@ -31,7 +31,13 @@ PHRASE = 8
 # A phrase counts as boilerplate if this many questions contain it and their answers are not all
 # equal.
 SEVERAL = 5
-FIGURE = re.compile(r"\[asy\].*?\[/asy\]|!\[[^\]]*\]\([^)]*\)", re.DOTALL)
+# Matches a drawing in Asymptote, or a picture in Markdown. After an operand, as in `5![x](y+1)`,
+# "!" is a factorial unless a file name or an address follows.
+FIGURE = re.compile(
+    r"\[asy\].*?\[/asy\]|(?<![A-Za-z\d)])!\[[^\]]*\]\([^)]*\)"
+    r"|!\[[^\]]*\]\((?=[^)]*(?::|\.[A-Za-z]))[^)]*\)",
+    re.DOTALL,
+)
 SENTENCE_END = re.compile(r"(?<=[.?!:]\s)|(?<=[\n。？！：])")
 
 
