@@ -4,6 +4,7 @@ That covers runs, studies, evaluations and curations. Fields that a release did 
 missing, and so are not compared.
 """
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,8 @@ FILE = "file "
 # Older releases identified a run by a flat dict, its "fingerprint". These keys of that dict are not
 # settings.
 NOT_SETTINGS = ("rlzoo version", "rewards list their settings")
+# Matches a fingerprint's key that ends with the name of a source or group, which may contain dots.
+NAMED_NUMBER = re.compile(r"(data\.weights|counts)\.(.+)")
 # The name under which an old evaluation stored the digest of the model's config.
 MODEL_CONFIG = "config.json of the model"
 # The key for an old-format hash of a model's weight files; see `read_released_weights`.
@@ -212,6 +215,8 @@ def split_fingerprint(fingerprint: Mapping[str, Any], present: Mapping[str, Any]
             found[name] = present[name] if is_same else value
         elif key not in NOT_SETTINGS:
             *groups, name = key.split(".")
+            if named := NAMED_NUMBER.fullmatch(key):
+                groups, name = named[1].split("."), named[2]
             node = settings
             for group in groups:
                 node = node.setdefault(group, {})

@@ -21,6 +21,7 @@ from rlzoo.config.environment_class import (
     tool_name,
 )
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.reward_names import SUM_SETTINGS
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import declared_defaults, defaults_of_config
 from rlzoo.types.sources import SUFFIXES, Arguments, Source, named_sources
@@ -28,15 +29,6 @@ from rlzoo.utils.overriding import class_of
 
 if TYPE_CHECKING:
     from lightning import Callback
-
-# The settings of a weighted sum of rewards that also apply to a single function.
-SUM_SETTINGS = {
-    "correct_above",
-    "whole_text",
-    "truncated",
-    "on_verifier_trouble",
-    "max_unverifiable",
-}
 
 
 def option_names(group: str) -> list[str]:
@@ -134,6 +126,8 @@ def tool_choice(tools: Sequence[Any], environment: Any, agent: Any = None) -> di
         chosen = {"environment": "tools", "environment.target": target}
     if tools:
         names = [tool_name(tool).strip("<>") for tool in tools]
+        # Rewards and the environment are registered under these names.
+        names = [re.sub(r"^(reward(_\d+)?|environment)$", r"\1_tool", name) for name in names]
         chosen["environment.tools"] = [*map(local.path_of, tools, names)]
     return chosen
 

@@ -321,6 +321,9 @@ class UnknownKeys(UserError):
         self.messages = messages
         self.keys = keys
 
+    def __reduce__(self) -> tuple[type, tuple[object, ...]]:
+        return type(self), (self.messages, self.keys)
+
 
 def is_choice(override: Override) -> bool:
     """Returns whether an override selects a config group option or a class, or configures Hydra."""

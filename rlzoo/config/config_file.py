@@ -38,7 +38,7 @@ from rlzoo.config.names import (
     to_container,
 )
 from rlzoo.config.other_libraries import translate
-from rlzoo.config.reward_names import reward_node
+from rlzoo.config.reward_names import SUM_SETTINGS, reward_node
 from rlzoo.config.source_nodes import MIXTURE, REWARDS
 from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text as text
@@ -290,7 +290,7 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
 
 
 def with_classes_chosen(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Rewrites an algorithm's or sampler's node as the choice of its class, and its arguments.
+    """Rewrites the node of an algorithm, sampler or reward as a choice, and its arguments.
 
     Hydra would merge the node with the arguments of the default class. It still merges with a
     recipe's node, whose arguments are wanted.
@@ -300,9 +300,23 @@ def with_classes_chosen(settings: Mapping[str, Any]) -> dict[str, Any]:
         if key in ("algo", "sampler") and is_node(value) and "experiment" not in settings:
             chosen[key] = value["_target_"]
             chosen |= {f"{key}.{name}": x for name, x in value.items() if name != "_target_"}
+        elif key == "reward" and is_single_reward(value):
+            arguments = dict(value)
+            chosen[key] = arguments.pop("_target_")
+            for name, argument in arguments.items():
+                owner = key if name in SUM_SETTINGS else "reward.parts.custom"
+                chosen[f"{owner}.{name}"] = argument
         else:
             chosen[key] = value
     return chosen
+
+
+def is_single_reward(value: Any) -> bool:
+    """Returns whether a value is the node of a reward other than a weighted sum."""
+    if not is_node(value) or "parts" in value:
+        return False
+    bases = getattr(function_of(value), "__mro__", ())
+    return all(base.__name__ != "WeightedReward" for base in bases)
 
 
 def without_groups(overrides: Sequence[str], groups: Collection[str]) -> list[str]:
@@ -448,7 +462,8 @@ def default_references(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]
     for key in data_keys(settings):
         yield f"{key}.environment", "environment.target"
     for name in settings.get("eval") or ():
-        yield f"eval.{name}.data.test_path", f"eval.{name}.path"
+        if "path" in (settings["eval"][name] or ()):
+            yield f"eval.{name}.data.test_path", f"eval.{name}.path"
         yield f"eval.{name}.data.environment", "environment.target"
     for reward in ("reward", *(f"{REWARDS}.{name}" for name in settings.get(REWARDS) or ())):
         parts = f"{reward}.parts"

@@ -8,6 +8,7 @@ from typing import Any
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import GrammarParseError
 
@@ -179,7 +180,10 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
     for name, key in names.items():
         value = settings[name]
         if key is None and parent_node(name) not in nodes:
-            override = OverridesParser.create().parse_override(f"{name}={text(value)}")
+            try:
+                override = OverridesParser.create().parse_override(f"{name}={text(value)}")
+            except HydraException as error:
+                raise UserError(f"{name!r} is no setting. Check its spelling.") from error
             problems[str(override.input_line)] = unknown_key_message(override, "train", keys)
             continue
         # An unknown key within an existing node is reported later, once the node's class is known.

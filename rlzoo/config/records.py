@@ -4,6 +4,7 @@ Runs, studies, evaluations and curations each store one.
 """
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Self
@@ -23,6 +24,9 @@ from rlzoo.config.effects import (
 from rlzoo.declarations import Effect
 from rlzoo.models.policy import load_policy
 from rlzoo.utils.plain_values import leaves
+
+# Matches the keys of the files that a curation reads, which may lie in the folder of its results.
+CURATION_INPUT = re.compile(r"curate\.\w+\.(model|suites\..+)")
 
 
 @dataclass(frozen=True)
@@ -132,7 +136,8 @@ def keys_of_outputs(settings: Mapping[str, Any], run_dir: str | None) -> list[st
     if run_dir is None:
         return []
     texts = ((key, value) for key, value in leaves(settings) if isinstance(value, str))
-    return [key for key, text in texts if f"{text}/".startswith(f"{run_dir}/")]
+    inside = (key for key, text in texts if f"{text}/".startswith(f"{run_dir}/"))
+    return [key for key in inside if not CURATION_INPUT.fullmatch(key)]
 
 
 def texts_in(value: Any, key: str = "") -> Iterator[tuple[str, str]]:

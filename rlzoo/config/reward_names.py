@@ -5,6 +5,15 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.config.composition import compose_node
 from rlzoo.errors import UserError
 
+# The settings of a weighted sum of rewards that also apply to a single function.
+SUM_SETTINGS = {
+    "correct_above",
+    "whole_text",
+    "truncated",
+    "on_verifier_trouble",
+    "max_unverifiable",
+}
+
 
 def reward_node(name: str) -> DictConfig:
     """Returns the config node for a reward name.

@@ -54,6 +54,17 @@ def has_other_code(cfg: DictConfig) -> bool:
     return any(not str(target).startswith(KNOWN_PACKAGES) for target in targets)
 
 
+def is_greedy(suite: str, cfg: DictConfig) -> bool:
+    """Returns whether a run samples greedily when it validates on a suite."""
+
+    def setting(name: str) -> object:
+        keys = f"eval.{suite}.{name}", f"datamodule.val_{name}", f"datamodule.{name}"
+        values = (OmegaConf.select(cfg, key) for key in keys)
+        return next((value for value in values if value is not None), None)
+
+    return setting("temperature") == 0 or setting("top_k") == 1
+
+
 def why_not_validated(column: str, cfg: DictConfig) -> str | None:
     """Explains why a run's validation cannot log `column`, or returns None if it may."""
     if is_supervised(cfg):
@@ -75,7 +86,7 @@ def why_not_validated(column: str, cfg: DictConfig) -> str | None:
         setting = f"eval.{suite}.k"
         k = OmegaConf.select(cfg, setting) or k
         # A suite with greedy sampling has one response to each question, whatever its k.
-        if column == "val/avg_at_1":
+        if column == "val/avg_at_1" and is_greedy(suite, cfg):
             return None
     match = re.fullmatch(r"val/(?:source/.+/)?(avg|pass)_at_(\d+)", column)
     if match is None or not isinstance(k, int):
