@@ -5,9 +5,11 @@ from types import SimpleNamespace
 import pytest
 from lightning import Callback
 from lightning.pytorch.strategies import ModelParallelStrategy
+from omegaconf import OmegaConf
 
 from rlzoo.algos import GRPO
 from rlzoo.config.composition import compose_config
+from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.data.environment import make_environment
@@ -217,3 +219,13 @@ def test_a_file_that_cannot_be_imported_is_named_with_line_and_error(
         cfg = compose_config([f"{setting}={name}.Own", "run_dir=unused"], "train")
         check_settings(cfg)
         make_environment(cfg.environment, (), None, ())
+
+
+@pytest.mark.parametrize("algo, added", [("grpo", []), ("sft", []), ("grpo", ["critic_lr=0.1"])])
+def test_settings_of_a_saved_run_are_not_called_unused(algo, added, tmp_path, caplog, monkeypatch):
+    file = tmp_path / "config.yaml"
+    OmegaConf.save(compose(f"algo={algo}", "limits.max_updates=50"), file, resolve=True)
+    overrides = expand_config_file([f"--config={file}", *added])
+    monkeypatch.setattr("rlzoo.loop.launch.preflight.overrides_given", lambda: overrides)
+    warn_unused(compose_config(overrides, "train"))
+    assert [text.partition(" has no effect")[0] for text in caplog.messages] == added

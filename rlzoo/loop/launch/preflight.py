@@ -39,8 +39,12 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
     supervised = is_supervised(cfg)
     if algorithm_takes_lr:
         references += "${lr}"
+    given = overrides_given()
+    if any(text.startswith(("+algo={", "+trainer={")) for text in given):
+        # `--config` adds all settings of a saved run, including the defaults that it did not read.
+        given = [text for text in given if not text.startswith("+")]
     unused = []
-    for override in (*overrides_given(), *keywords_given()):
+    for override in (*given, *keywords_given()):
         key = override.lstrip("+").partition("=")[0]
         group = key.partition(".")[0]
         only_referenced = key in ("lr", "critic_lr") or group == "sizes"
