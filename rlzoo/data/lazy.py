@@ -14,6 +14,7 @@ from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_hash, to_bytes
+from rlzoo.utils.first_release import began_before
 
 Array = NDArray[Any]
 
@@ -310,6 +311,14 @@ def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> l
     if "system_column" in now and "system_column" not in before:
         change += " (if the run did not read the column of system prompts: data.system_column=null)"
     return [change]
+
+
+def first_parser_version() -> int:
+    """Returns the default of `data.parser_version` in the release that began the current run."""
+    for version, replaced_in in {1: (0, 4), 2: (0, 5), 3: (0, 9)}.items():
+        if began_before(*replaced_in):
+            return version
+    return PARSER_VERSION
 
 
 def check_changes(

@@ -9,6 +9,7 @@ import pytest
 from rlzoo.data.answers import has_work
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
+from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.math.grading import read_reference_answer
 from rlzoo.rollouts.datamodule import RolloutDataModule
@@ -248,3 +249,20 @@ def test_older_parser_keeps_its_reference_answers(tmp_path, frame, cell, current
 @pytest.mark.parametrize("version", [3, 4])
 def test_line_ends_within_an_answer_are_no_work(version):
     assert not has_work("<answer>x\r\ny</answer>", version)
+
+
+@pytest.mark.parametrize("release, version", [("0.3.0", 1), ("0.4.0", 2), ("0.8.0", 3)])
+def test_supervised_resume_names_the_parser_of_its_release(tmp_path, release, version):
+    path = tmp_path / "sums.jsonl"
+    rows = [{"question": f"{i} + 0?", "answer": f"Add.\n#### {i}\nDone."} for i in range(12)]
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    def datamodule(**options):
+        data = SFTDataModule(FilePrompts(str(path), **options), load_tokenizer("tiny"))
+        data.setup("fit")
+        return data
+
+    with begun_in(release):
+        state = datamodule(parser_version=version).state_dict()
+        with pytest.raises(UserError, match=f"data.parser_version={version}"):
+            datamodule().load_state_dict(state)

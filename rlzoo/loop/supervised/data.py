@@ -23,6 +23,7 @@ from rlzoo.data.lazy import (
     as_lazy,
     check_changes,
     drop_overlap,
+    first_parser_version,
     has_images,
     hash_prompts,
     index_prompts,
@@ -503,7 +504,7 @@ class SFTDataModule(lightning.LightningDataModule):
         before = state["fingerprint"] or {}
         changed = [key for key in before if key in DIGESTS and before[key] != now[key]]
         try:
-            check_changes([f"the {DIGESTS[key]} differ" for key in changed])
+            check_changes([f"the {DIGESTS[key]} differ" for key in changed], first_parser_version())
             self._restore_seed(state.get("seed"))
         except UserError:
             # A validation continues nothing, so it accepts a checkpoint from other data.
