@@ -219,8 +219,9 @@ class Judge:
 
         An explicit `Score: none` causes no warning.
         """
-        score = read_score(reply)
-        match = last_score(reply)
+        expects_brackets = "[[" in self.template
+        score = read_score(reply, expects_brackets)
+        match = last_score(reply, expects_brackets)
         if math.isnan(score) and not (match and match["none"]):
             self.warn_of_reply(
                 reply, "`Score: N`, from 0 to 1, or with a scale as in `Score: 7/10`"
@@ -446,15 +447,16 @@ def hash_request(body: Mapping[str, Any]) -> str:
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 
 
-def read_score(reply: str) -> float:
+def read_score(reply: str, expects_brackets: bool = False) -> float:
     """Returns the overall score in a judge's reply, from 0 to 1.
 
     Of several scores, the last one counts. A score that is only mentioned, as in "a correct
-    response would score 1", does not replace an earlier `Score: N`.
+    response would score 1", does not replace an earlier `Score: N`. Neither does a bare `[[1]]`,
+    which may be a matrix, unless the judge was asked for that form (`expects_brackets`).
 
     The result is NaN if there is no score after the judge's thinking, or if its scale is unclear.
     """
-    match = last_score(reply)
+    match = last_score(reply, expects_brackets)
     if match is None or match["none"] or match["unclear"]:
         return math.nan
     best = "100" if match["percent"] else match["scale"]
@@ -465,7 +467,7 @@ def read_score(reply: str) -> float:
     return value if value <= 1 else math.nan
 
 
-def last_score(reply: str) -> re.Match[str] | None:
+def last_score(reply: str, expects_brackets: bool = False) -> re.Match[str] | None:
     """Finds the overall score in a reply.
 
     The result is None if there is no score, or if the reply is JSON with different scores for
@@ -476,8 +478,12 @@ def last_score(reply: str) -> re.Match[str] | None:
     if len(criteria) > 1:
         # Only a score after the JSON can be the overall one.
         text = text.rpartition('"score"')[2].rpartition("}")[2]
-    scores = sorted(remarks_first(SCORE, text), key=lambda score: bool(LABELLED.search(score[0])))
-    return scores[-1] if scores else None
+
+    def rank(score: re.Match[str]) -> tuple[bool, bool, bool, int]:
+        is_expected = expects_brackets or not score[0].startswith("[[")
+        return bool(LABELLED.search(score[0])), is_stated(score), is_expected, score.start()
+
+    return max(SCORE.finditer(text), key=rank, default=None)
 
 
 def remarks_first(pattern: re.Pattern[str], reply: str) -> list[re.Match[str]]:
@@ -486,9 +492,9 @@ def remarks_first(pattern: re.Pattern[str], reply: str) -> list[re.Match[str]]:
     A match that is only mentioned, in brackets or as a hypothetical, comes before those that the
     judge states.
     """
-
-    def is_stated(decision: re.Match[str]) -> bool:
-        before = reply[max(0, decision.start() - 200) : decision.start()].rpartition("\n")[2]
-        return REMARK.search(before) is None
-
     return sorted(pattern.finditer(reply), key=is_stated)
+
+
+def is_stated(decision: re.Match[str]) -> bool:
+    before = decision.string[max(0, decision.start() - 200) : decision.start()]
+    return REMARK.search(before.rpartition("\n")[2]) is None

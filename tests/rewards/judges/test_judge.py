@@ -440,3 +440,16 @@ def test_key_with_a_line_break_and_cache_in_the_home_folder(server, monkeypatch,
     monkeypatch.setenv("HOME", str(tmp_path))
     assert judge(server, cache="~/cache")(PROMPTS[:1], ["good"], [False]).rewards.tolist() == [1]
     assert (tmp_path / "cache").is_dir()
+
+
+@pytest.mark.parametrize(
+    ("ending", "reply"),
+    [
+        ("Score: N", "Score: 0\nIt returns [[1]]."),
+        ("Score: N", "[[0]]\nA proof would get the score: 1"),
+        ("[[N]]", "Clarity score: 1\nOverall: [[0]]"),
+    ],
+)
+def test_score_in_the_requested_form_counts(server, ending, reply):
+    reward = judge(server, instructions=f"{{question}} {{response}} End with {ending}")
+    assert reward.score(Prompt("a", "?", ""), reply) == 0
