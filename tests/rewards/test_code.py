@@ -633,3 +633,25 @@ def test_program_may_be_written_in_steps(steps):
 )
 def test_check_without_assert_counts_after_an_import(reward, tests):
     assert [graded(reward, f"def f(): return {x}", tests)[0] for x in (0, 1)] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "tests",
+    [
+        ["  assert f() == 1"],
+        "\n  assert f() == 1\n  assert f()",
+        [{"fn_name": "f", "input": "", "output": "1"}],
+        {"fn_name": "f", "inputs": [[]], "outputs": [1]},
+        "import unittest\ndef test(): assert f()\nx = unittest.main()\nif x.result.errors: exit(1)",
+    ],
+)
+def test_loosely_written_tests_tell_right_from_wrong(reward, tests):
+    programs = [f"class Solution: pass\ndef f(): return {x}" for x in (0, 1)]
+    assert [graded(reward, program, tests)[0] for program in programs] == [0, 1]
+
+
+def test_future_import_of_a_later_block_comes_first():
+    steps = ["def g(): return 1", "from __future__ import annotations\ndef f() -> X: return g()"]
+    names = {}
+    exec(last_program("".join(f"```python\n{x}\n```\n" for x in steps), {"f"}), names)
+    assert names["f"]() == 1

@@ -33,6 +33,7 @@ FUNCTION = re.compile(r"^(?:async +)?(?:def|class) +(\w+)|^(\w+) *= *lambda\b", 
 STATEMENT = re.compile(
     r"^(?:(?:if|for|while|with|try)\b|print|[\w.]+\(|\w[\w, ]*=.*\()", re.MULTILINE
 )
+FUTURE = re.compile(r"^from __future__ import [\w, ]+(?:#.*)?\r?\n", re.MULTILINE)
 FENCE = re.compile("```+")
 MARK = re.compile("\"{3}|'{3}|```+")
 # Matches a string, which may be cut off at the end of its line.
@@ -90,10 +91,15 @@ def last_program(text: str, called: Set[str] = frozenset()) -> str | None:
         known = known | assigned_names(program)
     for i in reversed(range(last)):
         if (defined[i] - known) & needed:
-            program = f"{blocks[i]}\n{program}"
+            program = futures_first(f"{blocks[i]}\n{program}")
             needed = needed | global_names(blocks[i])
             known = known | defined[i]
     return program
+
+
+def futures_first(program: str) -> str:
+    """Moves the imports from `__future__` to the top, where Python requires them."""
+    return "".join(FUTURE.findall(program)) + FUTURE.sub("", program)
 
 
 def is_header(block: str) -> bool:
@@ -231,7 +237,7 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     if isinstance(value, Mapping):
         value = value.get("test_cases") or value.get("functional") or value
     if isinstance(value, str):
-        yield from read_code(with_entry_point(value, row.get("entry_point")))
+        yield from read_code(with_entry_point(unindented(value), row.get("entry_point")))
         return
     if isinstance(value, Mapping) and isinstance(value.get("input"), str):
         value = [value]
@@ -246,11 +252,18 @@ def read_tests(value: Any, row: Mapping[str, Any] = MappingProxyType({})) -> Ite
     for item in value:
         if isinstance(item, Mapping):
             yield read_case(item, row)
-        elif is_import(module := ast.parse(item)):
+            continue
+        item = unindented(item)
+        if is_import(module := ast.parse(item)):
             imports |= dict.fromkeys(imported_names(module), item)
         else:
             needed = [line for name, line in imports.items() if name in names_in(item)]
             yield from read_code(with_imports(item, needed))
+
+
+def unindented(code: str) -> str:
+    # `dedent` also empties the blank lines in strings, so other code stays as it is.
+    return textwrap.dedent(code) if re.match(r"\s*[ \t]\S", code) else code
 
 
 def with_imports(test: str, imports: Sequence[str]) -> str:
@@ -337,9 +350,10 @@ def read_case(case: Mapping[str, Any], row: Mapping[str, Any]) -> Test:
         return Test(as_text(given), None, as_text(output))
     # If the test's input is a string, each line is one JSON-encoded function argument.
     if is_text := isinstance(given, str):
-        given = map(json.loads, given.strip().split("\n"))
+        given = map(json.loads, filter(None, given.strip().split("\n")))
         output = json.loads(output)
-    target = f"(Solution().{function} if 'Solution' in globals() else {function})"
+    is_method = f"(hasattr(Solution, {function!r}) or {function!r} not in globals())"
+    target = f"(Solution().{function} if 'Solution' in globals() and {is_method} else {function})"
     arguments = f"**{given!r}" if isinstance(given, Mapping) else f"*{list(given)!r}"
     call = f"{target}({arguments})"
     return Test("", call, canonical(output, True), from_json=True, may_be_listed=not is_text)

@@ -130,7 +130,7 @@ def without_main(tree: ast.Module) -> ast.Module:
                 super().generic_visit(node)
                 unset.clear()
                 return node
-            if isinstance(node, ast.Assert) and unset and unset & variables(node, ast.Load):
+            if unset and unset & checked_variables(node):
                 return ast.copy_location(ast.Pass(), node)
             if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
                 unset.discard(node.id)
@@ -145,6 +145,13 @@ def without_main(tree: ast.Module) -> ast.Module:
 
     Remover().visit(tree)
     return tree
+
+
+def checked_variables(node: ast.AST) -> set[str]:
+    """Returns the names in an `assert`, or in the condition of an `if` that contains none."""
+    if isinstance(node, ast.If) and not any(isinstance(x, ast.Assert) for x in ast.walk(node)):
+        return variables(node.test, ast.Load)
+    return variables(node, ast.Load) if isinstance(node, ast.Assert) else set()
 
 
 def variables(node: ast.AST, context: type[ast.expr_context]) -> set[str]:
