@@ -5,11 +5,13 @@ Classes written for TRL expect this: TRL constructs few instances and resets the
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from copy import copy
 from enum import Enum
 from numbers import Number
 from operator import length_hint
 from random import Random
+from types import MemberDescriptorType
 from typing import Any
 
 import numpy as np
@@ -111,7 +113,7 @@ class State:
     """
 
     def __init__(self, instance: Any, shared: Mapping[int, Any]) -> None:
-        self.attributes = dict(getattr(instance, "__dict__", {}))
+        self.attributes = attributes_of(instance)
         self.containers: dict[int, Any] = {}
         pending = [*self.attributes.values()]
         while pending:
@@ -131,10 +133,31 @@ class State:
             refill(container, self.copies[key])
         # Only plain data is restored. Other attributes keep their current values, since `reset` may
         # need to close a connection from the previous episode.
+        current = attributes_of(instance)
+        restored = self.attributes | {name: x for name, x in current.items() if not is_data(x)}
+        for name, slot in slots_of(instance).items():
+            if name in restored:
+                slot.__set__(instance, restored.pop(name))
+            elif name in current:
+                slot.__delete__(instance)
         attributes = getattr(instance, "__dict__", {})
-        others = {name: value for name, value in attributes.items() if not is_data(value)}
         attributes.clear()
-        attributes.update(self.attributes | others)
+        attributes.update(restored)
+
+
+def slots_of(instance: Any) -> dict[str, MemberDescriptorType]:
+    classes = [vars(x) for x in reversed(type(instance).__mro__) if "__slots__" in vars(x)]
+    members = (member for namespace in classes for member in namespace.items())
+    return {name: x for name, x in members if isinstance(x, MemberDescriptorType)}
+
+
+def attributes_of(instance: Any) -> dict[str, Any]:
+    """Returns the attributes in an instance's `__dict__` and in its slots."""
+    attributes = dict(getattr(instance, "__dict__", {}))
+    for name, slot in slots_of(instance).items():
+        with suppress(AttributeError):  # The slot is empty.
+            attributes[name] = slot.__get__(instance)
+    return attributes
 
 
 def is_data(value: Any) -> bool:

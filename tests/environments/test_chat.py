@@ -13,16 +13,9 @@ from rlzoo.environments.tools import make_schema
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.first_release import begun_in
-from tests.environments.tool_chats import CALL, tool_format
+from tests.environments.tool_chats import CALL, JSON_IN_TAGS, tool_format
 
-# Templates in the manner of three families: JSON in tags, JSON alone, and XML.
-JSON_IN_TAGS = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}
-{%- for m in messages %}<|{{ 'user' if m.role == 'tool' else m.role }}|>
-{%- if m.role == 'tool' %}<result>{{ m.content }}</result>{% else %}{{ m.content }}{% endif %}
-{%- for c in m.tool_calls or [] %}<call>
-{"name": "{{ c.function.name }}", "arguments": {{ c.function.arguments | tojson }}}
-</call>{% endfor %}<|end|>
-{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"""
+# Templates in the manner of two further families: JSON alone, and XML.
 JSON_ALONE = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}
 {%- for m in messages %}<|{{ m.role }}|>{{ m.content }}{% for c in m.tool_calls or [] %}
 {%- raw %}{{% endraw %}"name": "{{ c.function.name }}",

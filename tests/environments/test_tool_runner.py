@@ -249,3 +249,22 @@ def test_lasting_outage_stops_a_run_with_small_steps(caplog):
 
 def test_calculator_invents_no_digits():
     assert [*map(calculator, ["6 / 2", "1e23"])] == ["3", "1e+23"]
+
+
+def test_reused_instance_gets_its_slots_back():
+    class Notes:
+        __slots__ = ("count", "last", "lines")
+
+        def __init__(self):
+            self.count = 0
+            self.lines = []
+
+        def reset(self, **row): ...
+
+    environment = Environment(Notes, tools=[search])
+    notes = environment.create()
+    notes.count = notes.last = 1
+    notes.lines.append("x")
+    environment.release(notes)
+    assert environment.create() is notes
+    assert (notes.count, notes.lines, hasattr(notes, "last")) == (0, [], False)

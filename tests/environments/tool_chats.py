@@ -7,6 +7,13 @@ from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema
 from rlzoo.models.tokenizer import load_tokenizer
 
+JSON_IN_TAGS = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}
+{%- for m in messages %}<|{{ 'user' if m.role == 'tool' else m.role }}|>
+{%- if m.role == 'tool' %}<result>{{ m.content }}</result>{% else %}{{ m.content }}{% endif %}
+{%- for c in m.tool_calls or [] %}<call>
+{"name": "{{ c.function.name }}", "arguments": {{ c.function.arguments | tojson }}}
+</call>{% endfor %}<|end|>
+{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"""
 CALL = '{"name": "calculator", "arguments": {"expression": "1+2"}}'
 
 

@@ -9,7 +9,7 @@ the history, for example by dropping earlier thoughts, the policy reads what the
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
@@ -277,8 +277,7 @@ class Renderer:
         tool_format = chat.tool_format
         if tool_format is None:
             return with_instructions([*messages], chat.instructions)
-        calls = (call for message in messages for call in message.get("tool_calls", ()))
-        names = {call["id"]: call["function"]["name"] for call in calls}
+        names = result_names(messages)
         written: list[Message] = []
         # The (tool name, text) of each result in the current run of consecutive tool messages.
         results: list[tuple[str, str]] = []
@@ -287,7 +286,7 @@ class Renderer:
                 results = []
                 written.append(message if tool_format.native else calls_as_text(message))
                 continue
-            name = message.get("name") or names.get(message.get("tool_call_id"), "")
+            name = next(names)
             text = without_special_tokens(self.tokenizer, message["content"])
             if tool_format.native:
                 written.append(message | {"name": name, "content": text})
@@ -311,6 +310,19 @@ class Renderer:
             )
         except UserError as error:
             raise ApiError(str(error), param="messages") from error
+
+
+def result_names(messages: Sequence[Message]) -> Iterator[str]:
+    """Yields the tool's name for each result. Calls that share an id are answered in order."""
+    pending: dict[str | None, list[str]] = {}
+    for message in messages:
+        calls = message.get("tool_calls", ())
+        for call in calls:
+            pending[call["id"]] = [x["function"]["name"] for x in calls if x["id"] == call["id"]]
+        if message["role"] == "tool":
+            names = pending.get(message.get("tool_call_id"), [""])
+            name = names.pop(0) if len(names) > 1 else names[0]
+            yield message.get("name") or name
 
 
 def with_instructions(messages: list[Message], instructions: str) -> list[Message]:

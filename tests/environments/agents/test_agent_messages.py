@@ -23,7 +23,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Episode, Prompt
 from tests.environments.agents.scripted import RIGHT, TOKENIZER, ScriptedEngine, ask, play, say
-from tests.environments.tool_chats import CALL, tool_format
+from tests.environments.tool_chats import CALL, JSON_IN_TAGS, tool_format
 
 
 def raised(function, *arguments):
@@ -282,3 +282,23 @@ def test_row_does_not_replace_a_bound_argument():
     engine = ScriptedEngine(lambda text, seed: RIGHT)
     play(partial(relay, prompt="Be brief."), engine, count=1)
     assert "Be brief." in TOKENIZER.decode(engine.calls[0][0])
+
+
+@pytest.mark.parametrize("turns", [["a", "b"], ["ab"]])
+def test_results_of_calls_with_one_id_have_their_own_names(turns):
+    messages = [{"role": "user", "content": "Hi"}]
+    for names in turns:
+        functions = [{"name": name, "arguments": "{}"} for name in names]
+        calls = [{"id": "0", "type": "function", "function": x} for x in functions]
+        messages.append({"role": "assistant", "content": "", "tool_calls": calls})
+        messages += [{"role": "tool", "tool_call_id": "0", "content": "3"}] * len(names)
+
+    def agent(client):
+        ask(client, messages, tools=Environment(tools=[calculator]).schemas)
+
+    tokenizer = load_tokenizer("tiny")
+    listing = "{% for x in messages if x.role == 'tool' %}({{ x.name }}){% endfor %}"
+    tokenizer.chat_template = JSON_IN_TAGS + listing
+    engine = ScriptedEngine(lambda text, seed: RIGHT, tokenizer)
+    play(agent, engine, count=1)
+    assert "(a)(b)" in engine.tokenizer.decode(engine.calls[0][0])
