@@ -82,7 +82,10 @@ def check_server_tokens(request: Request, token_ids: Sequence[int]) -> None:
     """
     fix = "Start the server with the same model, and without arguments for its processor."
     if options := processor_options(images_of(request)):
-        fix = f"Add to the command of the server: --mm-processor-kwargs '{json.dumps(options)}'"
+        fix = (
+            f"Add to the command of the server: --mm-processor-kwargs '{json.dumps(options)}'. With"
+            " engine.servers, put this value in engine.options as mm_processor_kwargs."
+        )
     check_same_tokens(request, token_ids, fix)
 
 

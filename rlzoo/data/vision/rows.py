@@ -25,7 +25,7 @@ from rlzoo.data.image_columns import (
     mark_key,
     marked_columns,
 )
-from rlzoo.data.tables import InvalidRow, Row
+from rlzoo.data.tables import InvalidRow, Row, has_column
 from rlzoo.data.vision.files import check_pixels, data_url, find_image, to_bytes
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
@@ -129,8 +129,12 @@ def without_images(row: Row, columns: Columns) -> tuple[Row, list[Any]]:
         InvalidRow: an assistant message has an image.
     """
     is_listed = any(image_cells(get_cell(row, name)) for name in columns.images)
+    texts = [x for field, x in columns.names() if field != "image" and has_column(row, x)]
     for name in columns.images:
-        row = without_cell(row, name)
+        rest = without_cell(row, name)
+        # An image in a list goes with the whole list, which must stay if it also holds a text.
+        if all(has_column(rest, x) for x in texts):
+            row = rest
     name = columns.chat.removesuffix(".:-1")
     chat = get_cell(row, name)
     if isinstance(chat, str) and is_chat(chat):

@@ -222,3 +222,14 @@ def test_folder_with_pictures_and_a_table(folder):
             csv.writer(file).writerows([("Filename", "Question", "Answer"), *rows])
     source = FilePrompts(str(folder), val_split="validation", image_column="any")
     assert [[*map(shown, source.load(x))] for x in ("train", "val")] == [[[0], [1]], [[2]]]
+
+
+@pytest.mark.parametrize(("question", "image"), [("parts.0", "parts.1"), ("text", "text.image")])
+def test_question_beside_an_image_is_kept(tmp_path, question, image):
+    PICTURES[0].save(tmp_path / "a.png")
+    path = tmp_path / "a.jsonl"
+    row = {"parts": ["Q", "a.png"], "text": "Q", "text.image": "a.png", "answer": "7"}
+    path.write_text(json.dumps(row))
+    source = FilePrompts(str(path), question_column=question, image_column=image, val_fraction=0.0)
+    (prompt,) = source.load("train")
+    assert (prompt.question, len(prompt.images.files)) == ("Q", 1)
