@@ -87,11 +87,14 @@ class ReasoningGymPrompts:
             raise UserError("data.tasks is empty. Name tasks: data.tasks=[chain_sum,leg_counting].")
         self.counts = {"train": num_train, "val": num_val, "test": num_test}
         self.seed = seed
-        if levels and not began_before(0, 9):
-            levels = [*dict.fromkeys(levels)]
-        self.levels: list[int | None] = [*levels] if levels else [None]
+        self._levels: list[int | None] = [*levels] if levels else [None]
         self.template = template or PromptTemplate()
         self._prompts: dict[str, list[Prompt]] = {}
+
+    @property
+    def levels(self) -> list[int | None]:
+        """The distinct levels. A run that began before 0.9 keeps repeated ones."""
+        return self._levels if began_before(0, 9) else [*dict.fromkeys(self._levels)]
 
     def load(self, split: str) -> list[Prompt]:
         """Returns the prompts of one split, cycling through the tasks and levels.
