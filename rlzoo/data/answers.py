@@ -61,6 +61,8 @@ def plain(value: Any) -> str:
     text = "" if isinstance(value, list) else to_text(value)
     if isinstance(value, list) or _LIST.fullmatch(text):
         raise InvalidRow("is a list; data.answer_format=any_of accepts each of its elements")
+    if ends_in_section(text):
+        raise InvalidRow("holds a text with #### headings, not just an answer")
     if "####" in text:
         raise InvalidRow("holds a solution; data.answer_format=hashes takes the text after ####")
     # "nan" is a missing value that was converted to a string.
@@ -307,8 +309,16 @@ def has_answer_mark(text: str) -> bool:
     # MetaMath repeats the answer below its mark.
     if below.strip() and line.strip() not in below:
         has_answer |= bool(_SENTENCE.search(below)) or any(box in above for box in _BOXES)
-    is_heading = has_answer and any(map(str.isalpha, line))
+    is_heading = (has_answer and any(map(str.isalpha, line))) or ends_in_section(text)
     return bool(mark) and (not is_heading or began_before(0, 9))
+
+
+def ends_in_section(text: str) -> bool:
+    """Returns whether a text's last #### is one of several headings, and has text below it."""
+    above, _, rest = text.rpartition("\n#### ")
+    title, _, below = rest.partition("\n")
+    has_body = bool(below.strip()) and not _SENTENCE.search(below)
+    return "#### " in above and has_body and any(map(str.isalpha, title))
 
 
 def cell_format(value: Any) -> str:

@@ -4,7 +4,7 @@ import numbers
 import re
 import unicodedata
 from collections.abc import Iterator, Sequence
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from fractions import Fraction
 from typing import Any
 
@@ -178,7 +178,10 @@ def normalize_number(text: str, keeps_scripts: bool = True) -> str:
         if _NUMBER.fullmatch(ascii_text):
             has_scripts = "No" in map(unicodedata.category, text)
             text = text if keeps_scripts and has_scripts else ascii_text
-    return decimal_text(Decimal(text)) if _SCIENTIFIC.fullmatch(text) else text
+    try:
+        return decimal_text(Decimal(text)) if _SCIENTIFIC.fullmatch(text) else text
+    except InvalidOperation:
+        raise InvalidRow(f"is {text:.40}, a number of more than {MAX_DIGITS} digits") from None
 
 
 def parse_text(text: str, description: str) -> Any:

@@ -117,6 +117,10 @@ class Columns(NamedTuple):
         has_text = all(get_cell(row, name) is not None for name in (*names, self.answer) if name)
         return has_text and (not options or any(map(has_options, options)))
 
+    def has_solution(self, row: Row) -> bool:
+        """Returns whether a row has a solution in another column than that of its answer."""
+        return self.solution != self.answer and get_cell(row, self.solution or "") is not None
+
     def is_part(self, name: str) -> bool:
         """Returns whether column `name` is optional question text, such as a passage."""
         return len(self.question) > 1 and name.lower() in PARTS
@@ -164,6 +168,15 @@ class Layout(NamedTuple):
         """
         if len(self.variants) == 1:
             return self.variants[0]
+        columns = self._by_answer(row)
+        if columns.solution is None or columns.has_solution(row) or columns.parser_version < 4:
+            return columns
+        alike = (x for x in self.variants if x._replace(solution=columns.solution) == columns)
+        filled = (x for x in alike if get_cell(row, x.solution or "") is not None)
+        return max(filled, key=lambda x: x.has_solution(row), default=columns)
+
+    def _by_answer(self, row: Row) -> Columns:
+        """Returns the first variant that fits a row and the format of its answer."""
         fitting = [columns for columns in self.variants if columns.fit(row)] or self.variants[:1]
         first = fitting[0]
         if len(fitting) == 1 or first.answer is None or first.record:

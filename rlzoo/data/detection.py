@@ -209,7 +209,27 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
             spread = range(file.start, end, 1 + (end - file.start) // NUM_SAMPLED)
             others += columns_of_other_rows(columns, chosen, dict_rows(table, spread), name)
         proposals += map(Proposal, others)
+    if (
+        proposals
+        and len(ends) > 1
+        and settings.solution == REQUIRED
+        and settings.parser_version > 3
+    ):
+        known = [proposal.columns for proposal in proposals]
+        proposals += map(Proposal, other_solutions(table, ends, Layout((*known,))))
     return proposals or [Proposal(NO_COLUMNS)]
+
+
+def other_solutions(table: Table, ends: Sequence[int], layout: Layout) -> list[Columns]:
+    """Returns further columns for the files that have their solutions under another name."""
+    variants = []
+    for file, end in zip(table.files, ends, strict=True):
+        rows = dict_rows(table, range(file.start, end)[:NUM_SAMPLED])
+        names = filled_columns(SOLUTIONS, rows)
+        for columns in dict.fromkeys(map(layout.columns_of, rows)):
+            if names and not columns.record and not any(map(columns.has_solution, rows)):
+                variants.append(columns._replace(solution=names[0]))
+    return [columns for columns in dict.fromkeys(variants) if columns not in layout.variants]
 
 
 def main_columns(rows: Sequence[Row]) -> list[str]:

@@ -106,7 +106,9 @@ def open_file(path: Path, packing: str | None) -> IO[bytes]:
     """Opens a file for binary reading, and decompresses it if `packing` is set."""
     if packing is None:
         return path.open("rb")
-    return fsspec.open(str(path), "rb", compression=packing).open()  # type: ignore[no-any-return]
+    # `fsspec.open` would read the name as a URL or a pattern.
+    file = fsspec.core.OpenFile(fsspec.filesystem("file"), str(path), "rb", compression=packing)
+    return file.open()  # type: ignore[no-any-return]
 
 
 def detect_content(path: Path, expected: str = "auto") -> Content:

@@ -11,7 +11,14 @@ import xxhash
 
 from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.answers import final_answer, is_single_list
-from rlzoo.data.cell_text import filled_columns, is_filled, parse_text, to_list, to_text
+from rlzoo.data.cell_text import (
+    filled_columns,
+    is_filled,
+    normalize_number,
+    parse_text,
+    to_list,
+    to_text,
+)
 from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
@@ -63,6 +70,7 @@ _ANSWERS = re.compile(r"answers|answer[ _]?[a-j0-9]", re.IGNORECASE)
 _LABEL = re.compile(r"(?:^|(?<=[\s,;]))\(?([A-J])\s?[).:]\s*", re.IGNORECASE)
 # In a list of more than ten options, the labels go on after J.
 _LONG_LABEL = re.compile(_LABEL.pattern.replace("A-J", "A-Z"), re.IGNORECASE)
+_RATIO = re.compile("[a-z](?::[a-z])+")
 # Matches the start of a list or dict that is written as text.
 _SERIALIZED = re.compile(r"""\s*[\[{]\s*["'{]""")
 # Matches LaTeX's \text{...} or \textbf{...} around an answer letter.
@@ -198,8 +206,9 @@ def parse_options(cell: Any) -> Options:
         matches = [*map(label_pattern(texts).match, texts)]
         letters = [mark[1].upper() for mark in matches if mark]
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
-        # Options such as (a) and (b) refer to parts of the question, so they are texts.
-        if all(map(label_pattern(texts).fullmatch, texts)) and not began_before(0, 9):
+        # Options such as (a) or the ratio a:b refer to parts of the question, so they are texts.
+        are_texts = any(all(map(x.fullmatch, texts)) for x in (label_pattern(texts), _RATIO))
+        if are_texts and not began_before(0, 9):
             has_all = False
         # Treat the options' leading letters as labels only if they run A, B, C, ... with at most
         # one letter missing. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
@@ -261,7 +270,8 @@ def correct_letter(
         return options.letters[options.position(text, answer_format)]
     if is_single_list(text):
         text = to_text(to_list(text)[0])
-    text = _TEXT_COMMAND.sub(r"\1", final_answer(text, parser_version))
+    text = normalize_number(final_answer(text, parser_version), keeps_scripts=parser_version > 3)
+    text = _TEXT_COMMAND.sub(r"\1", text)
     return options.letters[options.position(text, answer_format)]
 
 

@@ -62,6 +62,8 @@ log = logging.getLogger(__name__)
 MISSING = ("NA", "N/A", "NaN", "nan", "NULL", r"\N", "None")
 TEXT_FIELDS = ("question", "options", "system", "solution", "tools", "template_arguments", "id")
 ANSWER_ROLE = re.compile(r"""["']role["']\s*:\s*["']assistant["']""")
+# Matches <<2+2=4>>, but not the shifts in 1 << 3 >> 1.
+CALCULATOR_NOTE = r"<<(?! [^<>=]* >> )(?:(?!<<).)*?>>"
 T = TypeVar("T")
 
 
@@ -352,7 +354,8 @@ def read_solution(row: Row, columns: Columns) -> str | None:
         if has_mark and (columns.parser_version < 4 or ends_with_answer(text)):
             # For GSM8K, remove the calculator notes and put the answer in a box, as the prompts
             # request.
-            text = re.sub(r"<<.*?>>", "", text.rpartition("####")[0]).strip()
+            note = CALCULATOR_NOTE if columns.parser_version > 3 else "<<.*?>>"
+            text = re.sub(note, "", text.rpartition("####")[0]).strip()
             return f"{text}\n\\boxed{{{hashes(value)}}}"
     except InvalidRow:
         return None

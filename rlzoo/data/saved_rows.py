@@ -130,6 +130,10 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     Arrow gives all dicts in a column the same keys, key order and types. If that would change any
     dict, the column is stored as JSON.
     """
+    types = {*map(type, cells)}
+    if np.float32 in types and types & {float, np.float64} and not began_before(0, 9):
+        # Arrow would widen the float32 0.1 to 0.1000000015.
+        cells = [array_values(x) if isinstance(x, np.float32) else x for x in cells]
     nested = {i: cell for i, cell in enumerate(cells) if isinstance(cell, dict | list | tuple)}
     deep = [i for i, cell in nested.items() if find_excess(cell, ARROW_CELL)]
     for i in deep:

@@ -7,7 +7,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -363,6 +363,8 @@ def parse_json(line: str) -> RawRow:
         return None
     try:
         row = DECODER.decode(line)
+    except InvalidOperation:
+        return InvalidRow("has a number with too large an exponent")
     except ValueError as error:
         return InvalidRow(f"is not JSON ({error}); write one object per line")
     return row if isinstance(row, dict) else InvalidRow("is JSON, but not an object")

@@ -3,7 +3,7 @@
 import ast
 import re
 from contextlib import suppress
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from rlzoo.utils.first_release import began_before
@@ -30,6 +30,8 @@ def parse_literal(text: str) -> Any:
         return load_json(text, parse_float=Decimal, parse_int=Decimal)
     except OverLimit:
         raise
+    except InvalidOperation:
+        raise OverLimit("has a number with too large an exponent") from None
     except ValueError:
         # Python's parser raises one of the last three errors when the nesting is too deep.
         with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):

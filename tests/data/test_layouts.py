@@ -1,9 +1,11 @@
 """What a table's layout uses and leaves out, and rows that are more or less than questions."""
 
+import gzip
 import json
 import logging
 from itertools import permutations
 
+import numpy as np
 import pytest
 
 from rlzoo.data.mixture import TemplateBySource
@@ -107,6 +109,12 @@ def write_rows(path, rows):
 def pairs_in(path, **options):
     prompts = FilePrompts(path, val_fraction=0.0, **options).load("train")
     return [(prompt.question, prompt.answer) for prompt in prompts]
+
+
+def solutions_in(path):
+    source = FilePrompts(path, val_fraction=0.0)
+    source.require(solution=True)
+    return [prompt.solution for prompt in source.load("train")]
 
 
 KINDS_OF_ROWS = [
@@ -220,7 +228,9 @@ def test_reward_function_gets_a_plain_answer_after_worked_ones(tmp_path, worked)
 
 def test_solution_keeps_the_text_below_a_heading(tmp_path):
     text = "#### Dough\nMix it.\n#### Oven\nBake it."
-    assert load(tmp_path, [{"question": "Q", "answer": text}])[0].solution == text
+    rows = [{"question": "Q", "answer": text}]
+    assert load(tmp_path, rows, answer_format="hashes")[0].solution == text
+    assert solutions_in(write_rows(tmp_path / "a.jsonl", rows)) == [text]
 
 
 def test_empty_list_as_text_holds_no_options(tmp_path):
@@ -255,3 +265,60 @@ def test_bold_sentence_gives_a_plain_answer(tmp_path, ending):
 def test_remark_after_an_answer_is_left_out(tmp_path, answer, rest):
     (prompt,) = load(tmp_path, [{"question": "Q", "answer": f"The answer is {answer}{rest}"}])
     assert prompt.answer == answer
+
+
+def test_last_heading_is_no_answer(tmp_path):
+    rows = [{"question": "Q", "answer": "#### Dough\nMix it.\n#### Oven\nBake it."}]
+    assert load(tmp_path, rows, answer_format="any")[0].answer == rows[0]["answer"]
+    with pytest.raises(UserError, match="headings"):
+        load(tmp_path, rows)
+
+
+@pytest.mark.parametrize("names", [*permutations(["solution", "completion", "response"], 2)])
+@pytest.mark.parametrize("more", [{}, {"answer": "7"}])
+def test_each_file_has_its_own_solution_column(tmp_path, names, more):
+    paths = [write_rows(tmp_path / f"{x}.jsonl", [{"question": x, x: x} | more]) for x in names]
+    assert solutions_in(paths) == [*names]
+
+
+def test_ratios_as_options_keep_their_letters(tmp_path):
+    (prompt,) = load(tmp_path, [{"question": "Q", "choices": ["a:b", "b:c"], "answer": "b:c"}])
+    assert (prompt.question, prompt.answer) == ("Q\n\nA. a:b\nB. b:c", "B")
+
+
+@pytest.mark.parametrize("work", ["1 << 3 >> 1 = ", "1<<2 = ", "2+2="])
+@pytest.mark.parametrize("note", ["<<2+2=4>>", "<< 2 + 2 = 4 >>"])
+def test_shift_is_no_calculator_note(tmp_path, work, note):
+    (prompt,) = load(tmp_path, [{"question": "Q", "answer": f"{work}{note}4\n#### 4"}])
+    assert prompt.solution == f"{work}4\n\\boxed{{4}}"
+
+
+@pytest.mark.parametrize("cell", ["N", '"N"', r'"[\"1\", N, \"2\"]"'])
+def test_endless_exponent_makes_a_row_invalid(tmp_path, cell):
+    cell = cell.replace("N", "1e" + "9" * 22)
+    path = tmp_path / "a.jsonl"
+    path.write_text(f'{{"question": "P", "answer": 1}}\n{{"question": "Q", "answer": {cell}}}')
+    assert pairs_in(str(path), on_bad_row="skip") == [("P", "1")]
+
+
+def test_name_of_a_compressed_file_is_no_url(tmp_path):
+    path = tmp_path / "a::b.csv.gz"
+    path.write_bytes(gzip.compress(b"question,answer\nQ,7"))
+    assert pairs_in(str(path)) == [("Q", "7")]
+
+
+@pytest.mark.parametrize(("version", "letter"), [(3, "A"), (4, "B")])
+def test_power_names_the_option_of_its_parser_version(tmp_path, version, letter):
+    rows = [{"question": "Q", "choices": ["102", "10²"], "answer": "The answer is 10²"}]
+    assert load(tmp_path, rows, parser_version=version)[0].answer == letter
+
+
+def test_floats_of_two_widths_keep_their_digits(tmp_path):
+    rows = [{"question": "P", "answer": np.float32(0.1)}, {"question": "Q", "answer": 0.2}]
+    assert pairs_in(str(save_rows(rows, tmp_path))) == [("P", "0.1"), ("Q", "0.2")]
+
+
+def test_solutions_are_used_after_a_file_of_bare_answers(tmp_path):
+    rows = [{"question": "P", "answer": "7"}, {"question": "Q", "answer": "7", "solution": "So 7."}]
+    paths = [write_rows(tmp_path / f"{i}.jsonl", [row]) for i, row in enumerate(rows)]
+    assert solutions_in(paths) == ["7", "So 7."]
