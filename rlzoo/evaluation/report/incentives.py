@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from rlzoo.errors import UserError
@@ -16,6 +15,7 @@ from rlzoo.logs.scores import scored_mean
 from rlzoo.rewards.incentives.analysis import CAUTION, Incentive
 from rlzoo.rewards.incentives.files import step_files
 from rlzoo.rewards.incentives.runs import Explanation, describe_evidence, describe_scores, why
+from rlzoo.utils import parquet
 from rlzoo.utils.uncertainty import Z_95, difference_noise
 
 MAX_TEXT = 20_000  # Examples are cut to this many characters.
@@ -37,7 +37,7 @@ def validation_noise(run: Run, first_error: float, last_error: float) -> float:
     """Returns the `difference_noise` of two validations, given their standard errors."""
     # A run saves one response to each of its first validation questions.
     files = numbered_files(run.folder / "validation")
-    count = pq.read_metadata(files[-1][1].absolute()).num_rows if files else 0
+    count = parquet.read_metadata(files[-1][1]).num_rows if files else 0
     return difference_noise(first_error, last_error, count)
 
 
