@@ -374,3 +374,106 @@ def test_rule_does_not_apply_to_a_text_that_only_resembles_its_case(response, ri
     question = "Find the value for the parameters $m$ and $n$."
     assert accepts(right, response, question)
     assert not accepts(wrong, response, question)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["#", "x = #", "y = # x", "# + 1", "(#, 0)", r"\frac{#}{3}"])
+def test_plus_minus_stands_for_both_values(form):
+    both, respelled, upper, lower, other = (
+        form.replace("#", value)
+        for value in (r"\pm\sqrt{8}", r"±2\sqrt2", r"\sqrt8", r"-\sqrt8", r"\pm\sqrt7")
+    )
+    equal = [respelled, f"{lower}, {upper}"]
+    assert [x for x in (*equal, upper, lower, other) if accepts_box(both, x)] == equal
+    assert [x for x in (*equal, upper, lower, other) if accepts_box(x, both)] == equal
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("answer", "right", "wrong"),
+    [
+        (r"\pm \frac12", r"\pm 0.5", "0.5"),
+        (r"\{0, \pm 1, \pm 2\}", "-2, -1, 0, 1, 2", r"\pm 1, \pm 2"),
+        (r"(\pm 1, \pm 2)", r"(\pm1,\pm2)", "(1, 2), (-1, -2)"),
+        (r"\pm 2", "-2, 2", "(-2, 2)"),
+        (r"x_1=1+\sqrt2, x_2=1-\sqrt2", r"x=1\pm\sqrt2", r"x=1\pm\sqrt3"),
+        (r"\pm 2 + 1", "3, -1", "3, -3"),
+        (r"(\pm 1, 0)", "(1, 0), (-1, 0)", "(-1, 1, 0)"),
+        (r"x=\pm 2", "x_1=2, x_2=-2", r"y=\pm 2"),
+        ("-b+am", "am-b", "b-am"),
+        (r"x = 2 \text{ dozen}", "x=24", "x=2"),
+        (r"\frac{\boxed{1}}{\boxed{2}}", "0.5", "2"),
+    ],
+)
+def test_equal_expression_is_told_from_a_similar_one(answer, right, wrong):
+    assert accepts_box(right, answer)
+    assert not accepts_box(wrong, answer)
+
+
+@pytest.mark.parametrize("first", [r"\boxed{5}", r"\(\boxed{5}\)", "The answer is 5"])
+def test_second_guess_counts_in_any_markup(first):
+    links = [" or #.", ", maybe #.", " (or perhaps #)", ", but possibly #", ". Maybe #?"]
+    links += [r" \quad \text{or} \quad #", " (or #)"]
+    guesses = [link.replace("#", x) for link in links for x in ("6", "**6**", r"\(6\)", "$6$")]
+    assert [guess for guess in guesses if accepts("5", first + guess)] == []
+    assert accepts("5", f"{first}. Maybe 6 was a misprint.")
+
+
+@pytest.mark.parametrize(
+    ("response", "right", "wrong"),
+    [
+        ("The total is minus 5.", "-5", "5"),
+        ("The answer is negative 5.", "-5", "5"),
+        ("The answer is plus or minus 5.", r"\pm 5", "5"),
+        ('{"answer": 1,000, "steps": 2}', "1000", "1"),
+        ('{"answer": 3 or 4}', "3 or 4", "3"),
+        ("The answer is 5 red apples or more.", "5 red apples or more", "5"),
+        (r"\boxed{5} red apples or more.", "5 or more", "5"),
+        ("The answer is St. Louis. It is large.", "St. Louis", "St. Paul"),
+        ("#### Final result: 42\nChecked 2 ways.", "42", "2"),
+        ("The answer is 5! - done", "5", "120"),
+        (
+            "\\boxed{5}\nProblem: Add 2 and 2. The final answer is 4. I hope it is correct.",
+            "5",
+            "4",
+        ),
+    ],
+)
+def test_answer_ends_where_its_value_does(response, right, wrong):
+    assert accepts(right, response)
+    assert not accepts(wrong, response)
+
+
+@pytest.mark.parametrize("link", [r"\Rightarrow", r"\implies", "⇒", r"\text{ so }"])
+def test_working_may_not_contradict_itself(link):
+    assert not accepts_box("6", f"x=5 {link} x=6")
+    assert accepts_box("6", f"x=6.0 {link} x=6")
+
+
+@pytest.mark.parametrize(
+    "question",
+    ["", "Which?\nA. 4\nB. 5\nC. 6", "Which? Choice A: 4 Choice B: 5 Choice C: 6"],
+)
+def test_further_letter_is_a_guess_unless_it_is_rejected(question):
+    assert accepts_box("B", "5", question) == bool(question)
+    assert accepts("B", "I pick B, A and C are wrong.", question)
+    assert accepts("B", "I choose B and C is wrong.", question)
+    assert not accepts("B", "I choose B, A and C is wrong.", question)
+    assert not accepts_box("B", "B) 5, C", question)
+    assert not accepts_box("B", r"(B) \text{ maybe } C", question)
+
+
+@pytest.mark.parametrize(
+    ("reference", "form"),
+    [("5", "# million"), ("5000000", "# million"), ("5", "(B) #"), ("5", r"x \approx #")],
+)
+def test_tolerance_applies_to_every_form_of_a_number(reference, form):
+    tolerance = Fraction(reference) / 50
+    assert accepts_box(reference, form.replace("#", "5.09"), tolerance=tolerance)
+    assert not accepts_box(reference, form.replace("#", "5.11"), tolerance=tolerance)
+
+
+def test_copy_may_move_a_negative_factor():
+    assert not accepts_box("-12", "(-4)*3", "What is 3*(-4)?")
+    assert not accepts_box("-12", "3*(-4)", "What is (-4)*3?")
+    assert accepts_box("-12", "(-4)*3 = -12", "What is 3*(-4)?")

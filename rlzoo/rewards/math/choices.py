@@ -91,6 +91,11 @@ _TAKES_BACK = re.compile(
     rf"{INCORRECT}(?!:| \w+s\b| \w+:))",
     re.I,
 )
+# Matches a choice and its link to a clause that rejects other options: "I pick B and C is wrong".
+_CHOICE_BEFORE_REJECTION = re.compile(
+    r"(\b(?:choose|select|pick) (?:option )?[A-J])(?:,? and|,)"
+    rf"(?= [A-J](?: is|(?:, [A-J]){{0,8}},? and [A-J] are) {INCORRECT})"
+)
 
 
 class Claim(IntEnum):
@@ -146,7 +151,8 @@ class Mention(NamedTuple):
 
 def stated_choice(text: str, question: Question) -> str | None:
     """Returns the multiple-choice answer that a text gives, such as "B" or "(B) 12", or None."""
-    mentions = [*_find_mentions(_without_markup(text), question.options)][-MAX_MENTIONS:]
+    text = _CHOICE_BEFORE_REJECTION.sub(r"\1;", _without_markup(text))
+    mentions = [*_find_mentions(text, question.options)][-MAX_MENTIONS:]
     asked = _SENTENCE_END.split(question.stem.strip())[-1][-CONTEXT:]
     listed = _listed_indices(mentions)
     claims = [(mention, _claim(mention, i in listed, asked)) for i, mention in enumerate(mentions)]

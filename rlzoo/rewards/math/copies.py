@@ -13,7 +13,14 @@ from typing import NamedTuple
 
 from rlzoo.rewards.math.extraction import PROSE, plain
 from rlzoo.rewards.math.options import split_question
-from rlzoo.rewards.math.spelling import UNITS, normalise, number, with_units, without_units
+from rlzoo.rewards.math.spelling import (
+    STRUCTURE,
+    UNITS,
+    normalise,
+    number,
+    with_units,
+    without_units,
+)
 
 # The canonical form of an expression: its terms, each as a tuple of its sign and its tokens.
 Form = tuple[tuple[str, ...], ...]
@@ -73,11 +80,6 @@ _SEPARATOR = re.compile(r"[,;，、\n]|\b(?:or|and)\b|quad|还是|[和或]")
 _LABEL = re.compile(r"(?<![\w\\])(?:\([A-Ja-j]\)|[A-J][).:](?=[\s}$]))")
 
 _DELIMITER = re.compile(r"(?<!\\)(?:\$|\\[()\[\]])")  # the start or end of a LaTeX formula
-# Matches the brackets, equals signs and separators in a list such as "x = 3, y = 4".
-_STRUCTURE = re.compile(
-    r"(?P<opening>[(\[{]|\\begin\b)|(?P<closing>[)\]}]|\\end\b)|(?P<equals>(?<![<>!])=)"
-    r"|(?P<separator>;|(?<!\d),|,(?!\d{3}(?!\d))|\\text\{ ?(?:and|or) ?\}|\b(?:and|or)\b)"
-)
 
 
 class Expression(NamedTuple):
@@ -134,7 +136,7 @@ def _values(text: str, attached_units: bool) -> str:
     values = []
     start = 0
     depth = 0
-    for mark in _STRUCTURE.finditer(text):
+    for mark in STRUCTURE.finditer(text):
         if mark["opening"]:
             depth += 1
         elif mark["closing"]:
@@ -337,6 +339,8 @@ def _terms(tokens: Sequence[str]) -> Form:
 
 
 def _split_terms(text: str) -> Form:
+    # The sign of a factor belongs to its term: 3 * -4 is -3 * 4.
+    text = re.sub(r"(?:^|\+)([^-+]*\*) -", r"-\1", text)
     terms = []
     for sign, body in re.findall(r"([-+]?)([^-+]+)", text):
         factors = body.replace("*", " ").split()

@@ -188,6 +188,7 @@ _NAME = r"(?:[A-Za-z][A-Za-z0-9_{}()]{0,8}\s*=)"
 # dollar signs are ignored.
 _JOINED = re.compile(rf"{_SPACE}*{_AND}(?:{_SPACE}|{_AND})*{_NAME}?{_SPACE}*")
 _MAYBE_JOINED = re.compile(rf"\b(?:and|or|as well as)\b|[,;]|^{_SPACE}*$")
+_BETWEEN_OPERANDS = re.compile(r" ?(?:\} ?\{|[-+]) ?")
 _SENTENCE_BREAK = re.compile(r"[A-Za-z]{2}[.!?]\s")
 # Matches the text between two boxes that are alternative guesses, as in "3, or it may be 7". In "3,
 # or rather 7" the second box replaces the first instead.
@@ -198,11 +199,18 @@ _ALTERNATIVE = re.compile(
 # The next two patterns match words after a boxed number that change its meaning, such as "or more"
 # and "million". The patterns begin with "0" because the caller substitutes 0 for the boxed number.
 _BOUND_OR_SCALE = re.compile(
-    rf"0 +(?:{LETTER}{{1,12}} +)?(or (?:more|less)) *(?:です|입니다)? *(?:[.!\n]|$)"
+    rf"0 +(?:{LETTER}{{1,12}} +){{0,2}}(or (?:more|less)) *(?:です|입니다)? *(?:[.!\n]|$)"
     rf"|0 +((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}})"
 )
-_OTHER_INTEGER = re.compile(r"0 +or +\$?(-?\d+)\$? *(?:\.(?!\d)|[!\n]|$)")
-_NEW_QUESTION = re.compile(r"[?？]|\b(?:Question|Problem|Q)\b[\s\d*]{0,9}:")
+_OTHER_INTEGER = re.compile(r"0 +or +(-?\d+)[ )]*(?:\.(?!\d)|[!?\n]|$)")
+MAYBE = "(?i:maybe|perhaps|possibly)"
+# Matches a guess that follows a number and ends the sentence, as in "3, maybe 4."
+_GUESS = re.compile(
+    rf"(?<=[\d$*)])[,;. ]{{1,4}}\(?(?i:or |but )?{MAYBE} "
+    r"[$*\\( ]{0,4}(-?\d{1,20}(?:[./]\d{1,20})?)[$*\\) ]{0,5}(?=\.(?!\d)|[!?\n]|$)"
+)
+_QUESTION_HEADING = re.compile(r"\b(?:Question|Problem|Q)\b[\s\d*]{0,9}:")
+_NEW_QUESTION = re.compile(rf"[?？]|{_QUESTION_HEADING.pattern}")
 # Two \boxed values may form one answer if they are at most _FAR characters apart. If they are
 # closer than _NEAR, no word such as "and" is needed between them. math-verify does the same.
 _FAR = 70
@@ -246,7 +254,11 @@ def final_answers(text: str) -> tuple[str, ...]:
 def _box_readings(text: str, boxes: list[Box], legacy: bool = False) -> tuple[str, ...]:
     if not boxes:
         return ()
-    if closing := list(_CLOSING.finditer(text, boxes[-1].end)):
+    rest = text[boxes[-1].end :]
+    if not legacy:
+        # A base model may go on to invent another question.
+        rest = _QUESTION_HEADING.split(rest, maxsplit=1)[0]
+    if closing := list(_CLOSING.finditer(rest)):
         return (closing[-1][1],)
     joined, nearby, _ = _last_boxes(text, boxes, legacy)
     return tuple(dict.fromkeys((", ".join(joined), ", ".join(nearby))))
@@ -261,8 +273,9 @@ def _continuation(rest: str, content: str) -> str:
         rest: the text after the box.
         content: the content of the box.
     """
-    after = unwrap_text(rest[:40]).lstrip("$\\)]* ")
-    after = re.sub(r"^, (?=or )", "", after)
+    after = _with_plain_spaces(unwrap_text(rest[:_FAR])).lstrip("\\)]* ")
+    after = _GUESS.sub(r" or \1", f"0 {after}")[1:].lstrip(" ")
+    after = re.sub(r"^[,(] ?(?=or )", "", after)
     if not after[:1].isalpha() or not _BOXED_NUMBER.fullmatch(content):
         return ""
     after = with_spaces(in_english(f"0 {after}"))
@@ -360,6 +373,9 @@ def closed_boxes(text: str, legacy: bool = False) -> list[Box]:
             start, num_before = opened.pop()
             if legacy and start["brace"] and len(boxes) > num_before:
                 boxes[num_before:] = [Box(start.start(), token.end(), boxes[-1].content)]
+            elif start["brace"] and len(boxes) - num_before == 2 and _are_operands(text, boxes):
+                content = text[start.end() : token.start()].replace(r"\boxed", "")
+                boxes[num_before:] = [Box(start.start(), token.end(), content)]
             # Several boxes within another stay separate, since they may be parts or guesses.
             elif start["brace"] and len(boxes) - num_before < 2:
                 inner = boxes[num_before:]
@@ -368,6 +384,11 @@ def closed_boxes(text: str, legacy: bool = False) -> list[Box]:
                 if content:
                     boxes.append(Box(start.start(), token.end(), content))
     return boxes
+
+
+def _are_operands(text: str, boxes: list[Box]) -> bool:
+    """Returns whether the last two boxes are parts of one fraction, sum or difference."""
+    return _BETWEEN_OPERANDS.fullmatch(text, boxes[-2].end, boxes[-1].start) is not None
 
 
 def _box_content(text: str, start: int, end: int, inner: list[Box]) -> str:
@@ -422,12 +443,17 @@ def _with_percent_sign(text: str, box: Box) -> str:
     return box.content + r"\%" if is_percentage else box.content
 
 
+def _with_plain_spaces(text: str) -> str:
+    """Replaces LaTeX's spacing, the delimiters of formulas and bold markers by single spaces."""
+    return re.sub(rf"(?:(?!\n){_SPACE})+", " ", text)
+
+
 def _translate_between(text: str) -> str:
     """Translates the text between two boxes into English.
 
     The translation rules expect numbers on both sides, so zeros stand in for the boxes.
     """
-    text = re.sub(rf"(?:(?!\n){_SPACE})+", " ", text).lower()
+    text = _with_plain_spaces(text).lower()
     # "of" (Dutch) and "o" (Spanish, Italian) mean "or".
     if text.strip() in ("of", "o"):
         return "or"
@@ -447,7 +473,9 @@ INCORRECT = (
 # Matches the field "answer" of a JSON object or a Python dict.
 _FIELD = re.compile(
     r"""["'](?:(?:final|correct)[_ ]?)?answer["']\s{0,9}:\s{0,9}"""
-    r"""(?:"((?:[^"\\\n]|\\.){1,500})"|'([^'\n]{1,500})'|(\[[^\[\]{}]{1,500}\]|[-\w.+/]+))""",
+    r"""(?:"((?:[^"\\\n]|\\.){1,500})"|'([^'\n]{1,500})'|(\[[^\[\]{}]{1,500}\]"""
+    # A value without quotes may be invalid JSON, such as 1,000 and 3 or 4.
+    r"|[-\w.+/](?:[-\w.+/]|(?:, ?| or | and | )(?=-?\d))*))",
     re.IGNORECASE,
 )
 _STATED = re.compile(
@@ -455,7 +483,7 @@ _STATED = re.compile(
     r"(?:(?:\b(?:is|are)\b|\b(?:would|must|should|will) be\b|[:=：])[\s*_]{0,9}[:：]?|\n)[*_]{0,3}"
     r"|\b(?:correct|right|best) (?:option|choice) is:?|答案(?:是|为|為)?[\s*]{0,3}[:：]?"
     # A Markdown heading above more text, such as "#### Step 2", states no answer.
-    r"|####(?!(?<![^\n]####) \*{0,2}(?:\d\. \*{0,2})?(?!option|choice)"
+    r"|####(?!(?<![^\n]####) \*{0,2}(?:\d\. \*{0,2})?(?!option|choice|final result: \S)"
     r"[a-z]{3,20} \w[^\n]{0,100}\n\s{0,9}\S)",
     re.IGNORECASE,
 )
@@ -485,10 +513,12 @@ _FILLER = re.compile(
     r"|equal to|given by|option|choice|the)\b[,:]?\s*)+",
     re.IGNORECASE,
 )
-# An exclamation mark before an operator is a factorial, and an ellipsis continues a list.
+# An exclamation mark before an operator is a factorial, and an ellipsis continues a list. A name
+# may begin with an abbreviation, as "St. Louis" does.
 _SENTENCE_END = re.compile(
     r"(?<!\\)(?:(?<!\bRs)(?<!\bapprox)|(?=\. [A-Z]))"
-    r"(?<!, \.\.)(?!! (?:[-+*/=×] |\\cdot|\\times))"
+    r"(?<!^(?:St|Mt|Dr|Mr|Ms))(?<!^Mrs)"
+    r"(?<!, \.\.)(?!! (?:[-+*/=×] (?![a-z]{3,20}\b(?!\())|\\cdot|\\times))"
     r"[.!?](?=[\s*\"]|$)|[。।]|\n"
 )
 _CLAUSE = re.compile(
@@ -547,6 +577,8 @@ _REWRITES = (
     (re.compile(r"(?<=\d) x (?=10\^)"), r" \\times "),
     (re.compile(r"(\d(?: [a-z]{1,12})?), not -?\d+(?:[.,/]\d+)*(?=[a-z ]{0,12}\.?$)"), r"\1"),
     (re.compile(r"\b(?<![Nn]on-)[Nn]egative (\$|\\\(|)(?=\d)"), r"\1-"),
+    (re.compile(r"\bplus or minus (\$|\\\(|)(?=\d)"), r"\1±"),
+    (re.compile(r"(^|\b(?:is|was|be|equals|get) )[Mm]inus (\$|\\\(|)(?=\d)"), r"\1\2-"),
 )
 _OPERATOR_COMMANDS = (r"\times", r"\cdot", r"\div", r"\pm", r"\over")
 _FRACTION = r"(?:\d{1,9} ?[/⁄] ?\d|\\[dt]?frac|[¼-¾⅐-⅞])"
@@ -633,6 +665,7 @@ def _field_value(field: re.Match[str]) -> str:
 def _read_statement(text: str) -> Statement | None:
     """Reads the answer at the beginning of a text, up to the end of its clause."""
     rest = _without_currency(text[:MAX_CHARS].lstrip())
+    rest = _GUESS.sub(r" or \1", rest)
     phrase = _cut(_cut(rest, _SENTENCE_END), _CLAUSE)
     if filler := _FILLER.match(phrase):
         phrase = phrase[filler.end() :]
@@ -675,12 +708,13 @@ def _find_expression(text: str, last: bool) -> str | None:
     text = _GROUPED.sub(lambda grouped: "".join(grouped[0].split()), text)
     if counts := _find_counts(text, last):
         return counts
+    has_words = PROSE.search(text)
     for pattern, replacement in _REWRITES:
         text = pattern.sub(replacement, text)
     matches = [*_WORDS_AND_FORMULAS.finditer(text)]
     tokens = [match[0] for match in matches]
     has_number = [bool(_HAS_NUMBER.search(t)) and _is_math(t) for t in tokens]
-    if not any(has_number) or not PROSE.search(text):
+    if not any(has_number) or not has_words:
         return None
     start = len(tokens) - 1 - has_number[::-1].index(True) if last else has_number.index(True)
     end = start + 1
@@ -694,6 +728,8 @@ def _find_expression(text: str, last: bool) -> str | None:
         if " ".join(tokens[end : end + 2]).startswith(("or more", "or less")):
             end += 2
     elif changes_number(tokens[end : end + 2], several="and" in tokens[start:end]):
+        end = len(tokens)
+    elif _BOUND_OR_SCALE.match(" ".join(["0", *tokens[end:]])):
         end = len(tokens)
     return prefix + " ".join(tokens[start:end])
 

@@ -57,7 +57,7 @@ from rlzoo.rewards.math.spelling import (
 )
 from rlzoo.rewards.math.symbols import without_symbol_digits
 from rlzoo.rewards.math.variables import mark_variables
-from rlzoo.rewards.math.working import DOUBT, result_of_working
+from rlzoo.rewards.math.working import DOUBT, IMPLIES, result_of_working
 
 if TYPE_CHECKING:
     from rlzoo.rewards.math.verifier import VerifierPool
@@ -137,7 +137,7 @@ _SCALE = re.compile(
     r"[^{}\d]{0,80}(?:\{[^{}\d]{0,80})?\}?[\s.]{0,9}$"
 )
 _DOZENS = re.compile(
-    r"^(\d{1,9})[\s~\\,]*(?:\\(?:text\w*|mbox)\s*\{\s*)?dozens?\b"
+    r"(?:^|(?<==) ?)(\d{1,9})[\s~\\,]*(?:\\(?:text\w*|mbox)\s*\{\s*)?dozens?\b"
     rf"{_NOTHING_ADDED}[^{{}}\d]*\}}?[\s.]{{0,9}}$"
 )
 # Matches spaces that carry no meaning. Spaces between two words or two numbers are kept.
@@ -161,6 +161,9 @@ _BETWEEN_EQUATIONS = re.compile(
     r"\b(?:when|if|for|with|where|also|else|otherwise|lor|vee|land|wedge)\b|\( ?or\b"
     r"|\b(?:at|OR)\b(?=[ }]{1,3}[\w\\])"
 )
+# Matches the text between the equals signs of `x = 3 x = 4` and `x = 3 \implies x = 4`.
+_NUMBER_AND_NAME = re.compile(rf"-?[\d.]+(?: ?(?:\\mid|{IMPLIES}|so|thus|hence|then) ?| )(\w+)")
+_APPROXIMATED_NAME = re.compile(r"^(?!\\not)(\\?[A-Za-z]+(?:_\{?\w+\}?)? ?)\\approx")
 _GROUP = re.compile(r"[({\[][^(){}\[\]]*[)}\]]")
 
 
@@ -591,7 +594,11 @@ def _compare_answers(wanted: str, answer: str, compare: CompareExpressions) -> V
     if _has_second_value(answer) and wanted.count("=") < 2 and not DOUBT.search(wanted):
         return Verdict.WRONG
     # In a formula, "am" is a product.
-    if _NOON.search(wanted) and _NOON.search(answer) and not re.search(r"[+^]|frac", wanted):
+    if (
+        _NOON.search(wanted)
+        and _NOON.search(answer)
+        and not re.search(r"[+^]|- ?[a-z]|frac", wanted)
+    ):
         wanted, answer = _without_name(wanted, answer)
         return Verdict(_clock(wanted) == _clock(answer))
     wanted_letters = choice_set(wanted)
@@ -618,7 +625,7 @@ def _has_second_value(answer: str) -> bool:
         return True
     first, *others = answer.split("=")
     # The same name gets a second value without a comma, as in `x = 3 x = 4`.
-    names = (re.fullmatch(r" ?-?[\d.]+ (?:\\mid )?(\w+) ?", side) for side in others[:-1])
+    names = (_NUMBER_AND_NAME.fullmatch(_as_plain_text(side)) for side in others[:-1])
     if any(name and name[1] == first.strip() for name in names):
         return True
     if others and (value := re.search(rf"\d|{NEGATION}", _outside_groups(unwrap_text(first)))):
@@ -676,12 +683,23 @@ def _as_number(text: str, other: str) -> str:
     return in_digits(text)
 
 
-def bare_values(wanted: str, answer: str, question: str) -> tuple[str, str]:
-    """Removes the names and units of two answers, so that `number` can read them."""
-    wanted, answer = mark_variables(wanted, with_units(answer), question)
+def bare_values(wanted: str, answer: str, question: str) -> list[tuple[str, str]]:
+    """Removes the names and units of two answers, so that `number` can read them.
+
+    Returns the (reference, answer) pairs to compare; see `_with_scales`.
+    """
+    answer = _APPROXIMATED_NAME.sub(r"\1=", with_units(answer))
+    wanted, answer = mark_variables(wanted, answer, question)
     if _has_second_value(answer):
-        return wanted, answer
-    wanted, answer = _without_name(*_without_sentence(wanted, answer))
+        return [(wanted, answer)]
+    # If the question lists options, a label chooses one, however close its value is to another.
+    if not split_question(question).options:
+        wanted, answer = _without_label(wanted, answer)
+    return [_bare_pair(*pair) for pair in _with_scales(*_without_sentence(wanted, answer))]
+
+
+def _bare_pair(wanted: str, answer: str) -> tuple[str, str]:
+    wanted, answer = _without_name(wanted, answer)
     name, _, wanted_value = wanted.partition("=")
     if wanted_value and tight(answer).startswith(tight(f"{name}=")):
         wanted = wanted_value

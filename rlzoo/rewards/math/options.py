@@ -9,7 +9,7 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
-from rlzoo.rewards.math.extraction import Statement, explicit_statement, final_answers, plain
+from rlzoo.rewards.math.extraction import MAYBE, Statement, explicit_statement, final_answers, plain
 from rlzoo.rewards.math.languages import without_copula
 from rlzoo.rewards.math.spelling import unwrap_text, with_units
 
@@ -29,7 +29,8 @@ _OPTION_PREFIX = re.compile(
 _LABELLED_OPTION = re.compile(r"\(([A-J])\)[:.]?\s*\S|([A-J])[).:]+\s*\S")
 _LABEL_AT_END = re.compile(r"(-?\d[^()]*) \((?:[Oo]ption )?([A-J])\)")
 _SECOND_LABEL = re.compile(
-    r"\([A-J]\)|(?<![A-Za-z])[A-J][).:](?:\s|$)|\s[A-J][).]\d|\b(?:and|or) (?:[B-J]\b|A$)"
+    r"\([A-J]\)|(?<![A-Za-z])[A-J][).:](?:\s|$)|\s[A-J][).]\d"
+    rf"|\b(?:and|or|{MAYBE}) {{1,3}}(?:[B-J]\b|A$)|(?<![A-Z])(?:[,;] ?[A-J]){{1,9}}$"
 )
 # Matches a line in a list of options: "B. dog", "- **(B)** dog", or the letter alone.
 _LISTED_OPTION = re.compile(r"[-*•\s]{0,9}[(\[]?([A-J])(?:\*{0,2}[).:\]].*|[*\s]*)")
@@ -141,7 +142,7 @@ _PUNCTUATION = str.maketrans("（）．：", "().:")
 _LABEL_STYLES = (
     (re.compile(r"^[-*•$ \t]{0,9}[(\[]?([A-J])(?:\)[.:](?!\d)|[).:\]、])", re.M), 2),
     (re.compile(r"(?<![A-Za-z])\(([A-J])\)(?:[.:](?!\d))?"), 2),
-    (re.compile(r"(?:Option |(?<![A-Za-z(\\]))([A-J])[).:、]"), 3),
+    (re.compile(r"(?:Option |Choice |(?<![A-Za-z(\\]))([A-J])[).:、]"), 3),
     (re.compile(r"(?<!\S)\(?([a-j]) ?\)"), 3),
 )
 # The last option ends at a line break or at the start of a new sentence.

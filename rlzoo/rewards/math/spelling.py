@@ -259,12 +259,51 @@ def with_units(answer: str) -> str:
         answer = text[1].lstrip().rstrip(" .")
     before, sign, _ = answer.partition(r"\pm")
     if sign and before.count("{") > before.count("}") and not re.search(r",|\\\{", answer):
-        # Write out both values, because math-verify does not read a \pm within braces, as in
-        # \frac{3 \pm \sqrt{5}}{2}.
-        upper = answer.replace(sign, "+").replace(r"\mp", "-")
-        lower = answer.replace(sign, "-").replace(r"\mp", "+")
-        answer = f"{upper}, {lower}"
+        # Duplicate rows are compared as text, in which \frac{3 \pm \sqrt{5}}{2} equals its values.
+        answer = with_both_signs(answer)
     return answer
+
+
+# Matches the brackets, equals signs and separators in a list such as "x = 3, y = 4".
+STRUCTURE = re.compile(
+    r"(?P<opening>[(\[{]|\\begin\b)|(?P<closing>[)\]}]|\\end\b)|(?P<equals>(?<![<>!])=)"
+    r"|(?P<separator>;|(?<!\d),|,(?!\d{3}(?!\d))|\\text\{ ?(?:and|or) ?\}|\b(?:and|or)\b)"
+)
+_PLUS_MINUS = re.compile(r"\\pm(?!od|atrix|b ?\{) ?")
+
+
+def with_both_signs(answer: str) -> str:
+    r"""Writes out both values of each item with a `\pm`: `0, \pm 1` becomes `0, 1, -1`.
+
+    An item with several is kept, because `(\pm 1, \pm 2)` may be two points or four.
+    """
+    if not _PLUS_MINUS.search(answer):
+        return answer
+    in_braces = re.fullmatch(r"(\w ?(?:=|\\in) ?|)\\\{((?:(?!\\\}).)*)\\\}", answer)
+    values = []
+    for item in _list_items(in_braces[2] if in_braces else answer):
+        parts = _PLUS_MINUS.split(item)
+        if len(parts) != 2:
+            values.append(item)
+            continue
+        plus = "" if parts[0].rstrip()[-1:] in ("", *"=,([{") else "+"
+        values.append(plus.join(parts).replace(r"\mp", "-"))
+        values.append("-".join(parts).replace(r"\mp", "+"))
+    listed = ", ".join(values)
+    return rf"{in_braces[1]}\{{{listed}\}}" if in_braces else listed
+
+
+def _list_items(answer: str) -> list[str]:
+    """Splits an answer at the separators outside of brackets."""
+    items = []
+    start = 0
+    depth = 0
+    for mark in STRUCTURE.finditer(answer):
+        depth += bool(mark["opening"]) - bool(mark["closing"])
+        if mark["separator"] and depth == 0:
+            items.append(answer[start : mark.start()])
+            start = mark.end()
+    return [item.strip() for item in (*items, answer[start:]) if item.strip()]
 
 
 def _without_quotes(answer: str) -> str:

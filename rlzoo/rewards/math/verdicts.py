@@ -65,7 +65,7 @@ from rlzoo.rewards.math.numeric import (
 )
 from rlzoo.rewards.math.options import split_question
 from rlzoo.rewards.math.relations import are_equivalent
-from rlzoo.rewards.math.spelling import TEXT, finish, normalise, number
+from rlzoo.rewards.math.spelling import TEXT, finish, normalise, number, with_both_signs
 
 # The result of math-verify's `parse`: the sympy expression, followed by its text.
 Parsed = list[Basic | MatrixBase | str]
@@ -88,6 +88,8 @@ _DIFFERENTIAL = r"\{ ?d ?([A-Za-z]|\\[A-Za-z]+) ?\}"
 _DERIVATIVE = re.compile(rf"\\[dt]?frac ?{_DIFFERENTIAL} ?{_DIFFERENTIAL}")
 # Matches numbers with only spaces between them, as a whole answer, a side or an item of a list.
 _SPACED_NUMBERS = re.compile(r"(?:^|[=,(\[] ?)[0-9.]+(?: [0-9.]+)+(?:$| ?[,)\]]|\\%)")
+# Matches a variable and its values, such as x = 1 \pm 2.
+_NAMED_SIGNS = re.compile(r"^(\w ?=)(?=.*\\pm(?!od))([^=]*+)$")
 EXACT = Fraction(0)
 # These expressions are parsed before the first worker process is forked. The parser builds its
 # tables on first use, so the workers inherit the finished tables.
@@ -154,15 +156,20 @@ def _is_near(
 ) -> bool:
     """Returns whether an answer is within the tolerance, or rounds to the reference answer."""
     answer = answer_read(reference_answer, text, question)
-    reference, answer = bare_values(read_reference_answer(reference_answer), answer, question)
+    pairs = bare_values(read_reference_answer(reference_answer), answer, question)
+    # In multiple choice, a close value may be another option.
+    is_rounded = is_rounded and not split_question(question).options
+    return any(_is_near_value(*pair, tolerance, is_rounded) for pair in pairs)
+
+
+def _is_near_value(reference: str, answer: str, tolerance: Fraction, is_rounded: bool) -> bool:
     wanted = number(reference)
     value = number(answer)
     if wanted is None:
         return False
     if tolerance and value is not None and abs(wanted - value) <= tolerance:
         return True
-    # In multiple choice, a close value may be another option.
-    unit = last_place(reference) if is_rounded and not split_question(question).options else None
+    unit = last_place(reference) if is_rounded else None
     if unit is None:
         return False
     value = _evaluate(answer) if value is None else value
@@ -238,7 +245,19 @@ def parse_in_two_stages() -> None:
 
 def _compare_expressions(wanted: str, answer: str) -> Verdict:
     """Compares two answers as sympy expressions. `normalise` must have been applied to both."""
-    return _compare(_parse_reference(wanted), parse_answer(answer))
+    # math-verify gets both values of a \pm, because it takes \pm 2 + 1 for 3 and -3.
+    reference = _parse_reference(with_both_signs(wanted))
+    values = with_both_signs(answer)
+    if values != answer and reference and isinstance(reference[0], Interval | Tuple):
+        # \pm 2 is neither the point nor the interval (2, -2).
+        return Verdict.WRONG
+    result = _compare(reference, parse_answer(values))
+    # In the form x = \{2, -2\}, x = \pm 2 also equals x_1 = 2, x_2 = -2.
+    sets = [_NAMED_SIGNS.sub(r"\1\\{\2\\}", text) for text in (wanted, answer)]
+    if result is not Verdict.WRONG or sets == [wanted, answer]:
+        return result
+    wanted, answer = map(with_both_signs, sets)
+    return Verdict(_compare(_parse_reference(wanted), parse_answer(answer)) is Verdict.RIGHT)
 
 
 def _compare(wanted: Parsed, answer: Parsed) -> Verdict:

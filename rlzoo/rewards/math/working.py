@@ -18,6 +18,7 @@ DOUBT = re.compile(
     r"|(?:could|may|also) be)\b",
     re.IGNORECASE,
 )
+IMPLIES = r"\\(?:Rightarrow|Longrightarrow|implies|therefore|iff|Leftrightarrow)|[⇒⟹∴]"
 _IF = re.compile(r"\bif\b", re.IGNORECASE)
 _OR = re.compile(r"\b(?:or|else|otherwise|lor|vee)\b", re.IGNORECASE)
 # Matches words that add a value to earlier ones.
@@ -52,10 +53,7 @@ _LAYOUT = [
     for pattern, replacement in (
         (r"\\\\(?:\[\w{1,6}\])?", "\n"),
         (r"\\(?:begin|end)\{(?:align|gather|split|array)[a-z*]{0,3}\}(?:\{[lcr]{1,9}\})?", " "),
-        (
-            r"\\(?:Rightarrow|Longrightarrow|implies|therefore|iff|Leftrightarrow)|[⇒⟹∴]",
-            " implies ",
-        ),
+        (IMPLIES, " implies "),
         (r"\\q?quad", " ; "),
         (r"\\[,;: ()\[\]]|\\?\$|[&~]", " "),
         (r"[^\S\n]+", " "),
