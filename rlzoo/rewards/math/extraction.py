@@ -202,12 +202,13 @@ _BOUND_OR_SCALE = re.compile(
     rf"0 +(?:{LETTER}{{1,12}} +){{0,2}}(or (?:more|less)) *(?:です|입니다)? *(?:[.!\n]|$)"
     rf"|0 +((?:(?:{'|'.join(ENGLISH_SCALES)})\b ?){{1,4}})"
 )
-_OTHER_INTEGER = re.compile(r"0 +or +(-?\d+)[ )]*(?:\.(?!\d)|[!?\n]|$)")
+# An exclamation mark before a bracket or a period is a factorial, as in "120 (or 5!)".
+_OTHER_INTEGER = re.compile(r"0 +or +(-?\d+)[ )]*(?:\.(?!\d)|!(?! ?[).])|[?\n]|$)")
 MAYBE = "(?i:maybe|perhaps|possibly)"
 # Matches a guess that follows a number and ends the sentence, as in "3, maybe 4."
 _GUESS = re.compile(
     rf"(?<=[\d$*)])[,;. ]{{1,4}}\(?(?i:or |but )?{MAYBE} "
-    r"[$*\\( ]{0,4}(-?\d{1,20}(?:[./]\d{1,20})?)[$*\\) ]{0,5}(?=\.(?!\d)|[!?\n]|$)"
+    r"[$*\\( ]{0,4}(-?\d{1,20}(?:[./]\d{1,20})?)[$*\\) ]{0,5}(?=\.(?!\d)|[!?\n]|$)(?!\? No\b)"
 )
 _QUESTION_HEADING = re.compile(r"\b(?:Question|Problem|Q)\b[\s\d*]{0,9}:")
 _NEW_QUESTION = re.compile(rf"[?？]|{_QUESTION_HEADING.pattern}")
@@ -483,7 +484,8 @@ _STATED = re.compile(
     r"(?:(?:\b(?:is|are)\b|\b(?:would|must|should|will) be\b|[:=：])[\s*_]{0,9}[:：]?|\n)[*_]{0,3}"
     r"|\b(?:correct|right|best) (?:option|choice) is:?|答案(?:是|为|為)?[\s*]{0,3}[:：]?"
     # A Markdown heading above more text, such as "#### Step 2", states no answer.
-    r"|####(?!(?<![^\n]####) \*{0,2}(?:\d\. \*{0,2})?(?!option|choice|final result: \S)"
+    r"|####(?!(?<![^\n]####) \*{0,2}(?:\d\. \*{0,2})?"
+    r"(?!option|choice|final result: (?![a-z]{3})\S)"
     r"[a-z]{3,20} \w[^\n]{0,100}\n\s{0,9}\S)",
     re.IGNORECASE,
 )

@@ -90,6 +90,8 @@ _DERIVATIVE = re.compile(rf"\\[dt]?frac ?{_DIFFERENTIAL} ?{_DIFFERENTIAL}")
 _SPACED_NUMBERS = re.compile(r"(?:^|[=,(\[] ?)[0-9.]+(?: [0-9.]+)+(?:$| ?[,)\]]|\\%)")
 # Matches a variable and its values, such as x = 1 \pm 2.
 _NAMED_SIGNS = re.compile(r"^(\w ?=)(?=.*\\pm(?!od))([^=]*+)$")
+# Matches an equation whose left side is no single variable, such as y^2 = 2x.
+_UNSOLVED = re.compile(r"(?!(?:\\\{ ?)?\w(?:_\w|_\{[^{}]*\})? ?=)[^=]*=")
 EXACT = Fraction(0)
 # These expressions are parsed before the first worker process is forked. The parser builds its
 # tables on first use, so the workers inherit the finished tables.
@@ -254,7 +256,7 @@ def _compare_expressions(wanted: str, answer: str) -> Verdict:
     result = _compare(reference, parse_answer(values))
     # In the form x = \{2, -2\}, x = \pm 2 also equals x_1 = 2, x_2 = -2.
     sets = [_NAMED_SIGNS.sub(r"\1\\{\2\\}", text) for text in (wanted, answer)]
-    if result is not Verdict.WRONG or sets == [wanted, answer]:
+    if result is not Verdict.WRONG or sets == [wanted, answer] or any(map(_UNSOLVED.match, sets)):
         return result
     wanted, answer = map(with_both_signs, sets)
     return Verdict(_compare(_parse_reference(wanted), parse_answer(answer)) is Verdict.RIGHT)
