@@ -374,6 +374,19 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
     return [*overrides, *sizes, *arguments]
 
 
+def without_saved_settings(overrides: Sequence[str]) -> list[str]:
+    """Drops the groups and top-level values that `with_saved_settings` has added.
+
+    It adds each of them once, before what the user has typed.
+    """
+    first: dict[str, int] = {}
+    for index, override in enumerate(overrides):
+        if re.match(r"\+\+\w+=|\+\w+=(\{|null)", override):
+            first.setdefault(override.lstrip("+").partition("=")[0], index)
+    has_saved_run = any(f"~{name}" in overrides for name in first)
+    return [x for i, x in enumerate(overrides) if not (has_saved_run and i in first.values())]
+
+
 def was_supervised(settings: Mapping[str, Any]) -> bool:
     return "batch_size" in (settings.get("datamodule") or ())
 

@@ -221,11 +221,19 @@ def test_a_file_that_cannot_be_imported_is_named_with_line_and_error(
         make_environment(cfg.environment, (), None, ())
 
 
-@pytest.mark.parametrize("algo, added", [("grpo", []), ("sft", []), ("grpo", ["critic_lr=0.1"])])
+@pytest.mark.parametrize(
+    "algo, added",
+    [
+        ("grpo", []),
+        ("sft", ["+engine.max_rows=2", "++val_every=3"]),
+        ("grpo", ["critic_lr=0.1", "++critic_lr=0.2", "+sizes.rows=2"]),
+    ],
+)
 def test_settings_of_a_saved_run_are_not_called_unused(algo, added, tmp_path, caplog, monkeypatch):
     file = tmp_path / "config.yaml"
     OmegaConf.save(compose(f"algo={algo}", "limits.max_updates=50"), file, resolve=True)
     overrides = expand_config_file([f"--config={file}", *added])
     monkeypatch.setattr("rlzoo.loop.launch.preflight.overrides_given", lambda: overrides)
     warn_unused(compose_config(overrides, "train"))
-    assert [text.partition(" has no effect")[0] for text in caplog.messages] == added
+    lists = (text.partition(" has no effect")[0] for text in caplog.messages)
+    assert [name for names in lists for name in names.split(", ")] == added

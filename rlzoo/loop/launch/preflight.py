@@ -12,6 +12,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.config.composition import overrides_given
+from rlzoo.config.config_file import without_saved_settings
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import expected_length, is_supervised, written_passes
 from rlzoo.config.program import keywords_given
@@ -39,12 +40,8 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
     supervised = is_supervised(cfg)
     if algorithm_takes_lr:
         references += "${lr}"
-    given = overrides_given()
-    if any(text.startswith(("+algo={", "+trainer={")) for text in given):
-        # `--config` adds all settings of a saved run, including the defaults that it did not read.
-        given = [text for text in given if not text.startswith("+")]
     unused = []
-    for override in (*given, *keywords_given()):
+    for override in (*without_saved_settings(overrides_given()), *keywords_given()):
         key = override.lstrip("+").partition("=")[0]
         group = key.partition(".")[0]
         only_referenced = key in ("lr", "critic_lr") or group == "sizes"
