@@ -111,7 +111,7 @@ class ModuleCode:
 
     def reachable_names(self) -> list[str | None]:
         """Returns the names that `eval` may use. In a script, only functions and classes count."""
-        if self.is_script:
+        if self.is_script and not self.as_released:
             return [getattr(statement, "name", None) for statement in self.statements or ()]
         return [*self.unused]
 
@@ -124,24 +124,31 @@ class ModuleCode:
         return "\n".join([*map(tree_text, statements), *sorted({*map(tree_text, self.lambdas)})])
 
 
-def tree_text(node: object) -> str:
+def tree_text(tree: ast.AST) -> str:
     """Returns a text of a syntax tree that is the same in every version of Python.
 
     The quotes of `ast.unparse` vary, and so do the empty fields that `ast.dump` lists.
     """
-    match node:
-        case ast.Constant(value):
-            return ascii(value)
-        case ast.JoinedStr(parts):
-            # Versions split the literal text of an f-string at different places.
-            texts = (x.value if isinstance(x, ast.Constant) else tree_text(x) for x in parts)
-            return "f" + ascii("".join(map(str, texts)))
-        case ast.AST():
-            fields = (f"{name}={tree_text(x)}" for name, x in sorted(ast.iter_fields(node)) if x)
-            return f"{type(node).__name__}({','.join(fields)})"
-        case list():
-            return f"[{','.join(map(tree_text, node))}]"
-    return ascii(node)
+    texts: dict[ast.AST, str] = {}
+
+    def text(value: object) -> str:
+        if isinstance(value, list):
+            return f"[{','.join(map(text, value))}]"
+        return texts[value] if isinstance(value, ast.AST) else ascii(value)
+
+    # Children come before their parents. A long chain of `elif` is too deep for recursion.
+    for node in reversed([*ast.walk(tree)]):
+        match node:
+            case ast.Constant(value):
+                texts[node] = ascii(value)
+            case ast.JoinedStr(parts):
+                # Versions split the literal text of an f-string at different places.
+                pieces = (x.value if isinstance(x, ast.Constant) else text(x) for x in parts)
+                texts[node] = "f" + ascii("".join(map(str, pieces)))
+            case _:
+                fields = (f"{name}={text(x)}" for name, x in sorted(ast.iter_fields(node)) if x)
+                texts[node] = f"{type(node).__name__}({','.join(fields)})"
+    return texts[tree]
 
 
 def mentioned_names(tree: ast.AST) -> set[str]:
