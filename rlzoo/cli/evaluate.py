@@ -22,7 +22,6 @@ from rlzoo.compatibility import show_warnings
 from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.folder import conf_dir
-from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.errors import UserError, describe_raised, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
@@ -250,7 +249,6 @@ def check_evaluation(cfg: DictConfig) -> None:
     if generates and isinstance(path, str) and not Path(path).expanduser().exists():
         # Called only to report a wrong model path early, before PyTorch is imported.
         model_directory(path, "model")
-    add_reward_presets(cfg)
     problems: dict[str, str] = {}
 
     def types() -> Iterator[tuple[str, Any]]:

@@ -81,8 +81,7 @@ def num_validated(most: int, *, _root_: DictConfig) -> int:
     seconds = OmegaConf.select(_root_, "limits.max_seconds")
     if isinstance(seconds, int | float):
         most = min(most, max(8, int(most * seconds / 3600)))
-    limits = number("limits.max_own_responses"), number("limits.max_responses")
-    max_responses = min(filter(None, limits), default=None)
+    max_responses = number("limits.max_own_responses") or number("limits.max_responses")
     max_updates = number("limits.max_updates")
     per_step = (number("algo.updates") or 1) * (number("algo.passes") or 1)
     length = run_length(Limits(max_updates=max_updates), StepCosts(step, per_step))

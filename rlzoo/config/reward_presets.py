@@ -23,10 +23,18 @@ from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import is_node, target_of
 
 
-def add_reward_presets(cfg: DictConfig) -> None:
-    """Adds the parent's settings to each reward that lacks them."""
+def add_reward_presets(cfg: DictConfig, stored: Mapping[str, Any] | None = None) -> None:
+    """Adds the parent's settings to each reward that lacks them.
+
+    Args:
+        stored: the settings of an evaluation that is continued. Its rewards keep the constructor's
+            defaults if they started with them.
+    """
     for key, preset in inherited_presets(cfg):
         node = OmegaConf.select(cfg, key)
+        before = value_at(stored or {}, key)
+        if is_node(before) and before["_target_"] == node["_target_"]:
+            preset = {name: x for name, x in preset.items() if name in before}
         add_settings(node, {name: x for name, x in preset.items() if name not in node})
 
 

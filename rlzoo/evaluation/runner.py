@@ -26,6 +26,7 @@ from rlzoo.config.effects import Caller
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
 from rlzoo.config.records import make_record, without_policy
+from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.settings import add_settings, freeze
 from rlzoo.config.stored import StoredRun
 from rlzoo.data.environment import Environment, context_tokens, make_environment
@@ -138,6 +139,8 @@ def evaluate_model(cfg: DictConfig, given: Collection[str] = ()) -> None:
     run_dir = Path(cfg.run_dir)
     bars = ProgressBars(enabled=is_first())
     check_folder(run_dir)
+    stored = run_dir / "config.yaml"
+    add_reward_presets(cfg, read_settings(stored) if stored.exists() else None)
     other = source.run.text("tokenizer") if source.init_from or source.is_initial else None
     tokenizer = load_tokenizer(cfg.model.path, cfg.model.trust_remote_code, other)
     with open_dict(cfg):
@@ -441,6 +444,7 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
             read_responses(suite_folder(source, name), cfg.k)
     cfg.run_dir = str(target)
     check_folder(target)
+    add_reward_presets(cfg)
     tokenizer = read_tokenizer(str(source / TOKENIZER))
     settings = read_settings(source / "config.yaml")
     settings = settings | {"reward": to_container(cfg.reward, resolve=True), "run_dir": cfg.run_dir}

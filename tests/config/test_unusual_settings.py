@@ -2,6 +2,7 @@
 
 import pickle
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from omegaconf import OmegaConf
@@ -19,8 +20,10 @@ from rlzoo.config.placeholders import num_validated
 from rlzoo.config.program import set_values
 from rlzoo.config.records import make_record
 from rlzoo.errors import UserError
+from rlzoo.evaluation import runner
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.utils.own_files import write_text
 from rlzoo.utils.plain_values import leaves
 
 
@@ -48,8 +51,9 @@ def test_keyword_with_a_space_is_refused():
         set_values(OmegaConf.create({"lr": 1}), {"max updates": 1})
 
 
-@pytest.mark.parametrize(("own", "total"), [(40, 4000), (4000, 40), (None, 40), (40, None)])
-def test_the_lower_response_limit_decides_the_size_of_validation(own, total):
+@pytest.mark.parametrize(("own", "total"), [(40, 4000), (40, 8), (None, 40), (40, None)])
+def test_the_limit_on_own_responses_decides_the_size_of_validation(own, total):
+    # A study records the size while `max_responses` still has the default that `own` replaces.
     datamodule = {"responses_per_step": 8, "val_responses": 4}
     limits = {"max_own_responses": own, "max_responses": total}
     cfg = OmegaConf.create({"datamodule": datamodule, "limits": limits})
@@ -120,9 +124,31 @@ def test_released_fingerprint_keeps_the_dots_of_names():
 
 @pytest.mark.slow
 @pytest.mark.heavy
-def test_evaluation_gives_a_reward_the_settings_of_its_parent():
-    cfg = configuration(command_overrides([f"reward={__name__}.Verifier", "trainer.devices=2"]))
-    assert cfg.reward.parts.custom.processes == 2
+@pytest.mark.parametrize(
+    ("stored", "typed", "expected"),
+    [
+        (None, [], 2),
+        ({"processes": 1}, [], 2),
+        ({}, [], None),
+        ({}, ["+reward.parts.custom.processes=2"], 2),
+    ],
+)
+def test_evaluation_gives_a_reward_its_parents_settings_unless_it_began_without(
+    stored, typed, expected, tmp_path, monkeypatch
+):
+    target = f"{__name__}.Verifier"
+    if stored is not None:
+        settings = {
+            "reward": {"parts": {"custom": {"_target_": target, **stored}}},
+            "rescore": None,
+        }
+        write_text(tmp_path, "config.yaml", OmegaConf.to_yaml(settings))
+    arguments = ["model=tiny", f"reward={target}", "trainer.devices=2", f"run_dir={tmp_path}"]
+    cfg = configuration(command_overrides([*arguments, *typed]))
+    monkeypatch.setattr(runner, "load_tokenizer", Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        runner.evaluate_model(cfg)
+    assert cfg.reward.parts.custom.get("processes") == expected
 
 
 @pytest.mark.slow
