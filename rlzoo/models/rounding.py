@@ -43,6 +43,10 @@ OTHER_KERNELS = 1e-3
 # of the rounding error. The trainer cannot run the engine's kernels. The keys are number formats;
 # 8-bit formats count as bfloat16.
 ENGINE_KERNELS = {"float32": OTHER_KERNELS, "tf32": 0.0125, "float16": 0.0125, "bfloat16": 0.1}
+# The trainer's and the engine's log-probs may differ by this much if the KV cache is quantized,
+# which the trainer's passes cannot imitate. Rounding keys and values to float8 changes the
+# log-probs of GPT-2 and SmolLM2-135M by 0.04 to 0.10 nats in e4m3, and by up to 0.13 in e5m2.
+QUANTIZED_CACHE = 0.4
 
 CHECKS_VARIABLE = "RLZOO_CHECKS"
 

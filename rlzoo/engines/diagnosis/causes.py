@@ -37,7 +37,14 @@ from rlzoo.models.images import reads_images
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.lora.adapters import adapters_off, engine_weights, lora_of
-from rlzoo.models.rounding import OTHER_KERNELS, Tolerance, number_format, same_random_state
+from rlzoo.models.rounding import (
+    EPSILON,
+    OTHER_KERNELS,
+    QUANTIZED_CACHE,
+    Tolerance,
+    number_format,
+    same_random_state,
+)
 from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
@@ -104,6 +111,10 @@ class NumberFormats(NamedTuple):
     @property
     def names(self) -> list[str]:
         return [name for name in self if name != "auto"]
+
+    @property
+    def has_quantized_cache(self) -> bool:
+        return self.cache != "auto" and self.cache not in EPSILON
 
     def __str__(self) -> str:
         cache = "" if self.cache == "auto" else f" with a cache of {self.cache}"
@@ -391,7 +402,8 @@ class HypothesisTest:
         # The mean absolute difference between the trainer's and the engine's log-probs, before any
         # hypothesis is applied, in nats per token.
         self.mismatch = float(mean_difference(self.logprobs, self.engine_logprobs))
-        self.tolerance = Tolerance(self.policy, formats=self.formats.names)
+        floor = QUANTIZED_CACHE if self.formats.has_quantized_cache else OTHER_KERNELS
+        self.tolerance = Tolerance(self.policy, floor, self.formats.names)
 
     def compute_logits(self, context: Any = None, rows: Sequence[BatchRow] = ()) -> Tensor:
         """Returns the trainer's float32 logits, of shape [response tokens, vocabulary].

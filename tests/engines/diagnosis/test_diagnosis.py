@@ -37,6 +37,7 @@ from rlzoo.models.lora.adapters import add_lora, merged_weights
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import BatchRow, Prompt, Rollouts, collate
+from tests.conftest import make_tiny_model
 
 LIMIT = 24  # tokens of a response
 SAMPLED = SamplingParams(1.0, LIMIT)
@@ -217,6 +218,16 @@ def test_a_temperature_is_named_under_half_precision_too(policy):
         context=half(torch.bfloat16),
     )
     assert "those of temperature 1.5" in message
+
+
+@pytest.mark.parametrize("cache", ["auto", "bfloat16", "fp8", "fp8_e5m2"])
+def test_only_a_quantised_cache_explains_the_error_of_one(cache):
+    row = BatchRow((2, 3), torch.tensor([4, 5, 6]), {"engine_logprobs": torch.zeros(3)})
+    module = SimpleNamespace(policy=make_tiny_model(spread=0.02))
+    test = HypothesisTest(module, [row], 1.0, NumberFormats(cache=cache), nullcontext)
+    sound, ruined = 0.125, 1.0  # The first is SmolLM2-135M's with keys and values in e5m2.
+    assert (sound <= test.limit(sound)) == cache.startswith("fp8")
+    assert ruined > test.limit(ruined)
 
 
 def test_a_quantised_cache_is_named_before_anything_else(policy):
