@@ -56,11 +56,14 @@ class Stops:
 
         Lightning calls that hook after the loop's, so the loop's hook cannot see the request. After
         a step's last update, a loop that validates runs one more step, to end with a validation.
+        Any other loop stops there on all ranks, so all ranks must call this.
         """
         loop = self.loop
         needs_validation = loop.run.ended_by is None and loop.validates(trainer)
         if loop.training_phase.is_open or needs_validation:
             self.postpone(trainer)
+        else:
+            trainer.should_stop = any(all_gather(trainer.should_stop))
 
     def end_if_requested(self, trainer: Trainer) -> None:
         """Ends the run with this step if `trainer.should_stop` has been set on any rank.

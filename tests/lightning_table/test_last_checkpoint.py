@@ -1,5 +1,8 @@
 """However a run is stopped, its last checkpoint continues the epoch with the trained weights."""
 
+import faulthandler
+import os
+
 import pytest
 import torch
 from lightning.pytorch.callbacks import EarlyStopping, WeightAveraging
@@ -7,6 +10,8 @@ from lightning.pytorch.callbacks import EarlyStopping, WeightAveraging
 from rlzoo import GRPO
 from rlzoo.callbacks import Checkpoint, Validation
 from rlzoo.models.checkpoints import read_state
+from tests.helpers import forked
+from tests.helpers.torchrun import variables_of_rank
 from tests.lightning_table.programs import fit, make_algo, make_data, weights
 
 pytestmark = [pytest.mark.slow, pytest.mark.heavy]
@@ -62,3 +67,17 @@ def test_resume_within_a_step_makes_all_updates(tmp_path, callbacks, settings):
     trained = state["current_model_state"]
     assert not all(torch.equal(x, state["state_dict"][name]) for name, x in trained.items())
     assert train(tmp_path, ckpt_path="last").global_step == 8
+
+
+def stop_on_second_rank(rank, folder, port):
+    os.environ.update(variables_of_rank(rank, port))
+    faulthandler.dump_traceback_later(300, exit=True)
+    # The first update is within a step, and the second is its last.
+    for update in (1, 2):
+        stop_at = update if rank == 1 else None
+        trainer = train(folder / str(update), stop_at=stop_at, devices=2, strategy="ddp")
+        assert trainer.global_step == 2
+
+
+def test_stop_on_one_rank_ends_all_after_that_step(tmp_path):
+    forked.on_ranks(stop_on_second_rank, (tmp_path, forked.free_port()), 2)
