@@ -121,6 +121,7 @@ def test_setting_of_a_built_component_is_refused():
         RolloutDataModule(ArithmeticPrompts(), num_train=8)
 
 
+@pytest.mark.slow
 def test_dotted_settings_reach_their_components(tmp_path):
     settings = {
         "datamodule.temperature": np.float64(0.5),
@@ -137,6 +138,7 @@ def test_dotted_settings_reach_their_components(tmp_path):
     assert type(data.sampler) is GVM and data.sampler.pilots == 3
 
 
+@pytest.mark.slow
 def test_callback_replaces_the_sampler_with_a_warning(tmp_path, caplog):
     data = set_up(tmp_path, GRPO("tiny"), RolloutDataModule(sampler=Auto(), **SIZES), GVM())
     assert type(data.sampler) is GVM and "GVM replaces the sampler Auto" in caplog.text
@@ -157,6 +159,7 @@ def test_class_that_cannot_be_built_is_refused(name, cls):
         RolloutDataModule(**{name: cls})
 
 
+@pytest.mark.slow
 def test_data_modules_keep_their_own_reward(tmp_path):
     first = RolloutDataModule(ROWS, reward=lambda completions, **_: [1.0] * len(completions))
     RolloutDataModule(ROWS, reward=lambda completions, **_: [2.0] * len(completions))
@@ -175,6 +178,7 @@ def test_list_of_files_is_no_list_of_prompts(tmp_path):
     assert questions == {row["question"] for row in ROWS}
 
 
+@pytest.mark.slow
 def test_prompt_source_gets_the_models_sizes_engine_and_reward(tmp_path):
     data = RolloutDataModule(ArithmeticPrompts(num_train=64, num_val=2), load_tokenizer("tiny"))
     set_up(tmp_path, GRPO("tiny"), data)

@@ -23,6 +23,7 @@ def write_choice(folder, name, content):
     return f"hydra.searchpath=[file://{folder}]"
 
 
+@pytest.mark.slow
 def test_reward_in_a_list_is_found(tmp_path):
     search = write_choice(tmp_path, "reward/my", REWARD)
     assert any("parts.boxed" in x for x in expand_config_file(["reward=[my,math]", search]))

@@ -219,6 +219,7 @@ def test_spellings_of_an_answer_are_no_options(tmp_path: Path) -> None:
         load(tmp_path, [{"question": Q, "choices": pair}])
 
 
+@pytest.mark.slow
 def test_a_mixture_has_questions_with_and_without_options(tmp_path: Path) -> None:
     plain = [{"question": f"{i}?", "answer": f"so\n#### {i}"} for i in range(250)]
     choices = [{"question": f"{Q} {i}", "choices": TEXTS, "answer": i % 4} for i in range(8)]

@@ -82,6 +82,7 @@ def test_a_preset_loads_the_columns_of_the_hub(name: str, tmp_path: Path) -> Non
         assert [other.id for other in source.load("test")][0] == prompt.id
 
 
+@pytest.mark.slow
 def test_every_suite_loads_the_columns_of_the_hub(tmp_path: Path) -> None:
     for name, node in configuration([f"eval=[{','.join(SUITES)}]"]).eval.items():
         (tmp_path / name).mkdir()

@@ -344,6 +344,7 @@ def test_bins_bytes_and_gaps_of_a_frame_are_read(tmp_path):
     assert found == [("(0, 1]", "a", 1), ("(1, 2]", "b", 0)]
 
 
+@pytest.mark.slow
 def test_data_may_have_more_files_than_the_limit_on_open_files(tmp_path):
     path = str(save_rows([{"question": "1+1", "answer": "2"}], tmp_path))
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

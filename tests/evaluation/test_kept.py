@@ -90,6 +90,7 @@ def test_more_responses_are_added_to_those_that_are_there(tmp_path):
     assert len({rate for rate, _ in pass_rates(tmp_path / "later").values()}) > 1
 
 
+@pytest.mark.slow
 def test_deleted_file_causes_no_repeated_responses_after_k_was_raised(tmp_path):
     def responses():
         table = pq.read_table(tmp_path, columns=["prompt_id", "response_ids"])

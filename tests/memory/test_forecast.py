@@ -114,6 +114,7 @@ def test_the_sequences_of_an_agent_fill_a_microbatch_whatever_the_data_has(large
     assert found == [(120, 120), (1000, 9000)]
 
 
+@pytest.mark.slow
 def test_the_engine_gets_what_the_trainer_leaves(large):
     one = foreseen(large["1.5B"], "trainer=gpu")
     ppo = foreseen(large["1.5B"], "trainer=gpu", "algo=ppo")
@@ -147,6 +148,7 @@ def test_vllm_caches_states_in_place_of_keys_in_recurrent_layers():
     assert 70 < responses_at_once(one_token, shape, cache=4e9, rows=512) < 80
 
 
+@pytest.mark.slow
 def test_the_reference_and_the_critic_count(large):
     plain, kl = (foreseen(large["1.5B"], "trainer=gpu", f"algo.kl_coef={c}") for c in (0.0, 0.1))
     assert plain.training["reference"] == 0

@@ -72,6 +72,7 @@ def timed(model, *options, gpu=GPUS["a6000"], host_bytes=math.inf):
     return with_speed(inputs, configured_hardware(compose(*LORA, *options)), gpu, host_bytes)
 
 
+@pytest.mark.slow
 def test_auto_offloads_exactly_for_a_clear_gain(model):
     base = timed(model)
     choices = set()

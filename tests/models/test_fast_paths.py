@@ -61,6 +61,7 @@ def test_wrong_gradient_of_the_entropy_is_noticed(monkeypatch):
     assert choose(make_tiny_model(), entropy_gradient=True)[1] == ["tiled head"]
 
 
+@pytest.mark.slow
 def test_window_longer_than_the_rows_is_checked(tmp_path, monkeypatch):
     folder = saved(tmp_path, "mistral", sliding_window=4096, max_position_embeddings=8192)
     policy = load_policy(str(folder))

@@ -232,6 +232,7 @@ def test_expressions_are_graded_by_a_worker():
     assert grade("x^2+1", boxed("1+x^2")) == ("correct", "x^2+1", "1+x^2")
 
 
+@pytest.mark.slow
 def test_most_answers_are_graded_without_heavy_imports():
     program = (
         "import sys; from rlzoo.cli.grade import main; main(['0.5', '1/2']);"

@@ -314,6 +314,7 @@ def test_other_texts_are_not_numbers(text):
 
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet="\\{}[]()$%^_,.;:~&*'\"` 0123456789aepxmd½²√°−５", max_size=40))
+@pytest.mark.slow
 def test_any_text_can_be_normalised_and_shortened(text):
     assert isinstance(normalise(text), str)
     assert final_answers(shorten(text)) == final_answers(text)

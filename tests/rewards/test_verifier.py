@@ -92,6 +92,7 @@ def test_a_prompt_sets_the_tolerance_of_its_answer():
     assert scores.verdicts.tolist() == [RIGHT, WRONG]
 
 
+@pytest.mark.slow
 def test_hostile_answers_change_no_other_verdict(pool: VerifierPool):
     reference_answers, responses, expected = [], [], []
     for i, hostile in enumerate(ENDLESS + BROKEN):
@@ -146,6 +147,7 @@ def test_the_length_limit_applies_to_the_box_or_the_end():
         assert pool.verify(["7"], [thoughts]) == [WRONG]  # cut off while it was thinking
 
 
+@pytest.mark.slow
 def test_a_delay_in_the_main_program_changes_no_verdict():
     with VerifierPool(seconds_per_answer=0.4) as pool:
         pool.verify(["1"], [boxed("1")])
@@ -387,6 +389,7 @@ def test_a_worker_that_never_continues_is_replaced():
         assert pool.verify(["x+1"], [boxed("1+x")]) == [UNVERIFIABLE]
 
 
+@pytest.mark.slow
 def test_unparsed_reference_answers_are_no_limits():
     reference_answers = ["t(0,4]", "7", "5", "10^{10^{10}}", "t(0,4]", ""]
     responses = [boxed(a) for a in ("5", ENDLESS[0], "5", "1.5", "t(0,4]", "5")]

@@ -162,6 +162,7 @@ def test_saved_groups_go_on_with_any_segment_size(tmp_path, tokens):
     assert len(rest) == {TOKENS: 3, 3: 5, None: 1}[tokens]
 
 
+@pytest.mark.slow
 def test_server_error_leaves_the_open_groups_unchanged(monkeypatch):
     run = Steps()
     first = run.step()

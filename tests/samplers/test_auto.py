@@ -62,6 +62,7 @@ def shares(allocator: Auto) -> np.ndarray:
     return np.array([(chosen_kinds == kind).mean() for kind in (EASY, HARD, MIXED)])
 
 
+@pytest.mark.slow
 def test_prompts_are_chosen_by_reward_variance_per_token():
     assert shares(Auto()) == pytest.approx([1 / 3] * 3, abs=0.04)  # nothing was seen
     allocator = trained(Auto(), 12)
@@ -92,6 +93,7 @@ def test_prompts_with_short_responses_are_preferred():
     assert means == pytest.approx([20, 30, 40], rel=0.1)
 
 
+@pytest.mark.slow
 def test_predictions_follow_an_improving_policy():
     """What was hard is mixed now, and what was mixed is solved."""
     allocator = trained(Auto(power=50.0), 30)

@@ -60,6 +60,7 @@ def test_a_request_that_fails_for_a_moment_is_repeated(servers, tmp_path):
     assert engine.replicas.alive == list(servers)
 
 
+@pytest.mark.slow
 def test_a_replica_that_stays_away_is_left_out_until_it_returns(servers, tmp_path):
     engine = synced(list(servers), tmp_path)
     (_, one), (second, two) = servers.items()
@@ -106,6 +107,7 @@ def test_a_server_that_hangs_is_given_up_after_the_timeout(tmp_path):
         released.set()
 
 
+@pytest.mark.slow
 def test_slow_response_of_healthy_server_is_awaited(servers, tmp_path):
     for server in servers.values():
         server.special = lambda seed: time.sleep(1.5 if seed == 3 else 0)
@@ -116,6 +118,7 @@ def test_slow_response_of_healthy_server_is_awaited(servers, tmp_path):
     assert sum(server.num_generated for server in servers.values()) == 32
 
 
+@pytest.mark.slow
 def test_response_that_no_server_finishes_is_an_error(servers, tmp_path, monkeypatch):
     monkeypatch.setattr(http, "MAX_TIMEOUTS", 2)
     released = threading.Event()
@@ -175,6 +178,7 @@ def test_a_replica_that_hangs_delays_no_later_weight_sync(servers, tmp_path, mon
         released.set()
 
 
+@pytest.mark.slow
 def test_responses_of_other_weights_are_discarded(servers, tmp_path):
     engine = synced(list(servers), tmp_path)
     (_, one), (second, two) = servers.items()
@@ -223,6 +227,7 @@ def test_no_token_of_other_weights_is_reported(servers, tmp_path, seed):
     assert call.is_interrupted or len(reported) == 32
 
 
+@pytest.mark.slow
 def test_starting_server_is_awaited_and_a_missing_one_left_out(servers, tmp_path, caplog):
     engine = synced(list(servers), tmp_path, timeout=2)
     (first, one), (_, two) = servers.items()

@@ -39,6 +39,7 @@ def apart(ours: torch.Tensor, theirs: torch.Tensor) -> float:
     return float((ours - theirs).norm() / theirs.norm())
 
 
+@pytest.mark.slow
 def test_the_gradient_is_one_mean_over_tokens_whatever_the_split():
     """Accumulation averaged the means of microbatches: 89% off where lengths are 1 to 8."""
     whole = sft_gradient(999)
@@ -327,6 +328,7 @@ class Endless(Sequence):
         return "1 + 1?", "2 " * (200 if index == 5 else 1)
 
 
+@pytest.mark.slow
 def test_endless_corpus_is_read_lazily():
     data = data_of(Endless(), max_prompt_tokens=64, max_response_tokens=32)
     data.setup("fit")
