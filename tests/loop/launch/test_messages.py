@@ -63,7 +63,7 @@ OTHER_PROGRAMS = {  # options of torchrun, srun, submitit, hf, docker, pip, vllm
     *("--signal", "--signals-to-handle", "--shutdown-timeout"),
     *("--repo-type", "--local-dir", "--shm-size", "--no-build-isolation"),
     *("--max-model-len", "--logprobs-mode", "--middleware", "--weight-transfer-config"),
-    *("--mm-processor-kwargs", "--dtype"),
+    *("--mm-processor-kwargs", "--dtype", "--served-model-name", "--trust-remote-code"),
     *("--multirun", "--cfg", "--help"),
     "--config",  # of rlzoo run, which reads it before Hydra does
 }
