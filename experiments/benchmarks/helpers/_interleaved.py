@@ -4,8 +4,10 @@ all of them alike."""
 from __future__ import annotations
 
 import os
+import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from statistics import median
 from typing import NamedTuple
 
@@ -22,6 +24,21 @@ def children_seconds() -> float:
     """Processor seconds of all child processes that have ended."""
     times = os.times()
     return times.children_user + times.children_system
+
+
+@contextmanager
+def one_core() -> Iterator[None]:
+    """On Linux, makes the threads and processes that start in this context share one core.
+
+    The speed of a virtual machine's cores varies by a tenth, between cores and over time. Programs
+    that run at once on the same core get the same speed.
+    """
+    with ExitStack() as cleanup:
+        if sys.platform == "linux":
+            cores = os.sched_getaffinity(0)
+            cleanup.callback(os.sched_setaffinity, 0, cores)
+            os.sched_setaffinity(0, {max(cores)})
+        yield
 
 
 def turns(names: Iterable[str], repeat: int) -> list[str]:

@@ -1,4 +1,4 @@
-"""Processor time of a run of one step, in this version and in another one, alternately.
+"""Processor time of a run of one step, in this version and in another one, side by side.
 
     git worktree add /tmp/released 4e2dcc30
     rlzoo bench start /tmp/released [--repeats 5] [--engines transformers vllm]
@@ -16,14 +16,14 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
 from rlzoo.__main__ import COMMANDS
 from rlzoo.errors import UserError
 from rlzoo_bench import ROOT
-from rlzoo_bench.helpers._interleaved import children_seconds, figures, interleaved, ratio
+from rlzoo_bench.helpers._interleaved import children_seconds, figures, one_core, ratio
 
 ENGINES = ("transformers", "vllm")
 ONE_STEP = (
@@ -43,29 +43,47 @@ def require_checkout(folder: Path) -> None:
         raise UserError(f"{folder} has no rlzoo/run.py. Name a checkout of rlzoo.")
 
 
-def run_rlzoo(checkout: Path, *arguments: str) -> None:
+def start_rlzoo(checkout: Path, *arguments: str) -> "subprocess.Popen[bytes]":
     environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     command = [sys.executable, "-P", "-m", "rlzoo", *arguments]
-    subprocess.run(command, env=environment, check=True, stdout=subprocess.DEVNULL)
+    return subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
 
 
-def train(checkout: Path, engine: str) -> None:
-    with tempfile.TemporaryDirectory() as folder:
-        run_rlzoo(checkout, "run", *ONE_STEP, f"engine={engine}", f"run_dir={folder}/run")
+def processor_seconds(process: "subprocess.Popen[bytes]") -> float:
+    """Waits for a process. Its time is added to that of the children only then."""
+    before = children_seconds()
+    if process.wait():
+        raise subprocess.CalledProcessError(process.returncode, process.args)
+    return children_seconds() - before
+
+
+def train_at_once(checkouts: dict[str, Path], engine: str) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as folder, one_core(), ExitStack() as running:
+        processes = {}
+        for name, checkout in checkouts.items():
+            settings = (*ONE_STEP, f"engine={engine}", f"run_dir={folder}/{name}")
+            processes[name] = running.enter_context(start_rlzoo(checkout, "run", *settings))
+        return {name: processor_seconds(process) for name, process in processes.items()}
 
 
 def compare_runs(other: Path, engine: str, repeats: int) -> dict[str, float]:
-    runs = {"this": partial(train, ROOT, engine), "other": partial(train, other, engine)}
-    seconds = interleaved(runs, repeats, children_seconds)
+    checkouts = {"this": ROOT, "other": other}
+    train_at_once(checkouts, engine)  # The first runs compile the modules.
+    pairs = [train_at_once(checkouts, engine) for _ in range(repeats)]
+    seconds = {name: [pair[name] for pair in pairs] for name in checkouts}
     medians = {name: f"{median(values):.1f} s" for name, values in seconds.items()}
     print(f"engine={engine}: {medians['this']}, the other version {medians['other']}", flush=True)
     return figures(engine, ratio(seconds["this"], seconds["other"]))
 
 
+def help_seconds(command: str) -> float:
+    start_rlzoo(ROOT, command, "--help").wait()  # The first call compiles the modules.
+    return processor_seconds(start_rlzoo(ROOT, command, "--help"))
+
+
 def slowest_help() -> float:
-    helps = {name: partial(run_rlzoo, ROOT, name, "--help") for name in COMMANDS}
-    seconds = {name: x for name, (x,) in interleaved(helps, 1, children_seconds).items()}
+    seconds = {name: help_seconds(name) for name in COMMANDS}
     print("--help:", ", ".join(f"{name} {x:.1f} s" for name, x in seconds.items()), flush=True)
     return max(seconds.values())
 

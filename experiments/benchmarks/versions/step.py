@@ -4,7 +4,7 @@
     rlzoo bench step /tmp/released [--repeats 5] [--model NAME]
 
 A step generates 8 responses of up to 32 tokens with transformers, and updates all weights with
-GRPO. Both versions train at the same time, each on one thread and with seed 0. Their first step is
+GRPO. Both versions train at the same time, on one shared core and with seed 0. Their first step is
 not timed. The last line is JSON, with this version's time over the other's: the median over the
 pairs of steps, with the least and the largest.
 """
@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 
 from rlzoo_bench import ROOT
-from rlzoo_bench.helpers._interleaved import figures, ratio
+from rlzoo_bench.helpers._interleaved import figures, one_core, ratio
 from rlzoo_bench.versions.start import require_checkout
 
 
@@ -43,7 +43,7 @@ def main(argv: Sequence[str]) -> None:
     options = parser.parse_args(argv)
     require_checkout(options.checkout)
     measure = partial(step_seconds, model=options.model, repeats=options.repeats)
-    with ThreadPoolExecutor(2) as pool:
+    with one_core(), ThreadPoolExecutor(2) as pool:
         this, other = pool.map(measure, (ROOT, options.checkout.absolute()))
     print(f"A step takes {median(this):.1f} s, in the other version {median(other):.1f} s.")
     print(json.dumps(figures("processor_seconds", ratio(this, other))))
