@@ -18,7 +18,7 @@ class OpenReward:
     # The value that the algorithm passed as `reward=`. If it passed a list, this is one item of the
     # list.
     given: Any
-    # A copy of that value if it is a mapping, which the algorithm may change.
+    # A mapping in `given` is copied here, because the algorithm may change it later.
     choice: Any
     reward: WeightedReward
     # Whether the reward was built in the current rollout step.
