@@ -1,6 +1,7 @@
 """Finds the weights of the model to evaluate, and starts an inference engine with them."""
 
 import logging
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,12 +22,14 @@ from rlzoo.errors import UserError
 from rlzoo.export.settings import run_of
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
+from rlzoo.logs.run_settings import read_settings
 from rlzoo.logs.status import has_ended, has_final_policy, read_json, read_status
 from rlzoo.models.checkpoints import best_weights, is_checkpoint, last_checkpoint
 from rlzoo.models.images import reads_images
 from rlzoo.models.loading import model_directory
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.policy import load_frozen
+from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import eos_token_ids
 from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.generate import RolloutGenerator
@@ -119,10 +122,23 @@ def find_initial_model(run_dir: Path, untrusted: bool = False) -> ModelSource:
     path = run.text("model.path")
     if path is None:
         raise UserError(f"{run_dir} has no model.path, so its initial model is unknown.")
-    fork = value_at(read_json(run_dir / "environment.json"), "fork.checkpoint")
-    init_from = fork or run.text("model.init_from")
+    init_from = find_fork(run_dir) or run.text("model.init_from")
     description = f"{init_from or path}, the initial model of {run_dir}"
     return ModelSource(path, init_from, description, run, is_initial=True)
+
+
+def find_fork(run_dir: Path) -> str | None:
+    """Returns the present path of the checkpoint at which a run began, if it is a branch.
+
+    The stored path is absolute, but a checkpoint within the project moves with it.
+    """
+    fork: str | None = value_at(read_json(run_dir / "environment.json"), "fork.checkpoint")
+    file = run_dir / "config.yaml"
+    location = RunLocation.from_file(file, read_settings(file))
+    start = location.working_directory
+    if fork is None or start is None or not Path(fork).is_relative_to(start):
+        return fork
+    return os.path.abspath(location.find_input(os.path.relpath(fork, start)))
 
 
 def follow_lost_link(path: Path) -> Path:

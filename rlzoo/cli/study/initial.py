@@ -53,11 +53,14 @@ def read_start(run_dir: Path, evaluation: Evaluation) -> Start | None:
 def initial_digests(run_dir: Path) -> dict[Path, list[str]]:
     """Returns the digests that the local files of a run's initial weights had when it started.
 
-    Each has the first two parts of `file_digest`, which earlier rlzoo versions stored too.
+    Each has the first two parts of `file_digest`, which earlier rlzoo versions stored too. A
+    branch's checkpoint has only the last part, which `input_digests` stores under its `ckpt_path`.
     """
     source = find_initial_model(run_dir)
     weights = Path(source.init_from or source.path).expanduser()
     stored = read_fingerprint(run_dir) or {}
+    if of_checkpoint := stored.get(INPUTS, {}).get(source.run.text("ckpt_path")):
+        return {weights: [of_checkpoint]}
     digests = stored.get("digests", {}) | stored.get(INPUTS, {})
     return {
         Path(name): digest.split(":")[:2]
@@ -69,7 +72,7 @@ def initial_digests(run_dir: Path) -> dict[Path, list[str]]:
 def has_initial_weights(run_dir: Path) -> bool:
     """Returns False if the weights with which a run began have been replaced or deleted."""
     return all(
-        file.exists() and file_digest(file).split(":")[:2] == digest
+        file.exists() and {*digest} <= {*file_digest(file).split(":")}
         for file, digest in initial_digests(run_dir).items()
     )
 

@@ -8,11 +8,12 @@ import torch
 import yaml
 from safetensors.torch import save_file
 
-from rlzoo.cli.study.changes import FINGERPRINT
+from rlzoo.cli.study.changes import FINGERPRINT, record_start
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.output import StudyOutput
 from rlzoo.cli.study.variants import Job, read_study
 from rlzoo.config.digests import file_digests
+from rlzoo.config.records import Record
 from rlzoo.evaluation.model import find_model
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.evaluation.report.comparison.formats import data_frame, parts
@@ -83,6 +84,41 @@ def test_weights_that_replaced_the_initial_ones_do_not_stand_for_them(tmp_path):
         write_evaluated_run(tmp_path / job.name, 0, path=str(model))
         fingerprint = {"digests": file_digests([("model.path", str(model))])}
         (tmp_path / f"{job.name}{FINGERPRINT}").write_text(json.dumps(fingerprint))
+    output = StudyOutput(study, jobs, tmp_path, tmp_path, TRAINED, FigureOptions())
+    assert output.find_initial_models() == jobs[1:]
+    assert output.initial_owners == {job: job for job in jobs}
+
+
+def write_branch(project: Path, name: str, size: int = 1) -> Path:
+    """Writes a trunk's checkpoint with `size` weights, and a run that branched from it."""
+    checkpoint = project / "trunk/checkpoints/step_000001.ckpt"
+    checkpoint.parent.mkdir(parents=True, exist_ok=True)
+    torch.save({"state_dict": {"policy.weight": torch.ones(size)}}, checkpoint)
+    write_evaluated_run(project / name, 0)
+    settings = {"seed": 0, "model": {"path": "tiny"}, "run_dir": name, "ckpt_path": "trunk"}
+    (project / name / "config.yaml").write_text(yaml.safe_dump(settings))
+    environment = {"working_directory": str(project), "follow_run_dir": []}
+    environment["fork"] = {"checkpoint": str(checkpoint), "rollout_step": 1}
+    (project / name / "environment.json").write_text(json.dumps(environment))
+    return checkpoint
+
+
+def test_checkpoint_of_a_branch_moves_with_its_project(tmp_path):
+    checkpoint = write_branch(tmp_path / "old", "run").relative_to(tmp_path / "old")
+    project = (tmp_path / "old").rename(tmp_path / "new")
+    assert find_model(str(INITIAL.model(project / "run"))).init_from == str(project / checkpoint)
+
+
+def test_checkpoint_that_replaced_that_of_a_branch_does_not_stand_for_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    record = Record({"ckpt_path": "trunk"})
+    monkeypatch.setattr("rlzoo.cli.study.changes.variant_record", lambda variant: record)
+    (tmp_path / "variants.yaml").write_text("variants: {A: [], B: []}")
+    study = read_study(tmp_path)
+    jobs = [Job(variant, 0) for variant in study.variants]
+    for size, job in enumerate(jobs, 1):
+        write_branch(tmp_path, job.name, size)
+        record_start(job, tmp_path / job.name)
     output = StudyOutput(study, jobs, tmp_path, tmp_path, TRAINED, FigureOptions())
     assert output.find_initial_models() == jobs[1:]
     assert output.initial_owners == {job: job for job in jobs}
