@@ -20,6 +20,7 @@ from rlzoo.data.question_keys import (
     QUESTION_KEYS,
     is_trained_on,
     keys_of_prompts,
+    write_keys,
 )
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.data.templates import PromptTemplate
@@ -34,7 +35,7 @@ from rlzoo.types import Prompt
 from rlzoo.types.prompts import row_key
 from rlzoo.types.sources import Source
 from tests.evaluation.evaluations import passed
-from tests.evaluation.report.generated import Call, write_episodes
+from tests.evaluation.report.generated import Call, write_episodes, write_run
 from tests.helpers import number_run
 
 REPLAYED = Prompt("p", "What is 3 + 7?", "10", token_ids=(1, 2))
@@ -168,6 +169,18 @@ def test_study_counts_each_kind_of_training_data(overrides, count, tmp_path, mon
     write_questions(tmp_path / "test.jsonl", range(12, 16))
     compare_with_training_data([job], tmp_path, plan_evaluation(["test.jsonl"]), ())
     assert not (tmp_path / LEAKS).exists()
+
+
+def test_list_has_the_questions_that_a_kept_run_trained_on(tmp_path, monkeypatch):
+    """`--changed keep` uses a run whose training data may no longer have these questions."""
+    monkeypatch.chdir(tmp_path)
+    write_questions(tmp_path / "train.jsonl", range(20, 28))
+    write_questions(tmp_path / "test.jsonl", range(8))
+    job = Job(Variant((("variant", "A"),), ("data=train.jsonl",)), 0)
+    run_dir = write_run(tmp_path / job.name, 0, [0.1, 0.2])
+    write_keys(run_dir, keys_of_prompts(index_prompts([REPLAYED])))
+    compare_with_training_data([job], tmp_path, plan_evaluation(["test.jsonl"]), [job])
+    assert [*pd.read_csv(LEAKS).question] == [REPLAYED.question]
 
 
 @pytest.mark.slow

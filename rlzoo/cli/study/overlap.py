@@ -18,6 +18,7 @@ from rlzoo.cli.study.variants import Job
 from rlzoo.config.answers import accept_missing_answers, adapt_to_rewards
 from rlzoo.config.assembly.images import resolve_image_columns
 from rlzoo.config.assembly.parts import build_source
+from rlzoo.config.digests import short_digest
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.schema import check_settings
@@ -29,6 +30,7 @@ from rlzoo.data.question_keys import (
     is_trained_on,
     keys_of_prompts,
     keys_of_rollouts,
+    read_keys,
     write_keys,
 )
 from rlzoo.data.rollout_files import rollout_files
@@ -90,12 +92,14 @@ def compare_with_training_data(
     corrected.
 
     Args:
-        outdated: jobs whose runs were made with other settings, data or code.
+        outdated: jobs whose runs were made with other settings, data or code. Since their training
+            data may have changed, those that have ended are compared by their stored hashes.
     """
     old = [x for x in jobs if x not in outdated and lacks_count(runs / x.name, evaluation)]
     if not old and all(is_finished(runs / job.name, evaluation) for job in jobs):
         return []
-    jobs = [job for job in jobs if job not in outdated or not has_ended(runs / job.name)]
+    kept = {x: read_keys(runs / x.name) for x in outdated if has_ended(runs / x.name)}
+    jobs = [job for job in jobs if job not in kept or kept[job] is not None]
     configs = valid_configs(job.variant for job in jobs)
     overlaps: dict[str, Overlap] = {}
     leaks: dict[Leak, set[str]] = {}
@@ -107,8 +111,10 @@ def compare_with_training_data(
         cfg.seed = job.seed
         settings = to_container(cfg, resolve=True)
         identity = json.dumps([value_at(settings, key) for key in DATA_SETTINGS], default=str)
+        if (stored := kept.get(job)) is not None:
+            identity += short_digest(stored.tobytes())
         if identity not in overlaps:
-            overlaps[identity] = try_to_find_overlap(cfg, evaluation)
+            overlaps[identity] = try_to_find_overlap(cfg, evaluation, stored)
         of_training, of_evaluation, keys, leaked = overlaps[identity]
         for leak in leaked:
             leaks.setdefault(leak, set()).add(job.variant.name)
@@ -141,29 +147,31 @@ def write_leaks(runs: Path, leaks: Mapping[Leak, set[str]]) -> None:
     print(f"{runs / LEAKS} lists the test questions that are in the training data.", flush=True)
 
 
-def try_to_find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
+def try_to_find_overlap(
+    cfg: DictConfig, evaluation: Evaluation | None, stored: Array | None
+) -> Overlap:
     """Calls `find_overlap`, and turns any failure into a warning.
 
     A failure is not fatal, because the data may exist only on the machines where the jobs run.
     """
     try:
-        return find_overlap(cfg, evaluation)
+        return find_overlap(cfg, evaluation, stored)
     except Exception as error:  # The user's own data source may raise anything.
         reason = str(error) if isinstance(error, UserError) else describe_raised(error)
         message = f"The test questions were not compared with the training data: {reason}"
         return Overlap([LoggedWarning(" ".join(message.split()))], [])
 
 
-def find_overlap(cfg: DictConfig, evaluation: Evaluation | None) -> Overlap:
+def find_overlap(cfg: DictConfig, evaluation: Evaluation | None, stored: Array | None) -> Overlap:
     """Finds the questions that are in both a run's training data and its benchmarks.
 
-    Both are loaded as the run would load them.
+    Both are loaded as the run would load them, unless `stored` has the training data's hashes.
     """
     check_settings(cfg)
     adapt_to_rewards(cfg)
     model = load_config(cfg.model.path, cfg.model.trust_remote_code)
     resolve_image_columns(cfg, model)
-    keys = training_keys(cfg)
+    keys = training_keys(cfg) if stored is None else stored
     if keys is None:
         raise UserError("datamodule.corpus has token ids, or is no list.")
     of_training, leaks = check_suites(cfg.get("eval") or {}, cfg, keys)
