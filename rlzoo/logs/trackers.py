@@ -23,6 +23,7 @@ from lightning.pytorch.utilities import rank_zero_only
 from rlzoo.errors import UserError
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, Rows, RunLogger
+from rlzoo.logs.mlflow_store import artifact_location, relocate_artifacts
 from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.logs.run_settings import escaped, latest_settings
 from rlzoo.utils.atomic_files import write_json
@@ -364,6 +365,8 @@ class MLflow(Tracker):
         from mlflow import MlflowClient
 
         client = MlflowClient(self.server or self._local_uri())
+        if not self.server:
+            relocate_artifacts(self.run_dir)
         if run_id is None and (run_id := os.environ.get("MLFLOW_RUN_ID") or None):
             self._check_exists(client, run_id)
         if run_id is not None:
@@ -378,7 +381,7 @@ class MLflow(Tracker):
             return str(experiment.experiment_id)
         # MLflow stores the tables of responses as artifacts. Without an MLflow server, the
         # artifacts go into the run directory, as MLflow's database does.
-        location = None if self.server else (self.run_dir / "mlartifacts").resolve().as_uri()
+        location = None if self.server else artifact_location(self.run_dir)
         try:
             return str(client.create_experiment(self.experiment_name, location))
         except Exception:

@@ -3,12 +3,15 @@
 import json
 import logging
 import os
+import sqlite3
 import sys
 import types
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
 import pytest
+import yaml
 
 import rlzoo.logs.trackers
 from rlzoo.callbacks import Checkpoint, Export
@@ -235,6 +238,47 @@ def test_mlflow_joins_an_experiment_that_another_run_has_just_created(tmp_path, 
     assert client.create_run.call_args.args == ("7",)
     with pytest.raises(KeyError, match="refused"):
         MLflow(tmp_path).start_run(None)
+
+
+@pytest.fixture
+def local_mlflow(monkeypatch):
+    monkeypatch.setitem(sys.modules, "mlflow", types.SimpleNamespace(MlflowClient=FakeClient))
+    monkeypatch.setattr(rlzoo.logs.trackers, "find_spec", lambda name: name)
+    monkeypatch.setattr(os, "environ", {})
+
+
+# The paths that MLflow 3 stores, by table and column. The last is its default experiment's.
+STORED_PATHS = [
+    ("runs", "artifact_uri", "file:///old/mlartifacts/run/mlartifacts/abc/artifacts"),
+    ("experiments", "artifact_location", "file:///old/mlartifacts/run/mlartifacts"),
+    ("experiments", "artifact_location", "/old/mlruns/0"),
+]
+
+
+def moved_paths(run_dir):
+    location = (run_dir / "mlartifacts").as_uri()
+    return [f"{location}/abc/artifacts", location, "/old/mlruns/0"]
+
+
+def test_mlflows_database_follows_a_moved_run(tmp_path, local_mlflow):
+    with closing(sqlite3.connect(tmp_path / "mlflow.db", isolation_level=None)) as database:
+        for table, column, path in STORED_PATHS:
+            database.execute(f"CREATE TABLE IF NOT EXISTS {table} ({column})")
+            database.execute(f"INSERT INTO {table} VALUES (?)", [path])
+        MLflow(tmp_path).start_run(None)
+        rows = database.execute("SELECT * FROM runs UNION ALL SELECT * FROM experiments")
+        assert [path for (path,) in rows] == moved_paths(tmp_path)
+
+
+def test_mlflows_file_store_follows_a_moved_run(tmp_path, local_mlflow):
+    files = [tmp_path / "mlruns" / folder / "meta.yaml" for folder in ("1/abc", "1", "0")]
+    columns = [column for _, column, _ in STORED_PATHS]
+    for file, (_, column, path) in zip(files, STORED_PATHS, strict=True):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(yaml.safe_dump({column: path, "name": "007"}))
+    MLflow(tmp_path).start_run(None)
+    for file, column, path in zip(files, columns, moved_paths(tmp_path), strict=True):
+        assert yaml.safe_load(file.read_text()) == {column: path, "name": "007"}
 
 
 def test_mlflow_logs_to_the_run_of_its_variable(tmp_path, monkeypatch):
