@@ -400,6 +400,7 @@ def test_plus_minus_stands_for_both_values(form):
         (r"\pm 2 + 1", "3, -1", "3, -3"),
         (r"(\pm 1, 0)", "(1, 0), (-1, 0)", "(-1, 1, 0)"),
         (r"x=\pm 2", "x_1=2, x_2=-2", r"y=\pm 2"),
+        (r"3x\pm4y=0", r"y=\pm\frac34x", r"y=\pm\frac43x"),
         (r"y^2=\pm 2x", "y^2=2x, y^2=-2x", r"y=\pm 2x"),
         (r"x=\pm 2", r"x_{1,2}=\pm 2", r"x+y=\pm 2"),
         ("-b+am", "am-b", "b-am"),
@@ -483,3 +484,23 @@ def test_copy_may_move_a_negative_factor():
     assert not accepts_box("-12", "(-4)*3", "What is 3*(-4)?")
     assert not accepts_box("-12", "3*(-4)", "What is (-4)*3?")
     assert accepts_box("-12", "(-4)*3 = -12", "What is 3*(-4)?")
+
+
+# Each item of a list in two forms, which sympy sorts differently.
+RESPELLED = [
+    ("3x+4y=0", r"y=-\frac34x"),
+    ("3x-4y=0", r"y=\frac34x"),
+    ("x+y-5=0", "x+y=5"),
+    ("x(x+1)", "x^2+x"),
+    ("x^2-1", "(x-1)(x+1)"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (0, 2), (1, 2), (3, 4)])
+def test_list_is_correct_if_each_of_its_items_is(first, second):
+    (a, other_a), (b, other_b) = RESPELLED[first], RESPELLED[second]
+    assert accepts_box(f"{a}, {b}", f"{other_b}, {other_a}")
+    assert accepts_box(f"{other_a}, {other_b}", f"{a}, {b}")
+    assert not accepts_box(f"{a}, {b}", f"{a}, {other_a}")
+    assert not accepts_box(f"{a}, {other_a}", f"{a}, {b}")

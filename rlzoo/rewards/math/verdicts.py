@@ -65,6 +65,7 @@ from rlzoo.rewards.math.numeric import (
 )
 from rlzoo.rewards.math.options import split_question
 from rlzoo.rewards.math.relations import are_equivalent
+from rlzoo.rewards.math.sets import have_equal_items
 from rlzoo.rewards.math.spelling import TEXT, finish, normalise, number, with_both_signs
 
 # The result of math-verify's `parse`: the sympy expression, followed by its text.
@@ -83,6 +84,7 @@ _COMPARISONS = {
     "sympy_numeric_eq": are_equal_numbers,
     "sympy_symbolic_eq": are_equal_formulas,
     "sympy_solve_and_compare": are_equivalent,
+    "sympy_deep_compare_set_and_tuple": have_equal_items,
 }
 _DIFFERENTIAL = r"\{ ?d ?([A-Za-z]|\\[A-Za-z]+) ?\}"
 _DERIVATIVE = re.compile(rf"\\[dt]?frac ?{_DIFFERENTIAL} ?{_DIFFERENTIAL}")
