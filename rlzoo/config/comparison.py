@@ -138,6 +138,8 @@ class SettingComparison:
                 continue
             if name in BECAME_AUTO and pair == (BECAME_AUTO[name], "auto"):
                 continue
+            if "auto" in pair and self.is_same_choice(child, *pair):
+                continue
             is_member = is_collection and any(map(is_node, pair))
             if (name in old and name in new) or is_member or (self.are_alike and has_same_target):
                 yield from self.of_values(child, *pair)
@@ -147,6 +149,15 @@ class SettingComparison:
                 and is_stated(self.new, child, pair[1])
             ):
                 yield from (x._replace(num_stated=0) for x in self.of_values(child, *pair))
+
+    def is_same_choice(self, key: str, old: Any, new: Any) -> bool:
+        """Returns whether one run was given the value that `auto` chose in the other.
+
+        That happens with `--config RUN/config.yaml`, since that file has the chosen values.
+        """
+        record, given = (self.old, new) if old == "auto" else (self.new, old)
+        chosen = value_at(record.config, key, MISSING)
+        return chosen is not MISSING and bool(chosen == given)
 
     def name_same_file(self, old: Any, new: Any) -> bool:
         """Returns whether two values are one path, as typed in the directories of the two runs."""

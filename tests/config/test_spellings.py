@@ -2,8 +2,9 @@
 
 import pytest
 
-from rlzoo.config.comparison import are_equal
+from rlzoo.config.comparison import are_equal, compare
 from rlzoo.config.composition import compose_config, expand_choices, flags_first
+from rlzoo.config.records import Record
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 
@@ -74,3 +75,14 @@ def test_quoted_path_may_have_any_sign(path):
 def test_old_import_paths_in_a_list_are_no_change():
     assert are_equal(["rlzoo.tasks.f", "a.b"], ["rlzoo.data.tasks.f", "a.b"])
     assert not are_equal(["rlzoo.tasks.f", "a.b"], ["rlzoo.data.tasks.f", "a.c"])
+
+
+@pytest.mark.parametrize(
+    ("config", "given", "is_change"),
+    [({"tokens": 512}, 512, False), ({"tokens": 512}, 256, True), (None, None, True)],
+)
+def test_auto_equals_the_value_that_it_chose(config, given, is_change):
+    automatic = Record({"tokens": "auto"}, config=config)
+    explicit = Record({"tokens": given}, config=config and {"tokens": given})
+    assert bool(compare(automatic, explicit)) == is_change
+    assert bool(compare(explicit, automatic)) == is_change
