@@ -93,7 +93,9 @@ def plan_note(cfg: DictConfig, tokens: int, speedups: Sequence[float]) -> str:
     factors = ", ".join(f"{speedup:.1f}" for speedup in speedups)
     gain = f"With {setting}, a rollout step is {factors} times as fast at these lengths"
     if speedups[len(speedups) // 2] >= MIN_SPEEDUP:
-        return f"{gain}; the hours include that." if is_set(cfg) else f"{gain}: add it."
+        if is_set(cfg):
+            return f"{gain}; the hours include that."
+        return f"{gain}. If responses may begin with older weights, add it."
     return f"{gain}: leave it out."
 
 

@@ -18,7 +18,9 @@ def planned(responses, *options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("responses, advice", [(256, ": add it."), (8192, ": leave it out.")])
+@pytest.mark.parametrize(
+    "responses, advice", [(256, "older weights, add it."), (8192, ": leave it out.")]
+)
 def test_plan_advises_them_only_for_few_responses(responses, advice):
     *_, line = plan.plan_lines(planned(responses))
     assert line.startswith("With partial_rollout_tokens=768") and line.endswith(advice)
