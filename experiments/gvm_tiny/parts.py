@@ -6,7 +6,7 @@ from rlzoo.samplers import GVM
 
 
 class WithoutNorms(GVM):
-    """Budgets from accept rates alone: G = 1 for every prompt."""
+    """Budgets from pass rates alone: G = 1 for every prompt."""
 
     def prompt_weights(
         self, accept_rates: np.ndarray, grad_norms: np.ndarray, lengths: np.ndarray

@@ -85,7 +85,7 @@ def check_algorithm(
 ) -> dict[str, str]:
     """Trains an algorithm for a few tiny steps on a CPU, and checks it for common mistakes.
 
-    The properties that it tests are called laws; docs/extending.md lists them.
+    The properties that it tests are called laws; docs/reference/algorithm_checks.md lists them.
 
     The laws `reference`, `temperature`, `masked_tokens` and `arguments` never fail the check. If
     the class breaks one of them, a `LawWarning` names it.

@@ -1,4 +1,4 @@
-"""Limits on the nesting and size of the files and rows that users provide (docs/data.md).
+"""Limits on the nesting and size of the files and rows of users (docs/reference/data_limits.md).
 
 The limits are higher than real data needs. Within them, code can safely recurse into a row and
 search its texts.

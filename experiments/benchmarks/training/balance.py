@@ -1,7 +1,7 @@
 """Token balance over simulated ranks: who waits for whom when responses are ragged.
 
 A rollout step has 128 prompts of 50 to 300 tokens and 1,024 responses of at most 4,096. A prompt's
-acceptance rate p is uniform in [0, 1], and hard prompts write more. Lengths, in tokens:
+pass rate p is uniform in [0, 1], and hard prompts write more. Lengths, in tokens:
     lognormal: log-normal of median 250 exp(1.2 (1 - p)) and sigma 0.6, cut at the limit;
     tail: a share 0.3 (1 - p)^2 of responses (10% over prompts) runs into the limit; the others are
         log-normal of median 300 and sigma 0.5.

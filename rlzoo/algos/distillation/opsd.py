@@ -66,8 +66,8 @@ class OPSD(Distillation):
 
     The defaults depart from the paper in two ways: they compare the generated tokens, not whole
     distributions; and the teacher is the current policy, not the initial one. opsd_paper.yaml has
-    the choices of the authors' first release. docs/distillation.md lists what still differs, and
-    has the settings of their current release.
+    the choices of the authors' first release. experiments/distillation/README.md lists what still
+    differs, and has the settings of their current release.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.

@@ -13,8 +13,8 @@ class SDPO(OPSD):
 
     The defaults depart from the paper in two ways: they compare the generated tokens, not whole
     distributions; and the teacher is the current policy, not an average of past ones.
-    sdpo_paper.yaml has the authors' choices, and docs/distillation.md lists what still differs. The
-    hint does not include feedback from the verifier.
+    sdpo_paper.yaml has the authors' choices, and experiments/distillation/README.md lists what
+    still differs. The hint does not include feedback from the verifier.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.

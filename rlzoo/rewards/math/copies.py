@@ -1,4 +1,4 @@
-"""Detects answers that only copy an expression from the question (docs/rewards.md).
+"""Detects answers that only copy an expression from the question (docs/reference/math_verifier.md).
 
 The question, the answer and the reference answer are read by the same rules: they are normalized as
 in the verifier, and the names and units of their values are removed. Two expressions are the same
