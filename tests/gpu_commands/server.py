@@ -45,6 +45,9 @@ class RunCommand(socketserver.BaseRequestHandler):
         print("$", shlex.join(command), flush=True)
         # Programs that the command starts are the real ones.
         variables["PATH"] = variables["PATH"].partition(os.pathsep)[2]
+        if command[0] == "vllm":
+            # By itself, vLLM would sample with FlashInfer, which the simulated GPUs lack.
+            variables["VLLM_USE_FLASHINFER_SAMPLER"] = "0"
         # vLLM's server spawns its engine, which could not import the torchvision of a fork.
         start = subprocess.Popen if command[0] == "vllm" else ForkedLauncher
         process = start(in_python(command), env=variables, start_new_session=True)

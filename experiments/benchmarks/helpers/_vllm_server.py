@@ -19,6 +19,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.engines.servers.vllm_server import serve_command
 from rlzoo.engines.transformers.states import has_states
 from rlzoo.engines.vllm.arguments import cpu_compilation_config
+from rlzoo.engines.vllm.kernels import kernel_variables
 from rlzoo.engines.vllm.overrides import hf_overrides
 from rlzoo.models.loading import load_config
 
@@ -63,6 +64,7 @@ def running_server(model: str, images: bool) -> Iterator[str]:
 def serve(command: Sequence[str]) -> None:
     """Runs `python -m MODULE ARGUMENTS` in this process."""
     _, _, module, *arguments = command
+    os.environ |= kernel_variables()
     os.environ["VLLM_SERVER_DEV_MODE"] = "1"
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # the worker needs no process of its own
     sys.argv = [module, *arguments]

@@ -13,6 +13,7 @@ import torch
 
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine, serve_command
+from rlzoo.engines.vllm.kernels import kernel_variables
 from tests.helpers.forked import Program, free_port
 
 LENGTHS = {"max_prompt_tokens": 64, "max_response_tokens": 64}
@@ -32,7 +33,8 @@ def served(
     policy_path: str, folder: Path, options: Sequence[Sequence[str]], **variables: str
 ) -> Iterator[dict[str, Server]]:
     """{address: process} of replicas, one for each of `options`, answering."""
-    environment = os.environ | {"VLLM_SERVER_DEV_MODE": "1", "OMP_NUM_THREADS": "1"} | variables
+    defaults = {"VLLM_SERVER_DEV_MODE": "1", "OMP_NUM_THREADS": "1"} | kernel_variables()
+    environment = os.environ | defaults | variables
     found = {}
     try:
         for own in options:
