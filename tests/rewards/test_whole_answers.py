@@ -504,3 +504,25 @@ def test_list_is_correct_if_each_of_its_items_is(first, second):
     assert accepts_box(f"{other_a}, {other_b}", f"{a}, {b}")
     assert not accepts_box(f"{a}, {b}", f"{a}, {other_a}")
     assert not accepts_box(f"{a}, {other_a}", f"{a}, {b}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("answer", "right", "wrong"),
+    [
+        (r"m+n-\gcd(m,n)", r"n+m-\gcd(n, m)", "m+n-1"),
+        (r"\gcd(k, p - 1)", r"\operatorname{gcd}(-1+p, k)", r"\gcd(k, p + 1)"),
+        (r"\operatorname{lcm}(m,n)", r"\frac{mn}{\gcd(m,n)}", "mn"),
+        (r"\gcd(12, 18)", "6", "1"),
+        (r"2\mu^3", r"\mu^3 \cdot 2", r"2\mu^4"),
+        (r"2\mu", r"\mu \cdot 2", "2"),
+        (r"2\mu m", "2", "3"),
+        (r"2\,\mu\text{F}", "2", "3"),
+        ("|z - i| < 1", "1 > |z-i|", "|z + i| < 1"),
+        ("|z-1-2i| = 3", "|z-(1+2i)| = 3", "|z-1+2i| = 3"),
+        ("|3-4i|", "5", "7"),
+    ],
+)
+def test_no_variable_is_lost_in_parsing(answer, right, wrong):
+    assert accepts_box(answer, right)
+    assert not accepts_box(answer, wrong)

@@ -546,6 +546,8 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
     lower = {word.lower() for word in words}
     if not words or lower & _QUALIFIERS or (several and lower & _COMPARISONS):
         return False
+    if "μ" in words:
+        return False  # Without a unit after it, this is a variable and not the prefix micro.
     if not all(t in words or t in _PRODUCT_SIGNS or t in "/*()[].'-~" for t in tokens):
         return False
     outside = re.sub(r"\\(?:cdot|times|Omega|mu)(?![a-z])", "", _WRAPPED.sub("", text))

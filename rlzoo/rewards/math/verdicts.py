@@ -29,6 +29,7 @@ from latex2sympy2_extended.latex2sympy2 import NormalizationConfig, _Latex2Sympy
 from latex2sympy2_extended.sets import FiniteSet
 from math_verify import LatexExtractionConfig, grader, parse, verify
 from sympy import (
+    Abs,
     Basic,
     Eq,
     Expr,
@@ -47,6 +48,7 @@ from sympy.logic.boolalg import Boolean, BooleanAtom
 from sympy.sets import Interval, Union
 
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math.divisors import symbolic_divisors
 from rlzoo.rewards.math.extraction import encode_answer
 from rlzoo.rewards.math.grading import (
     TEXT_ANSWER,
@@ -349,9 +351,10 @@ def parse_answer(answer: str) -> Parsed:
     symbols = _DERIVATIVE.sub(r"\\frac{\\delta_{\1}}{\\delta_{\2}}", symbols)
     # With "first_match", math-verify parses the whole content of \boxed{...} or nothing. It never
     # picks out a single number.
-    parsed: Parsed = parse(
-        rf"\boxed{{{symbols}}}", (_LATEX,), extraction_mode="first_match", parsing_timeout=None
-    )
+    with symbolic_divisors():
+        parsed: Parsed = parse(
+            rf"\boxed{{{symbols}}}", (_LATEX,), extraction_mode="first_match", parsing_timeout=None
+        )
     text = str(parsed[-1]) if parsed else ""
     parsed = [_normalise_symbols(part, text) for part in parsed]
     if parsed and _has_collapsed(parsed[0], answer):
@@ -414,12 +417,21 @@ def _normalise_symbols(part: Basic | MatrixBase | str, text: str = "") -> Basic 
             return Eq(*map(_normalise_symbols, part.args), evaluate=False)
         if part.has(Eq):
             return part.func(*map(_normalise_symbols, part.args))
-        return part.xreplace(
-            {s: I if s.name == "i" else Symbol(s.name, real=True) for s in symbols}
-        )
+        real = {s: Symbol(s.name, real=True) for s in symbols}
+        unit = {s: I for s in symbols if s.name == "i"}
+        return part.xreplace(real | _complex_variables(part) | unit)
     except Exception:
         # sympy raises many different types of exception, for example for x < i.
         return part
+
+
+def _complex_variables(part: Basic | MatrixBase) -> dict[Symbol, Symbol]:
+    """Maps the variables that share a modulus with i to complex ones.
+
+    With a real z, `|z - i|` would equal `|z + i|`.
+    """
+    moduli = (x for x in part.atoms(Abs) if x.has(I) or "i" in {s.name for s in x.free_symbols})
+    return {s: Symbol(s.name) for modulus in moduli for s in modulus.free_symbols}
 
 
 def _percentage(part: Basic | MatrixBase | str) -> Basic | MatrixBase | str:
