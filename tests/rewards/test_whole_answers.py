@@ -521,6 +521,11 @@ def test_list_is_correct_if_each_of_its_items_is(first, second):
         ("|z - i| < 1", "1 > |z-i|", "|z + i| < 1"),
         ("|z-1-2i| = 3", "|z-(1+2i)| = 3", "|z-1+2i| = 3"),
         ("|3-4i|", "5", "7"),
+        (r"1.7\,\mu\Omega\cdot\text{cm}", "1.7", "1.8"),
+        ("5", r"5\,\mu\mathrm{\Omega}", r"5\mu"),
+        ("|z-i|=|z+1|", "|z-i|-|z+1|=0", "|z+i|=|z+1|"),
+        (r"\sqrt{a^2+b^2}", "|a+bi|", "|a+i|"),
+        (r"\frac{1}{|1+i\omega|}", r"\frac{1}{\sqrt{1+\omega^2}}", r"\frac{1}{1+\omega}"),
     ],
 )
 def test_no_variable_is_lost_in_parsing(answer, right, wrong):

@@ -534,7 +534,7 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
 
     Examples are `km/h`, `\text{ m}^2`, ` (cm)` and ` years old`.
     """
-    unwrapped = re.sub(r"\\mu\s*", "μ", unwrap_text(text))
+    unwrapped = re.sub(r"\\mu\s*", "μ", unwrap_text(text)).replace(r"μ\Omega", "μΩ")
     # Read "5 dollars an hour" as dollars/hour.
     unwrapped = re.sub(r"(?<=[a-z]{2}) an? (?=[a-z]{2})", "/", unwrapped)
     if _COMMAND.search(unwrapped):

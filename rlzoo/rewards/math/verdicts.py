@@ -30,6 +30,7 @@ from latex2sympy2_extended.sets import FiniteSet
 from math_verify import LatexExtractionConfig, grader, parse, verify
 from sympy import (
     Abs,
+    Add,
     Basic,
     Eq,
     Expr,
@@ -408,30 +409,40 @@ def _normalise_symbols(part: Basic | MatrixBase | str, text: str = "") -> Basic 
         return part
     if text and part.has(zoo, nan):
         return Symbol(text)
+    return _with_assumptions(part, _complex_names(part))
+
+
+def _with_assumptions(part: Basic | MatrixBase, complex_names: set[str]) -> Basic | MatrixBase:
+    """Replaces i by the imaginary unit, and declares the other variables real or complex."""
     symbols = part.free_symbols
-    if all(s.is_real and s.name != "i" for s in symbols) or part.has(ExprWithLimits):
+    is_real = all(s.is_real and s.name not in {"i", *complex_names} for s in symbols)
+    if is_real or part.has(ExprWithLimits):
         return part  # In a sum, i is an index and not the imaginary unit.
+    variables = {s: Symbol(s.name, real=True) for s in symbols}
+    variables |= {s: Symbol(s.name) for s in symbols if s.name in complex_names}
     try:
+        if not part.has(Eq):
+            return part.xreplace(variables | {s: I for s in symbols if s.name == "i"})
+        arguments = [_with_assumptions(x, complex_names) for x in part.args]
         # Keep the equation unevaluated: with a real x, sympy would evaluate x = 1 + i to false.
-        if isinstance(part, Eq):
-            return Eq(*map(_normalise_symbols, part.args), evaluate=False)
-        if part.has(Eq):
-            return part.func(*map(_normalise_symbols, part.args))
-        real = {s: Symbol(s.name, real=True) for s in symbols}
-        unit = {s: I for s in symbols if s.name == "i"}
-        return part.xreplace(real | _complex_variables(part) | unit)
+        return Eq(*arguments, evaluate=False) if isinstance(part, Eq) else part.func(*arguments)
     except Exception:
         # sympy raises many different types of exception, for example for x < i.
         return part
 
 
-def _complex_variables(part: Basic | MatrixBase) -> dict[Symbol, Symbol]:
-    """Maps the variables that share a modulus with i to complex ones.
+def _complex_names(part: Basic | MatrixBase) -> set[str]:
+    """Returns the variables of each modulus that has an imaginary constant, as `|z - i|` has.
 
-    With a real z, `|z - i|` would equal `|z + i|`.
+    With a real z, that would equal `|z + i|`. The variables of `|a + bi|` are real.
     """
-    moduli = (x for x in part.atoms(Abs) if x.has(I) or "i" in {s.name for s in x.free_symbols})
-    return {s: Symbol(s.name) for modulus in moduli for s in modulus.free_symbols}
+    names: set[str] = set()
+    for modulus in part.atoms(Abs):
+        units = {I, *(s for s in modulus.free_symbols if s.name == "i")}
+        imaginary = [term for term in Add.make_args(modulus.args[0]) if term.has(*units)]
+        if imaginary and all(term.free_symbols <= units for term in imaginary):
+            names |= {s.name for s in modulus.free_symbols - units}
+    return names
 
 
 def _percentage(part: Basic | MatrixBase | str) -> Basic | MatrixBase | str:
