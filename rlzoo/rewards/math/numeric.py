@@ -10,7 +10,7 @@ from rlzoo.rewards.math.grading import TOLERANCE
 # Numbers are evaluated to this many digits before they are compared.
 _DIGITS = 40
 # A formula that is 0 everywhere may have a value of this size, through rounding errors.
-_ROUNDING_ERROR = 1e-6
+ROUNDING_ERROR = 1e-6
 
 
 def differ_at_a_point(wanted: Basic, answer: Basic, margin: float = 0.0) -> bool:
@@ -60,4 +60,4 @@ def are_equal_numbers(a: Basic, b: Basic, float_rounding: int, numeric_precision
 
 def are_equal_formulas(a: Basic, b: Basic) -> bool:
     """Compares as math-verify's `sympy_symbolic_eq` does, but tries a test point first."""
-    return not differ_at_a_point(a, b, _ROUNDING_ERROR) and bool(sympy_symbolic_eq(a, b))
+    return not differ_at_a_point(a, b, ROUNDING_ERROR) and bool(sympy_symbolic_eq(a, b))

@@ -19,7 +19,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fractions import Fraction
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import accumulate, combinations
 from typing import Any
 
@@ -60,6 +60,7 @@ from rlzoo.rewards.math.grading import (
     read_reference_answer,
     tight,
 )
+from rlzoo.rewards.math.matrices import differ_as_matrices, is_about_matrices
 from rlzoo.rewards.math.numeric import (
     are_equal_formulas,
     are_equal_numbers,
@@ -151,7 +152,8 @@ def verdict(
         The verdict. It is UNVERIFIABLE only if the reference answer cannot be parsed or understood;
         see `correctness`.
     """
-    result = correctness(reference_answer, text, _compare_expressions, question)
+    compare = partial(_compare_in_question, question=question)
+    result = correctness(reference_answer, text, compare, question)
     if result is Verdict.WRONG and (tolerance or rounded_references):
         result = Verdict(_is_near(reference_answer, text, tolerance, question, rounded_references))
     is_copy = result is Verdict.RIGHT and copies_question(question, reference_answer, text)
@@ -248,6 +250,15 @@ def parse_in_two_stages() -> None:
         return parser
 
     _Latex2Sympy.create_parser = create_two_stage_parser
+
+
+def _compare_in_question(wanted: str, answer: str, question: str) -> Verdict:
+    """Compares two answers as expressions, and also as matrices if the question is about those."""
+    result = _compare_expressions(wanted, answer)
+    if result is not Verdict.RIGHT or not is_about_matrices(question):
+        return result
+    wanted, answer = (str(parse_answer(x)[-1]) for x in (wanted, answer))
+    return Verdict(not differ_as_matrices(wanted, answer, question))
 
 
 def _compare_expressions(wanted: str, answer: str) -> Verdict:
