@@ -562,7 +562,7 @@
 - [repeating proof is correct, grading.correctness, "problem in (EMPTY, NO_ANSWER)", not wanted, tests/rewards/test_grading.py]
 - [equal answers vote apart, MajorityVote.equal_pairs, "verdict != Verdict.RIGHT", "True", tests/rewards/test_majority_vote.py -k most_frequent]
 - [a variable beside a number is a unit, _is_unit, "text[0].isalpha() and words[0] not in _ATTACHED", "False", tests/rewards/test_grading.py]
-- [variables out of alphabetical order are a unit, spelling._is_product, "{*word} <= _VARIABLES", "False", tests/rewards/test_grading.py]
+- [variables out of alphabetical order are a unit, units._is_product, "{*word} <= _VARIABLES", "False", tests/rewards/test_grading.py]
 - [a copy of the question is correct, verdicts.verdict, "Verdict.WRONG if is_copy else result", result, tests/rewards/test_copies.py]
 - [tiny numbers are equal, are_equal_numbers, "not are_far(a, b)", "True", tests/rewards/test_whole_answers.py -k either_answer]
 - [a number anywhere in a box is the answer, verdicts.parse_answer, "'first_match'", "'any_match'", tests/rewards/test_spelling.py]

@@ -16,7 +16,10 @@ from rlzoo.rewards.math.extraction import shorten
 from rlzoo.rewards.math.grading import copies_question, correctness
 from tests.rewards.slow_texts import patterns_of, repeated, seconds, slow_loops
 
-MODULES = "languages spelling extraction options choices copies symbols variables working grading"
+MODULES = (
+    "languages spelling text_commands units extraction options choices copies symbols variables"
+    " working grading"
+)
 SIZE = 2000  # characters
 
 

@@ -26,7 +26,7 @@ from rlzoo.rewards.math.extraction import (
     stated_answer,
     without_thoughts,
 )
-from rlzoo.rewards.math.spelling import unwrap_text
+from rlzoo.rewards.math.text_commands import unwrap_text
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.types import Prompt
 from rlzoo.utils.optional_packages import import_optional

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from rlzoo.rewards.math.extraction import CORRECT, INCORRECT, NEGATION
 from rlzoo.rewards.math.languages import IS, with_spaces, without_copula
 from rlzoo.rewards.math.options import CHECKED, Options, Question
-from rlzoo.rewards.math.spelling import unwrap_text
+from rlzoo.rewards.math.text_commands import unwrap_text
 
 # Only this many characters on each side of an option's letter are read, which keeps the running
 # time linear in the text's length.

@@ -13,14 +13,8 @@ from typing import NamedTuple
 
 from rlzoo.rewards.math.extraction import PROSE, plain
 from rlzoo.rewards.math.options import split_question
-from rlzoo.rewards.math.spelling import (
-    STRUCTURE,
-    UNITS,
-    normalise,
-    number,
-    with_units,
-    without_units,
-)
+from rlzoo.rewards.math.spelling import STRUCTURE, normalise, number, with_units
+from rlzoo.rewards.math.units import UNITS, without_units
 
 # The canonical form of an expression: its terms, each as a tuple of its sign and its tokens.
 Form = tuple[tuple[str, ...], ...]

@@ -31,7 +31,9 @@ from rlzoo.rewards.math.languages import (
     in_english,
     with_spaces,
 )
-from rlzoo.rewards.math.spelling import changes_number, number, unwrap_text
+from rlzoo.rewards.math.spelling import number
+from rlzoo.rewards.math.text_commands import unwrap_text
+from rlzoo.rewards.math.units import changes_number
 
 # If a response has no \boxed answer, at most this many characters are searched for its answer. They
 # are taken from after a phrase such as "the answer is", or else from the end of the response.

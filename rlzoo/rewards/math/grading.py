@@ -47,15 +47,9 @@ from rlzoo.rewards.math.options import (
     stated_letters,
     without_listed_options,
 )
-from rlzoo.rewards.math.spelling import (
-    FUNCTION_OF_DEGREES,
-    finish,
-    normalise,
-    number,
-    unwrap_text,
-    with_units,
-)
+from rlzoo.rewards.math.spelling import FUNCTION_OF_DEGREES, finish, normalise, number, with_units
 from rlzoo.rewards.math.symbols import without_symbol_digits
+from rlzoo.rewards.math.text_commands import unwrap_text
 from rlzoo.rewards.math.variables import mark_variables
 from rlzoo.rewards.math.working import DOUBT, IMPLIES, result_of_working
 

@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from rlzoo.rewards.math.extraction import MAYBE, Statement, explicit_statement, final_answers, plain
 from rlzoo.rewards.math.languages import without_copula
-from rlzoo.rewards.math.spelling import unwrap_text, with_units
+from rlzoo.rewards.math.spelling import with_units
+from rlzoo.rewards.math.text_commands import unwrap_text
 
 # Maps each option's letter to its value, normalized by `with_units`.
 Options = Mapping[str, str]

@@ -8,7 +8,8 @@ a number is kept too.
 import re
 
 from rlzoo.rewards.math.languages import ENGLISH_SCALES, IS
-from rlzoo.rewards.math.spelling import UNITS, unwrap_text
+from rlzoo.rewards.math.text_commands import unwrap_text
+from rlzoo.rewards.math.units import UNITS
 
 # To decide whether a symbol is a unit or a variable, this many characters before it are read.
 CONTEXT = 60

@@ -10,7 +10,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from rlzoo.rewards.math.options import split_question
-from rlzoo.rewards.math.spelling import TEXT, without_units
+from rlzoo.rewards.math.text_commands import TEXT
+from rlzoo.rewards.math.units import without_units
 
 _POWER = r"(?: ?\^ ?\{?-?\d\}?)?"
 # Matches the letters that end a value, such as those of `2 h`, `3 m^2`, `2 m g` and `2 L/g`.

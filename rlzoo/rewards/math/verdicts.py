@@ -70,12 +70,13 @@ from rlzoo.rewards.math.numeric import (
 from rlzoo.rewards.math.options import split_question
 from rlzoo.rewards.math.relations import are_equivalent
 from rlzoo.rewards.math.sets import have_equal_items
-from rlzoo.rewards.math.spelling import TEXT, finish, normalise, number, with_both_signs
+from rlzoo.rewards.math.spelling import finish, normalise, number, with_both_signs
+from rlzoo.rewards.math.text_commands import TEXT
 
 # The result of math-verify's `parse`: the sympy expression, followed by its text.
 Parsed = list[Basic | MatrixBase | str]
 
-# math-verify's removal of units is off, because it would remove variables too. `spelling.py` has
+# math-verify's removal of units is off, because it would remove variables too. `units.py` has
 # already removed the units.
 _LATEX = LatexExtractionConfig(
     boxed_match_priority=0,

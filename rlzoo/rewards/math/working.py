@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 from rlzoo.rewards.math.extraction import INCORRECT, NEGATION, PROSE
 from rlzoo.rewards.math.languages import in_english
-from rlzoo.rewards.math.spelling import changes_number, number, unwrap_text
+from rlzoo.rewards.math.spelling import number
+from rlzoo.rewards.math.text_commands import unwrap_text
+from rlzoo.rewards.math.units import changes_number
 
 # Matches words that offer a value as one of several guesses.
 DOUBT = re.compile(
