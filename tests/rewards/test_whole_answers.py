@@ -96,6 +96,14 @@ def test_no_hedge_is_paid(correct, wrong):
         ("2, 3", "2 h, 3 h", "Use $h$.", False),
         ("2", "2 m", "A mass $m$ falls 5 m.", True),
         ("2", r"2 \text{ m}", "Find $m$.", True),
+        ("2", r"2\mu m g", r"The coefficient of friction is $\mu$.", False),
+        (r"2\mu g", r"2\mu m g", r"Use \(\mu\) and $g$.", False),
+        (r"\frac23 \mu g", r"\frac{2\mu g}{3}", r"The coefficient is μ.", True),
+        ("2", r"2\,\mu\text{m}", r"The coefficient is $\mu$.", True),
+        ("2", r"2\mu m", r"Give the length in $\mu$m.", True),
+        ("2", r"2\mu F", r"Add 1 $\mu$ F to $1 \mu F$.", True),
+        (r"2\,\mu\text{m}", r"2\mu m", r"The refractive index is $\mu$.", True),
+        ("2", r"2\mu m", r"The index is $\mu$. How many microns thick is it?", True),
         ("2", "2 A", "A wire is cut.", True),
         ("2", "2 s", "What is Ann's time?", True),
         ("x y + 1", r"x @ y + 1", "", False),
@@ -116,6 +124,17 @@ def test_no_hedge_is_paid(correct, wrong):
 def test_no_part_of_either_answer_is_dropped(first, second, question, are_equal):
     assert accepts_box(first, second, question) == are_equal
     assert accepts_box(second, first, question) == are_equal
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", [r"#\pi", r"#\sqrt{5}", r"\frac{#}{7}", r"\frac{#}{7}\mu"])
+def test_option_keeps_its_variables(value):
+    wrong, right = (value.replace("#", x) for x in "23")
+    question = rf"Use $g$ and $\mu$. What is the acceleration? (A) ${wrong} g$ (B) ${right} g$"
+    spellings = ["B", f"{right} g", f"(B) {right} g", rf"g \cdot {right}"]
+    for reference in spellings[:2]:
+        candidates = [*spellings, right, f"{wrong} g"]
+        assert [x for x in candidates if accepts_box(reference, x, question)] == spellings
 
 
 def test_box_may_announce_its_answer():
@@ -513,6 +532,8 @@ def test_list_is_correct_if_each_of_its_items_is(first, second):
         (r"m+n-\gcd(m,n)", r"n+m-\gcd(n, m)", "m+n-1"),
         (r"\gcd(k, p - 1)", r"\operatorname{gcd}(-1+p, k)", r"\gcd(k, p + 1)"),
         (r"\operatorname{lcm}(m,n)", r"\frac{mn}{\gcd(m,n)}", "mn"),
+        (r"m+n-\gcd(m,n)", r"m+n-\text{gcd}(n,m)", r"m+n-\text{lcm}(m,n)"),
+        (r"\text{lcm}(m,n)", r"\mathrm{LCM}(n, m)", "mn"),
         (r"\gcd(12, 18)", "6", "1"),
         (r"2\mu^3", r"\mu^3 \cdot 2", r"2\mu^4"),
         (r"2\mu", r"\mu \cdot 2", "2"),

@@ -11,7 +11,7 @@ whose reference answer is a number.
 import re
 from collections.abc import Callable
 from fractions import Fraction
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from rlzoo.rewards.base import Verdict
@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 
 # A function that compares a reference answer and an answer as mathematical expressions.
 CompareExpressions = Callable[[str, str], Verdict]
+# A function that compares two normalized answers to a given question by their values.
+GradeValue = Callable[[str, str], Verdict]
 Result = Literal["correct", "wrong", "unverifiable"]
 
 # If the reference answer and the response together are longer than this, they are graded in a
@@ -267,16 +269,18 @@ def copies_question(question: str, reference: str, response: str) -> bool:
 def _grade_answer(wanted: str, answer: str, question: str, compare: CompareExpressions) -> Verdict:
     """Grades one candidate for a response's final answer against the reference answer."""
     options = _single_choice_options(question, wanted)
-    wanted, answer = mark_variables(wanted, with_units(answer), question)
-    verdict = _grade_choice(wanted, answer, options, compare) if options else None
-    return _grade_value(wanted, answer, compare) if verdict is None else verdict
+    answer = with_units(answer)
+    grade_value = partial(_grade_value, question=question, compare=compare)
+    verdict = _grade_choice(wanted, answer, options, grade_value) if options else None
+    return grade_value(wanted, answer) if verdict is None else verdict
 
 
-def _grade_value(wanted: str, answer: str, compare: CompareExpressions) -> Verdict:
+def _grade_value(wanted: str, answer: str, question: str, compare: CompareExpressions) -> Verdict:
     """Compares two normalized answers by value, ignoring any multiple-choice options.
 
     Both must be results of `with_units`.
     """
+    wanted, answer = mark_variables(wanted, answer, question)
     for pair in _with_scales(*_without_sentence(wanted, answer)):
         verdict = _compare_answers(*pair, compare)
         if verdict is Verdict.RIGHT:
@@ -488,7 +492,7 @@ def _single_choice_options(question: str, wanted: str) -> Options:
 
 
 def _grade_choice(
-    wanted: str, answer: str, options: Options, compare: CompareExpressions
+    wanted: str, answer: str, options: Options, grade_value: GradeValue
 ) -> Verdict | None:
     """Grades an answer by the option that it picks; None if that is inconclusive.
 
@@ -502,11 +506,11 @@ def _grade_choice(
     correct = _named_option(wanted, options)
     chosen = _named_option(answer, options)
     if chosen is None:
-        is_correct = correct and _is_value_of(correct, answer, options, compare)
+        is_correct = correct and _is_value_of(correct, answer, options, grade_value)
         return Verdict.RIGHT if is_correct else None
     value = split_label(answer)[1]
     if value and not is_verbatim:
-        letters = _options_with_value(value, options, compare)
+        letters = _options_with_value(value, options, grade_value)
         if letters and chosen not in letters:
             return Verdict.WRONG
         # Words after the chosen letter are just an explanation. But if the letter is followed by a
@@ -515,7 +519,7 @@ def _grade_choice(
             return None
     if correct:
         return Verdict(chosen == correct)
-    return Verdict.RIGHT if _is_value_of(chosen, wanted, options, compare) else None
+    return Verdict.RIGHT if _is_value_of(chosen, wanted, options, grade_value) else None
 
 
 def _named_option(answer: str, options: Options) -> str | None:
@@ -553,7 +557,7 @@ def _with_capital_labels(text: str) -> str:
     return _SMALL_LABEL.sub(lambda line: line[1].upper() + line[2], text)
 
 
-def _options_with_value(value: str, options: Options, compare: CompareExpressions) -> list[str]:
+def _options_with_value(value: str, options: Options, grade_value: GradeValue) -> list[str]:
     """Returns the letters of the options that match a value.
 
     Options with the same text come first, which tells `5 m` from `5 km`. If there are none, the
@@ -562,19 +566,20 @@ def _options_with_value(value: str, options: Options, compare: CompareExpression
     return _options_with_text(value, options) or [
         letter
         for letter, option in options.items()
-        if not choice_set(option) and _grade_value(option, value, compare) is Verdict.RIGHT
+        if not choice_set(option) and grade_value(option, value) is Verdict.RIGHT
     ]
 
 
-def _is_value_of(letter: str, value: str, options: Options, compare: CompareExpressions) -> bool:
+def _is_value_of(letter: str, value: str, options: Options, grade_value: GradeValue) -> bool:
     """Returns whether `value` matches the multiple-choice option `letter` unambiguously.
 
     It is ambiguous if it also equals an option with a different text.
     """
-    if _grade_value(options[letter], value, compare) is not Verdict.RIGHT:
+    if grade_value(options[letter], value) is not Verdict.RIGHT:
         # This early return saves comparing `value` with every option in most cases.
         return False
-    return {options[x] for x in _options_with_value(value, options, compare)} == {options[letter]}
+    letters = _options_with_value(value, options, grade_value)
+    return {options[x] for x in letters} == {options[letter]}
 
 
 # The following functions compare two answers as text or plain numbers, before falling back to

@@ -145,6 +145,11 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
             _flat_unit,
         ),
         (r"\\(?:nice|s|flat)frac(?![a-z])|(?<![\\a-z])frac(?=\{)", r"\\frac"),
+        # Read \text{gcd} of variables as the function. Of numbers, it repeats the question.
+        (
+            rf"{TEXT}\{{ ?(?i:(gcd|lcm)) ?\}}(?= ?\([^()]{{0,40}}(?<![a-z\\])[a-z](?![a-z]))",
+            lambda name: "\\" + name[1].lower(),
+        ),
         (r"\\(?:varnothing)(?![a-z])", r"\\emptyset"),
         (r"\\langle(?![a-z])", "("),
         (r"\\rangle(?![a-z])", ")"),

@@ -2,7 +2,8 @@ r"""Decides whether a bare letter after a value is a variable or a unit, as the 
 
 It is a unit if the question or one of the two answers uses it as one. Otherwise it is a variable if
 the question has that variable, or if it follows a value that is not a plain number. Only m can
-still mean metres there. Two answers that end in different letters keep both.
+still mean metres there. Two answers that end in different letters keep both. In the same way, the
+mu in `2\mu g` is the prefix micro unless the question has it only as a variable.
 """
 
 import re
@@ -42,6 +43,12 @@ _UNIT_NAMES = {
 }
 # Matches what makes a value more than a plain number: pi, a root, or a sum.
 _IS_EXPRESSION = re.compile(r"\\pi|\\sqrt|[\d})] ?[-+]")
+_MU = r"(?:\\mu(?![a-z])|[μµ])"
+# Matches the prefix micro, as in `5 \mu F`, `$\mu$m`, `\mu\text{s}` and "microns".
+_MICRO = re.compile(
+    rf"micro|\d[ $\\,(~]{{0,9}}{_MU}|{_MU}(?:\$|\\\)|(?<=mu) )?(?:[A-Za-z]\b|{TEXT}|\\Omega)"
+)
+_MU_AFTER_VALUE = re.compile(r"(?<=[\d)}]) ?(?=\\mu(?![a-z]) ?[A-Za-z])")
 
 
 class Letters(NamedTuple):
@@ -55,6 +62,8 @@ def mark_variables(wanted: str, answer: str, question: str) -> tuple[str, str]:
     Args:
         wanted, answer: results of `with_units`.
     """
+    if r"\mu" in wanted + answer and _is_mu_a_variable(f"{wanted} {answer}", question):
+        wanted, answer = (_MU_AFTER_VALUE.sub(r" \\cdot ", x) for x in (wanted, answer))
     pair = wanted, answer
     suffixes = [_removed_letters(text) for text in pair]
     if not any(suffixes):
@@ -79,6 +88,13 @@ def mark_variables(wanted: str, answer: str, question: str) -> tuple[str, str]:
         _SUFFIX.sub(mark, wanted) if suffixes[0] else wanted,
         _SUFFIX.sub(mark, answer) if suffixes[1] else answer,
     )
+
+
+def _is_mu_a_variable(answers: str, question: str) -> bool:
+    # The options are left out, because `2\mu g` is as ambiguous there as in an answer.
+    stem, _ = split_question(question)
+    is_prefix = _MICRO.search(stem) or re.search(rf"\\mu ?{TEXT}", answers)
+    return not is_prefix and bool(re.search(_MU, stem))
 
 
 def _removed_letters(answer: str) -> str:
