@@ -553,7 +553,7 @@
 - [two guesses in another language are correct, _translate_between, "with_spaces(in_english(f\"0 {text.strip(' ')} 0\"))[1:-1]", text, tests/rewards/test_languages.py]
 - [a guess after working is paid, result_of_working, "not formulas or _is_hedged(text, formulas)", "not formulas", tests/rewards/test_whole_answers.py -k several_results]
 - [equations without solutions are equal, relations.are_equivalent, "solutions not in ([], S.true, S.false)", "True", tests/rewards/test_whole_answers.py -k equations]
-- [matrices commute, matrices._MatrixParser.convert_atom_expr, 'Symbol(x.name, commutative=False)', Symbol(x.name), tests/rewards/test_matrices.py]
+- [matrices commute, matrices._MatrixParser.variable, 'Symbol(name, commutative=False)', Symbol(name), tests/rewards/test_matrices.py]
 - [an item of a list is paired twice, sets.have_equal_items, unpaired.remove(partner), pass, tests/rewards/test_whole_answers.py -k each_of_its_items]
 - [a decimal with one digit counts as rounded, verdicts.last_place, "digits >= 10", "True", tests/rewards/test_whole_answers.py -k needs_its_setting]
 - [an answer is read from the thoughts, without_thoughts, "text = text[ends[-1].end():]", pass, tests/rewards/test_grading.py]

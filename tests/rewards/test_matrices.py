@@ -5,7 +5,9 @@ import random
 import pytest
 
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.rewards.math.verdicts import verdict
+from rlzoo.types import Prompt
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +44,11 @@ def test_only_numbers_commute(form):
         ("(I-A)^{-1} A B", "A (I-A)^{-1} B", "B A (I-A)^{-1}"),
         ("(A^{-1} + B^{-1})^{-1}", "A (A+B)^{-1} B", "A B (A+B)^{-1}"),
         (r"\frac12 A B", "0.5 A B", r"\frac{BA}{2}"),
+        ("A^T B", r"A^{\top} B", r"B A^\top"),
+        (r"A^\intercal B", "A'B", "AB"),
+        ("A^n = P B^n P^{-1}", "A^n = (P B P^{-1})^n", "A^n = P^{-1} B^n P"),
+        ("B = P^{-1} A P", "A = P B P^{-1}", "B = P A P^{-1}"),
+        ("P A^{100} P^{-1}", "(P A P^{-1})^{100}", "A^{100}"),
         ("(AB, BA)", r"(A \cdot B, BA)", "(BA, AB)"),
         (r"\mathbf{A}\mathbf{B}^{-1}", "A B^{-1}", "B^{-1} A"),
     ],
@@ -51,9 +58,36 @@ def test_laws_of_matrices_hold(reference, right, wrong):
     assert not accepts(reference, wrong)
 
 
-@pytest.mark.parametrize("size", [r"$M \times N$", "M x N", "M×N", "$M$-by-$N$", "M by N"])
-def test_size_of_a_matrix_is_a_number(size):
-    assert accepts("M(N-1)", "NM - M", f"How many entries of an {size} matrix are free?")
+@pytest.mark.parametrize(
+    "description",
+    [
+        *(r"size $M \times N$", "size M x N", "size M×N", "size $M$-by-$N$"),
+        *(r"size \((M+1) \times (N+1)\)", "$M$ rows and $N$ columns"),
+        *("the determinant $M$ and the trace $N$", "many entries"),
+    ],
+)
+def test_number_that_describes_a_matrix_commutes(description):
+    assert accepts("M(N-1)", "NM - M", f"A matrix has {description}. How many are free?")
+
+
+@pytest.mark.parametrize(
+    ("reference", "answer", "question"),
+    [
+        ("2Ax", "(A + A^T) x", "Let $A$ be a symmetric matrix."),
+        ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ commute."),
+        ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ satisfy $AB = BA$."),
+    ],
+)
+def test_stated_symmetry_holds(reference, answer, question):
+    assert accepts(reference, answer, question)
+    assert not accepts(reference, answer)
+
+
+def test_votes_keep_the_order_of_matrices():
+    texts = [rf"\boxed{{{x}}}" for x in ("A^{-1}B", r"A^{-1} \cdot B", "BA^{-1}")]
+    with MajorityVote(num_workers=1) as reward:
+        scores = reward([Prompt("a", ABOUT_MATRICES, "")] * 3, texts, [False] * 3)
+    assert scores.rewards.tolist() == [1, 1, 0]
 
 
 @pytest.mark.parametrize(
@@ -62,6 +96,11 @@ def test_size_of_a_matrix_is_a_number(size):
         ("|A| |B|", "|B| |A|"),
         ("n k + 1", "1 + k n"),
         (r"\frac{A}{n - k + 1}", r"\frac{1}{1 + n - k} A"),
+        ("c_1 e^t + c_2 t", "C_1 e^t + C_2 t"),
+        ("A_{11} A_{22} - A_{12} A_{21}", "A_{22} A_{11} - A_{21} A_{12}"),
+        (r"\text{tr}(AB)", r"\text{tr}(BA)"),
+        ("x^T A y", "y^T A^T x"),
+        (r"A \pm B", r"\pm B + A"),
         ("3I + 2A", "2A + 3I"),
         (r"\sqrt{2} i A", r"A i \sqrt2"),
     ],

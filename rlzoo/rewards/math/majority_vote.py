@@ -29,8 +29,7 @@ log = logging.getLogger(__name__)
 class Pair(NamedTuple):
     candidate: str
     answer: str
-    # The question's text if it is multiple-choice, and "" otherwise. With "", groups with different
-    # questions can share the result of comparing the same two answers.
+    # The question's text, which gives the options, variables and matrices.
     question: str
 
 
@@ -107,7 +106,7 @@ class MajorityVote(MathReward):
         """Returns for each response whether its answer agrees with its group's majority."""
         groups = group_indices(prompts, range(len(prompts)))
         counts = [Counter(answer for i in rows if (answer := answers[i])) for rows in groups]
-        questions = [choice_question(prompts[rows[0]]) for rows in groups]
+        questions = [prompts[rows[0]].full_question for rows in groups]
         pairs = [
             Pair(x, answer, question)
             for votes, question in zip(counts, questions, strict=True)

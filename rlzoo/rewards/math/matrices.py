@@ -1,13 +1,14 @@
 """Tells apart formulas of matrices, such as `AB` and `BA`, or `A^T` and `A`.
 
 math-verify reads every variable as a real number, so it calls these equal. In a question about
-matrices, two formulas must also agree when each capital letter is replaced by a test matrix.
+matrices, two formulas must also agree when the question's matrices are replaced by test matrices.
 """
 
 import random
 import re
-from functools import reduce
+from functools import partial, reduce
 from operator import add, mul
+from typing import NamedTuple
 
 from antlr4 import ParserRuleContext
 from latex2sympy2_extended.latex2sympy2 import ConversionConfig, _Latex2Sympy
@@ -17,90 +18,118 @@ from rlzoo.rewards.math.grading import TOLERANCE
 from rlzoo.rewards.math.numeric import ROUNDING_ERROR
 
 _MATRIX = re.compile(r"\bmatri(?:x|ces)\b|矩阵", re.IGNORECASE)
-# Matches the size of a matrix, such as `M \times N` and `M-by-N`.
-_SIZE = re.compile(r"(\w)[$ -]{0,3}(?:\\times|×|\bx\b|\bby\b)[$ -]{0,3}(\w)")
+_COMMUTE = re.compile(r"\bcommut(?:e|ing)|\b([A-Z])([A-Z]) ?= ?\2\1\b")
+_CAPITAL = re.compile(r"(?<![a-z\\])[A-Z](?![a-z])")
+_GAP = r"[-+$\\()\d ]{0,9}"
+_TIMES = r"\\times|×|\bx\b|\bby\b"
+# These match a capital letter that is a number, as in `M \times N`, "M rows" and "the trace T".
+_NUMBERS = (
+    re.compile(rf"([A-Z]){_GAP}(?:{_TIMES}|rows|columns)"),
+    re.compile(rf"(?:{_TIMES}|order|size|rank|trace|determinant){_GAP}([A-Z])"),
+)
+_TRANSPOSE = re.compile(r"\^ ?(\{ ?)?\\(?:top|intercal)(?![a-z])(?(1) ?\})|(?<=[A-Z])'")
+# Matches a word such as "tr", or a transposed vector. Both make a number of a product of matrices.
+_SCALAR_PRODUCT = re.compile(r"\{ ?[A-Za-z][a-z]+ ?\}|[a-z]\^\{?T")
 # The number of rows and columns of a test matrix.
 _ORDER = 3
 
 
-def is_about_matrices(question: str) -> bool:
-    return bool(_MATRIX.search(question))
+class Matrices(NamedTuple):
+    """The matrices of a question."""
+
+    letters: frozenset[str]
+    are_symmetric: bool
 
 
-def differ_as_matrices(wanted: str, answer: str, question: str) -> bool:
+def find_matrices(question: str) -> Matrices | None:
+    """Returns None if a question has no matrices, or says that they commute."""
+    if not _MATRIX.search(question) or _COMMUTE.search(question):
+        return None
+    numbers = {letter for pattern in _NUMBERS for letter in pattern.findall(question)}
+    return Matrices(frozenset(_CAPITAL.findall(question)) - numbers, "symmetric" in question)
+
+
+def with_plain_transposes(answer: str) -> str:
+    r"""Rewrites `A^\top` and `A'` as `A^T`, which the parser reads."""
+    return _TRANSPOSE.sub("^T", answer)
+
+
+def differ_as_matrices(wanted: str, answer: str, matrices: Matrices) -> bool:
     """Returns whether the test matrices show that two answers differ.
 
     The result is False if an answer cannot be evaluated, as with a determinant or a norm.
     """
-    sizes = {letter for size in _SIZE.findall(question) for letter in size}
+    if _SCALAR_PRODUCT.search(f"{wanted} {answer}"):
+        return False
     try:
-        pair = [_MatrixParser(sizes).parse(x) for x in (wanted, answer)]
-        return any(map(_has_matrix, pair)) and _differ(*pair)
+        a, b = (_MatrixParser(matrices.letters).parse(x) for x in (wanted, answer))
+        return (_has_matrix(a) or _has_matrix(b)) and _differ(a, b, matrices.are_symmetric)
     except Exception:
         # The parser and sympy raise many different types of exception.
         return False
 
 
 class _MatrixParser(_Latex2Sympy):  # type: ignore[misc]
-    """Reads I as the identity, and other capital letters as variables that do not commute."""
+    """Reads I as the identity, and the matrices as variables that do not commute."""
 
-    def __init__(self, sizes: set[str]) -> None:
+    def __init__(self, letters: frozenset[str]) -> None:
         super().__init__(config=ConversionConfig(lowercase_symbols=False))
-        self.sizes = sizes
+        self.letters = letters
 
     def convert_atom_expr(self, atom_expr: ParserRuleContext) -> Basic:
         atom = super().convert_atom_expr(atom_expr)
         if atom is I:
             return S.One
-        matrices = [x for x in atom.free_symbols if self.is_matrix(x.name)]
-        return atom.xreplace({x: Symbol(x.name, commutative=False) for x in matrices})
+        return atom.xreplace({x: self.variable(x.name) for x in atom.free_symbols})
 
     def convert_interval(self, expr: ParserRuleContext) -> Tuple:
         """Reads `(A, B)` as a pair, because matrices bound no interval."""
         return Tuple(*map(self.convert_expr, expr.expr()))
 
-    def is_matrix(self, name: str) -> bool:
-        letter = name.partition("_")[0]
-        return len(letter) == 1 and letter.isupper() and letter not in self.sizes
+    def variable(self, name: str) -> Symbol:
+        """`A` and `A_1` are matrices, but an entry such as `A_{12}` is a number."""
+        letter, _, index = name.partition("_")
+        is_matrix = letter in self.letters and len(index) <= 1
+        return Symbol(name, commutative=False) if is_matrix else Symbol(name.lower(), real=True)
 
 
 def _has_matrix(formula: Basic) -> bool:
     return not all(x.is_commutative for x in formula.free_symbols)
 
 
-def _differ(wanted: Basic, answer: Basic) -> bool:
-    """Compares tuples by position, lists in any order, and "X = ..." by its right side."""
-    wanted, answer = (
-        x.rhs if isinstance(x, Eq) and x.lhs.is_Symbol else x for x in (wanted, answer)
-    )
+def _differ(wanted: Basic, answer: Basic, are_symmetric: bool) -> bool:
+    """Compares tuples by position, lists in any order, and equations by their right sides."""
+    differ = partial(_differ, are_symmetric=are_symmetric)
+    if isinstance(wanted, Eq) and isinstance(answer, Eq):
+        return wanted.lhs == answer.lhs and differ(wanted.rhs, answer.rhs)
     if isinstance(wanted, Tuple) and isinstance(answer, Tuple):
-        return any(map(_differ, wanted, answer))
-    if isinstance(wanted, FiniteSet | Tuple):
-        return any(all(_differ(item, other) for other in answer.args) for item in wanted.args)
-    return _are_far(_value(wanted), _value(answer))
+        return any(map(differ, wanted, answer))
+    if isinstance(wanted, FiniteSet | Tuple) and isinstance(answer, FiniteSet | Tuple):
+        return any(all(differ(item, other) for other in answer.args) for item in wanted.args)
+    a, b = (_value(x, are_symmetric) for x in (wanted, answer))
+    return bool((a - b).norm() > TOLERANCE * max(a.norm(), b.norm()) + ROUNDING_ERROR)
 
 
-def _value(formula: Basic) -> Matrix:
+def _value(formula: Basic, are_symmetric: bool) -> Matrix:
     """Evaluates a formula for the test matrices. A number becomes a multiple of the identity."""
+    value = partial(_value, are_symmetric=are_symmetric)
     if not _has_matrix(formula):
         return eye(_ORDER) * complex(_number(formula))
     if formula.is_Symbol:
         rng = random.Random(formula.name)
-        return Matrix(_ORDER, _ORDER, lambda row, column: rng.uniform(-1, 1))
+        # With smaller entries, a high power would be too close to 0 to differ from anything.
+        matrix = Matrix(_ORDER, _ORDER, lambda row, column: rng.uniform(-3, 3))
+        return matrix + matrix.T if are_symmetric else matrix
     if formula.is_Add or formula.is_Mul:
-        return reduce(add if formula.is_Add else mul, map(_value, formula.args))
+        return reduce(add if formula.is_Add else mul, map(value, formula.args))
     if isinstance(formula, transpose):
-        return _value(formula.args[0]).T
+        return value(formula.args[0]).T
     if formula.is_Pow and (exponent := _number(formula.exp)).is_Integer:
-        return _value(formula.base) ** exponent
+        return value(formula.base) ** exponent
     raise ValueError(f"{formula} has no value for matrices")
 
 
 def _number(formula: Basic) -> Basic:
     """Replaces the variables that are numbers by small integers, which can be exponents too."""
     numbers = [x for x in formula.free_symbols if x.is_commutative]
-    return formula.subs({x: random.Random(x.name.lower()).randint(2, 6) for x in numbers}).doit()
-
-
-def _are_far(a: Matrix, b: Matrix) -> bool:
-    return bool((a - b).norm() > TOLERANCE * max(a.norm(), b.norm()) + ROUNDING_ERROR)
+    return formula.subs({x: random.Random(x.name).randint(2, 6) for x in numbers}).doit()

@@ -60,7 +60,7 @@ from rlzoo.rewards.math.grading import (
     read_reference_answer,
     tight,
 )
-from rlzoo.rewards.math.matrices import differ_as_matrices, is_about_matrices
+from rlzoo.rewards.math.matrices import differ_as_matrices, find_matrices, with_plain_transposes
 from rlzoo.rewards.math.numeric import (
     are_equal_formulas,
     are_equal_numbers,
@@ -255,11 +255,16 @@ def parse_in_two_stages() -> None:
 
 def _compare_in_question(wanted: str, answer: str, question: str) -> Verdict:
     """Compares two answers as expressions, and also as matrices if the question is about those."""
+    matrices = find_matrices(question)
+    if matrices is None:
+        return _compare_expressions(wanted, answer)
+    wanted, answer = map(with_plain_transposes, (wanted, answer))
     result = _compare_expressions(wanted, answer)
-    if result is not Verdict.RIGHT or not is_about_matrices(question):
+    if result is not Verdict.RIGHT:
         return result
-    wanted, answer = (str(parse_answer(x)[-1]) for x in (wanted, answer))
-    return Verdict(not differ_as_matrices(wanted, answer, question))
+    # A parse ends with the text as math-verify has normalized it.
+    wanted, answer = (str(parse_answer(with_both_signs(x))[-1]) for x in (wanted, answer))
+    return Verdict(not differ_as_matrices(wanted, answer, matrices))
 
 
 def _compare_expressions(wanted: str, answer: str) -> Verdict:
