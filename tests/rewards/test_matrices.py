@@ -45,7 +45,7 @@ def test_only_numbers_commute(form):
         ("(A^{-1} + B^{-1})^{-1}", "A (A+B)^{-1} B", "A B (A+B)^{-1}"),
         (r"\frac12 A B", "0.5 A B", r"\frac{BA}{2}"),
         ("A^T B", r"A^{\top} B", r"B A^\top"),
-        (r"A^\intercal B", "A'B", "AB"),
+        (r"A^\intercal B", "A^T B", "AB"),
         ("A^n = P B^n P^{-1}", "A^n = (P B P^{-1})^n", "A^n = P^{-1} B^n P"),
         ("B = P^{-1} A P", "A = P B P^{-1}", "B = P A P^{-1}"),
         ("P A^{100} P^{-1}", "(P A P^{-1})^{100}", "A^{100}"),
@@ -59,15 +59,21 @@ def test_laws_of_matrices_hold(reference, right, wrong):
 
 
 @pytest.mark.parametrize(
-    "description",
+    ("question", "are_matrices"),
     [
-        *(r"size $M \times N$", "size M x N", "size M×N", "size $M$-by-$N$"),
-        *(r"size \((M+1) \times (N+1)\)", "$M$ rows and $N$ columns"),
-        *("the determinant $M$ and the trace $N$", "many entries"),
+        ("Multiply the matrices M and N.", True),
+        (r"\( \mathbf{M} \) is a real matrix, and so is the matrix \(N\).", True),
+        (r"Let $L, M,$ and $N$ be $K \times K$ matrices.", True),
+        ("Let $M_1$, $N_1$ be two square, invertible matrices.", True),
+        (r"Let $A$ be an $M \times N$ matrix.", False),
+        ("The matrix $A$ has $M$ rows and $N$ columns.", False),
+        ("$M$ and $N$ are the rank and trace of a matrix.", False),
+        ("Use the transfer matrix for $N$ spins of the mass $M$.", False),
+        (r"$M$ and $N$ are $\left\{\begin{matrix} 1 \\ 2 \end{matrix}\right.$", False),
     ],
 )
-def test_number_that_describes_a_matrix_commutes(description):
-    assert accepts("M(N-1)", "NM - M", f"A matrix has {description}. How many are free?")
+def test_only_what_the_question_calls_a_matrix_is_one(question, are_matrices):
+    assert accepts("M(N-1)", "NM - M", question) != are_matrices
 
 
 @pytest.mark.parametrize(
@@ -81,6 +87,13 @@ def test_number_that_describes_a_matrix_commutes(description):
 def test_stated_symmetry_holds(reference, answer, question):
     assert accepts(reference, answer, question)
     assert not accepts(reference, answer)
+
+
+@pytest.mark.parametrize("formula", ["A^T", "A B A^T", "(AB)^T P", "A (A^T A)^{-1} A^T"])
+def test_prime_may_be_a_transpose(formula):
+    with_primes = formula.replace("^T", "'")
+    assert accepts(formula, with_primes)
+    assert accepts(with_primes, formula)
 
 
 def test_votes_keep_the_order_of_matrices():
@@ -100,10 +113,12 @@ def test_votes_keep_the_order_of_matrices():
         ("A_{11} A_{22} - A_{12} A_{21}", "A_{22} A_{11} - A_{21} A_{12}"),
         (r"\text{tr}(AB)", r"\text{tr}(BA)"),
         ("x^T A y", "y^T A^T x"),
+        ("x_1^T A x_2", "x_2^T A^T x_1"),
+        (r"A \cdot B \cdot P", "ABP"),
         (r"A \pm B", r"\pm B + A"),
         ("3I + 2A", "2A + 3I"),
         (r"\sqrt{2} i A", r"A i \sqrt2"),
     ],
 )
-def test_numbers_commute_among_matrices(reference, answer):
+def test_equal_answers_stay_equal_among_matrices(reference, answer):
     assert accepts(reference, answer)

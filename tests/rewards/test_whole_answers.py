@@ -104,6 +104,10 @@ def test_no_hedge_is_paid(correct, wrong):
         ("2", r"2\mu F", r"Add 1 $\mu$ F to $1 \mu F$.", True),
         (r"2\,\mu\text{m}", r"2\mu m", r"The refractive index is $\mu$.", True),
         ("2", r"2\mu m", r"The index is $\mu$. How many microns thick is it?", True),
+        ("2", r"2\mu T", r"Take $\mu_0 = 4\pi \cdot 10^{-7}$.", True),
+        ("2", r"2\mu m", r"The refractive index is $\mu = 1.5$.", True),
+        ("2", r"2\mu C", r"Find the charge in $\mu\,\text{C}$.", True),
+        (r"2\ \mathrm{\mu T}", r"2\mu T", r"The permeability is $\mu$.", True),
         ("2", "2 A", "A wire is cut.", True),
         ("2", "2 s", "What is Ann's time?", True),
         ("x y + 1", r"x @ y + 1", "", False),
@@ -135,6 +139,16 @@ def test_option_keeps_its_variables(value):
     for reference in spellings[:2]:
         candidates = [*spellings, right, f"{wrong} g"]
         assert [x for x in candidates if accepts_box(reference, x, question)] == spellings
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", [r"#\pi", r"# \times 10^{-3}", r"\frac{#}{7}"])
+def test_option_may_have_a_bare_unit(value):
+    wrong, right = (value.replace("#", x) for x in "23")
+    question = f"What is the period? (A) ${wrong} s$ (B) ${right} s$"
+    assert accepts_box("B", right, question)
+    assert accepts_box(right, "B", question)
+    assert not accepts_box("B", wrong, question)
 
 
 def test_box_may_announce_its_answer():

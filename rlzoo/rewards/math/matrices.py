@@ -1,7 +1,7 @@
 """Tells apart formulas of matrices, such as `AB` and `BA`, or `A^T` and `A`.
 
-math-verify reads every variable as a real number, so it calls these equal. In a question about
-matrices, two formulas must also agree when the question's matrices are replaced by test matrices.
+math-verify reads every variable as a real number, so it calls these equal. If a question calls
+some letters matrices, two formulas must also agree when test matrices replace these letters.
 """
 
 import random
@@ -16,20 +16,25 @@ from sympy import Basic, Eq, FiniteSet, I, Matrix, S, Symbol, Tuple, eye, transp
 
 from rlzoo.rewards.math.grading import TOLERANCE
 from rlzoo.rewards.math.numeric import ROUNDING_ERROR
+from rlzoo.rewards.math.text_commands import TEXT
 
-_MATRIX = re.compile(r"\bmatri(?:x|ces)\b|矩阵", re.IGNORECASE)
-_COMMUTE = re.compile(r"\bcommut(?:e|ing)|\b([A-Z])([A-Z]) ?= ?\2\1\b")
-_CAPITAL = re.compile(r"(?<![a-z\\])[A-Z](?![a-z])")
-_GAP = r"[-+$\\()\d ]{0,9}"
-_TIMES = r"\\times|×|\bx\b|\bby\b"
-# These match a capital letter that is a number, as in `M \times N`, "M rows" and "the trace T".
-_NUMBERS = (
-    re.compile(rf"([A-Z]){_GAP}(?:{_TIMES}|rows|columns)"),
-    re.compile(rf"(?:{_TIMES}|order|size|rank|trace|determinant){_GAP}([A-Z])"),
+_CAPITAL = re.compile(r"(?<![A-Za-z\\])[A-Z](?![A-Za-z])")
+# Matches the delimiters and font commands around a letter in a sentence.
+_MARKUP = re.compile(r"\$|\\[()]|\\(?:mathbf|boldsymbol|bm)(?![a-z])|[{}]")
+_NAME = rf"{_CAPITAL.pattern}(?:_\w)?"
+_NAMES = rf"({_NAME}(?:(?:, ?|,? and ){_NAME}){{0,9}})"
+# These capture the letters in "the matrices A and B" and in "let A and B be square matrices".
+_DECLARATIONS = (
+    re.compile(rf"\b[Mm]atri(?:x|ces) {_NAMES}"),
+    re.compile(
+        rf"{_NAMES} (?:be|is|are) (?:(?!\b(?:of|in|and)\b)[^.;?]){{0,60}}?\bmatri(?:x|ces)\b"
+    ),
 )
-_TRANSPOSE = re.compile(r"\^ ?(\{ ?)?\\(?:top|intercal)(?![a-z])(?(1) ?\})|(?<=[A-Z])'")
-# Matches a word such as "tr", or a transposed vector. Both make a number of a product of matrices.
-_SCALAR_PRODUCT = re.compile(r"\{ ?[A-Za-z][a-z]+ ?\}|[a-z]\^\{?T")
+# Matches "commute", and an equation such as AB = BA.
+_COMMUTE = re.compile(r"commut|\b([A-Z]) ?([A-Z]) ?= ?\2 ?\1\b", re.IGNORECASE)
+_TRANSPOSE = re.compile(r"\^ ?(\{ ?)?\\(?:top|intercal)(?![a-z])(?(1) ?\})")
+# Matches what square test matrices cannot evaluate: a word such as "tr", or a transposed vector.
+_WORD_OR_VECTOR = re.compile(rf"{TEXT}|[a-z](?:_\{{?\w\}}?)?\^\{{?T")
 # The number of rows and columns of a test matrix.
 _ORDER = 3
 
@@ -42,15 +47,18 @@ class Matrices(NamedTuple):
 
 
 def find_matrices(question: str) -> Matrices | None:
-    """Returns None if a question has no matrices, or says that they commute."""
-    if not _MATRIX.search(question) or _COMMUTE.search(question):
+    """Returns what a question calls matrices, or None if it has none or says that they commute."""
+    if "matri" not in question.lower():
         return None
-    numbers = {letter for pattern in _NUMBERS for letter in pattern.findall(question)}
-    return Matrices(frozenset(_CAPITAL.findall(question)) - numbers, "symmetric" in question)
+    text = " ".join(_MARKUP.sub("", question).split())
+    names = " ".join(x for pattern in _DECLARATIONS for x in pattern.findall(text))
+    if not names or _COMMUTE.search(text):
+        return None
+    return Matrices(frozenset(_CAPITAL.findall(names)), "symmetric" in text.lower())
 
 
 def with_plain_transposes(answer: str) -> str:
-    r"""Rewrites `A^\top` and `A'` as `A^T`, which the parser reads."""
+    r"""Rewrites `A^\top` as `A^T`, which the parser reads."""
     return _TRANSPOSE.sub("^T", answer)
 
 
@@ -59,7 +67,7 @@ def differ_as_matrices(wanted: str, answer: str, matrices: Matrices) -> bool:
 
     The result is False if an answer cannot be evaluated, as with a determinant or a norm.
     """
-    if _SCALAR_PRODUCT.search(f"{wanted} {answer}"):
+    if _WORD_OR_VECTOR.search(f"{wanted} {answer}"):
         return False
     try:
         a, b = (_MatrixParser(matrices.letters).parse(x) for x in (wanted, answer))

@@ -1,9 +1,9 @@
 r"""Decides whether a bare letter after a value is a variable or a unit, as the h in `2\pi h`.
 
 It is a unit if the question or one of the two answers uses it as one. Otherwise it is a variable if
-the question has that variable, or if it follows a value that is not a plain number. Only m can
-still mean metres there. Two answers that end in different letters keep both. In the same way, the
-mu in `2\mu g` is the prefix micro unless the question has it only as a variable.
+the question has that variable. Outside of multiple choice, it also is one after a value that is not
+a plain number, where only m can still mean metres. Two answers that end in different letters keep
+both. The mu in `2\mu g` is the prefix micro unless the question has it only as a variable.
 """
 
 import re
@@ -11,8 +11,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from rlzoo.rewards.math.options import split_question
-from rlzoo.rewards.math.text_commands import TEXT
-from rlzoo.rewards.math.units import without_units
+from rlzoo.rewards.math.text_commands import TEXT, unwrap_text
+from rlzoo.rewards.math.units import UNITS, without_units
 
 _POWER = r"(?: ?\^ ?\{?-?\d\}?)?"
 # Matches the letters that end a value, such as those of `2 h`, `3 m^2`, `2 m g` and `2 L/g`.
@@ -43,11 +43,8 @@ _UNIT_NAMES = {
 }
 # Matches what makes a value more than a plain number: pi, a root, or a sum.
 _IS_EXPRESSION = re.compile(r"\\pi|\\sqrt|[\d})] ?[-+]")
-_MU = r"(?:\\mu(?![a-z])|[μµ])"
-# Matches the prefix micro, as in `5 \mu F`, `$\mu$m`, `\mu\text{s}` and "microns".
-_MICRO = re.compile(
-    rf"micro|\d[ $\\,(~]{{0,9}}{_MU}|{_MU}(?:\$|\\\)|(?<=mu) )?(?:[A-Za-z]\b|{TEXT}|\\Omega)"
-)
+# Matches mu, and captures what follows it: a word, an index or an equals sign.
+_MU = re.compile(r"(?:\\mu(?![a-z])|[μµ])[ $~\\,)]{0,9}([A-Za-zΩ]+|[_₀=]|)")
 _MU_AFTER_VALUE = re.compile(r"(?<=[\d)}]) ?(?=\\mu(?![a-z]) ?[A-Za-z])")
 
 
@@ -74,7 +71,7 @@ def mark_variables(wanted: str, answer: str, question: str) -> tuple[str, str]:
     variables, units = question_letters(question)
     units |= {*_LETTER.findall(" ".join(_IN_TEXT.findall(f"{wanted} {answer}")))}
     units |= _named_units(f"{wanted} {answer}")
-    if has_expression:
+    if has_expression and not split_question(question).options:
         variables |= {x[0] for x in suffixes if len(re.findall("[A-Za-z]", x)) == 1} - {"m"}
     variables -= units
     if all(len(x) == 1 for x in suffixes) and suffixes[0].lower() != suffixes[1].lower():
@@ -91,10 +88,13 @@ def mark_variables(wanted: str, answer: str, question: str) -> tuple[str, str]:
 
 
 def _is_mu_a_variable(answers: str, question: str) -> bool:
-    # The options are left out, because `2\mu g` is as ambiguous there as in an answer.
+    """Returns whether the question has mu, but never with a unit, an index or a value."""
     stem, _ = split_question(question)
-    is_prefix = _MICRO.search(stem) or re.search(rf"\\mu ?{TEXT}", answers)
-    return not is_prefix and bool(re.search(_MU, stem))
+    if "micro" in stem or re.search(TEXT, answers):
+        return False
+    followers = _MU.findall(unwrap_text(stem))
+    is_other = (f"μ{x}" in UNITS or x in ("Omega", "_", "₀", "=") for x in followers)
+    return bool(followers) and not any(is_other)
 
 
 def _removed_letters(answer: str) -> str:
@@ -112,11 +112,13 @@ def question_letters(question: str) -> Letters:
     """Returns the letters that stand alone in a question, and those that it uses as units."""
     stem, options = split_question(question)
     text = " ; ".join([stem, *options.values()])
-    formulas = " ; ".join(_FORMULA.findall(text))
     prose = _FORMULA.sub(" ; ", text)
     unit_texts = " ".join([*_IN_TEXT.findall(text), *_PLAIN_UNIT.findall(prose)])
     units = {*_LETTER.findall(unit_texts), *_named_units(text)}
-    variables = _LETTER.findall(f"{formulas} ; {_ARTICLE.sub('', prose)}")
+    # The options are left out, because a letter is as ambiguous there as in an answer.
+    formulas = " ; ".join(_FORMULA.findall(stem))
+    words = _ARTICLE.sub("", _FORMULA.sub(" ; ", stem))
+    variables = _LETTER.findall(f"{formulas} ; {words}")
     return Letters(frozenset(variables), frozenset(units))
 
 

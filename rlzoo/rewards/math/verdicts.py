@@ -53,6 +53,7 @@ from rlzoo.rewards.math.divisors import symbolic_divisors
 from rlzoo.rewards.math.extraction import encode_answer
 from rlzoo.rewards.math.grading import (
     TEXT_ANSWER,
+    CompareExpressions,
     bare_values,
     copies_question,
     correctness,
@@ -60,7 +61,12 @@ from rlzoo.rewards.math.grading import (
     read_reference_answer,
     tight,
 )
-from rlzoo.rewards.math.matrices import differ_as_matrices, find_matrices, with_plain_transposes
+from rlzoo.rewards.math.matrices import (
+    Matrices,
+    differ_as_matrices,
+    find_matrices,
+    with_plain_transposes,
+)
 from rlzoo.rewards.math.numeric import (
     are_equal_formulas,
     are_equal_numbers,
@@ -153,7 +159,7 @@ def verdict(
         The verdict. It is UNVERIFIABLE only if the reference answer cannot be parsed or understood;
         see `correctness`.
     """
-    compare = partial(_compare_in_question, question=question)
+    compare = _choose_comparison(reference_answer, text, question)
     result = correctness(reference_answer, text, compare, question)
     if result is Verdict.WRONG and (tolerance or rounded_references):
         result = Verdict(_is_near(reference_answer, text, tolerance, question, rounded_references))
@@ -253,11 +259,19 @@ def parse_in_two_stages() -> None:
     _Latex2Sympy.create_parser = create_two_stage_parser
 
 
-def _compare_in_question(wanted: str, answer: str, question: str) -> Verdict:
-    """Compares two answers as expressions, and also as matrices if the question is about those."""
+def _choose_comparison(reference_answer: str, text: str, question: str) -> CompareExpressions:
+    """Returns the function that compares expressions, as matrices if the question has some."""
     matrices = find_matrices(question)
     if matrices is None:
-        return _compare_expressions(wanted, answer)
+        return _compare_expressions
+    # A prime may be a transpose, but is lost when an answer is normalized and parsed.
+    if re.search("['′’]", reference_answer + answer_read(reference_answer, text, question)):
+        return _compare_expressions
+    return partial(_compare_matrices, matrices=matrices)
+
+
+def _compare_matrices(wanted: str, answer: str, matrices: Matrices) -> Verdict:
+    """Compares two answers as expressions, and then as matrices."""
     wanted, answer = map(with_plain_transposes, (wanted, answer))
     result = _compare_expressions(wanted, answer)
     if result is not Verdict.RIGHT:
