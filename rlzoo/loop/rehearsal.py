@@ -36,6 +36,11 @@ MARGIN = 0.02
 SHORTEST = 2
 # The random test sequences use at most the first 256 token ids.
 NUM_TOKEN_IDS = 256
+# A sharded run makes this many tiny passes first, or memory that it allocates only once would be
+# extrapolated as memory per token. The first pass allocates the gradients. ZeRO-3 also keeps
+# weights gathered once it knows the order of the layers, which gradient checkpointing changes. It
+# then takes one pass each to discard the old order, to record the new one, and to begin using it.
+WARM_UP_PASSES = 3
 
 
 def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
@@ -162,8 +167,8 @@ def grow_while_fitting(guard: MemoryGuard, sizes: list[int]) -> int:
     tokens = small
     fitting = 0
     try:
-        # A tiny pass allocates the gradients first.
-        measure_peak(guard, SHORTEST)
+        for _ in range(WARM_UP_PASSES):
+            measure_peak(guard, SHORTEST)
         peaks = {small: measure_peak(guard, small)}
         for tokens in sizes:
             expected = extrapolate_peak(peaks, tokens)
