@@ -185,6 +185,10 @@ def check_run_paths(cfg: DictConfig) -> None:
     problems: dict[str, str] = {}
     keys = ("run_dir", "ckpt_path", "init_from", "replay")
     check_values(cfg, [(key, TOP[key]) for key in keys], problems)
+    # The check of the run directory also reads these, since it must not move their files aside.
+    inputs = (("model", "init_from"), ("datamodule", "rollouts"))
+    given = [f"{group}.{name}" for group, name in inputs if cfg[group].get(name) is not None]
+    check_values(cfg, [(key, PathText | None) for key in given], problems)
     raise_problems(problems)
 
 
