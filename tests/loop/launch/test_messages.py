@@ -69,21 +69,32 @@ OTHER_PROGRAMS = {  # options of torchrun, srun, submitit, hf, docker, pip, vllm
 }
 
 
+def regular_expressions(tree: ast.AST) -> Iterator[ast.AST]:
+    """The nodes that make up the first argument of a function of `re`."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Call(func=ast.Attribute(value=ast.Name(id="re")), args=[pattern, *_]):
+                yield from ast.walk(pattern)
+
+
 @cache
 def sentences() -> list[tuple[str, str]]:
-    """(module, text) of all strings that are no docstrings and hold more than a word."""
+    """(module, text) of all strings of several words, except docstrings and regular expressions."""
     found = []
     for file in SOURCE.rglob("*.py"):
         tree = ast.parse(file.read_text(encoding="utf-8"))
         left_out = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+        left_out |= {*map(id, regular_expressions(tree))}
         for node in ast.walk(tree):
+            if id(node) in left_out:
+                continue
             text = ""
             if isinstance(node, ast.JoinedStr):
                 left_out |= {id(part) for part in node.values}
                 parts = (getattr(part, "value", None) for part in node.values)
                 text = "".join(part if isinstance(part, str) else HOLE for part in parts)
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-                text = "" if id(node) in left_out else node.value
+                text = node.value
             if " " in text and "bench" not in file.parts:
                 found.append((str(file.relative_to(SOURCE)), text))
     return found
