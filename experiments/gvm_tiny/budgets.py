@@ -83,7 +83,7 @@ def draw(budgets: pd.DataFrame, path: Path) -> None:
         quartiles = by_rate.quantile([0.25, 0.75]).unstack()
         axes.fill_between(quartiles.index, quartiles[0.25], quartiles[0.75], alpha=0.2)
     axes.axhline(budgets.budget.mean(), color="grey", linestyle="dashed", label="uniform budgets")
-    axes.set(xlabel="accept rate of the prompt's pilots", ylabel="budget: mean and quartiles")
+    axes.set(xlabel="pass rate of the prompt's pilots", ylabel="budget: mean and quartiles")
     axes.set_xticks(sorted(budgets.accept_rate.unique()))
     figure.legend(loc="outside upper center", ncols=3, frameon=False, fontsize="small")
     figure.savefig(path)
