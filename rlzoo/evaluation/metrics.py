@@ -3,9 +3,9 @@
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import combinations
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -22,14 +22,23 @@ from rlzoo.evaluation.statistics import (
 )
 from rlzoo.evaluation.tables import interval, markdown_table, percent
 from rlzoo.rewards.base import Verdict
-from rlzoo.rewards.math.spelling import normalise
+from rlzoo.rewards.math.spelling import with_units
 
 # Wrong answers are cut to this many characters before the majority vote compares them.
 MAX_ANSWER_CHARS = 200
 NUMBER = re.compile(r"(\d+(?:\.\d+)?)")
-# A verifier takes reference answers and responses, and says for each pair whether the response is
-# correct, wrong or unverifiable.
-Verify = Callable[[Sequence[str], Sequence[str]], Sequence[Verdict]]
+
+
+class Verify(Protocol):
+    """Grades each response against its reference answer, as `VerifierPool.verify` does."""
+
+    def __call__(
+        self,
+        reference_answers: Sequence[str],
+        responses: Sequence[str],
+        *,
+        questions: Sequence[str],
+    ) -> Sequence[Verdict]: ...
 
 
 def suite_metrics(
@@ -126,12 +135,9 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
     If the correct answer ties with n wrong ones, the score is 1 / (n + 1).
 
     Ungraded responses and those without an answer do not vote. All correct answers count as one
-    answer. Two wrong answers count as one if they have the same spelling after `normalise`, or if
-    the verifier accepts one for the other. The verifier is only called where it can change the
-    result. A question without any graded response gets NaN.
-
-    Args:
-        verify: checks boxed answers against reference answers, as `VerifierPool.verify` does.
+    answer. Two wrong answers count as one if the verifier accepts one for the other, given their
+    question. It is only called where it can change the result. A question without any graded
+    response gets NaN.
     """
     num_correct: list[int] = []
     wrong: list[Counter[str]] = []
@@ -139,30 +145,35 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
         ballots = zip(answers, grades, strict=True)
         pairs = [(text, grade == 1) for text, grade in ballots if text and not math.isnan(grade)]
         num_correct.append(sum(ok for _, ok in pairs))
-        wrong.append(Counter(normalise(text[:MAX_ANSWER_CHARS]) for text, ok in pairs if not ok))
-    merge_equal_answers(
-        [
-            votes
-            for count, votes in zip(num_correct, wrong, strict=True)
-            if len(votes) > 1 and max(votes.values()) <= count <= votes.total()
-        ],
-        verify,
-    )
+        wrong.append(Counter(with_units(text[:MAX_ANSWER_CHARS]) for text, ok in pairs if not ok))
+    undecided = [
+        (question, votes)
+        for question, count, votes in zip(responses.questions, num_correct, wrong, strict=True)
+        if len(votes) > 1 and max(votes.values()) <= count <= votes.total()
+    ]
+    merge_equal_answers(undecided, verify)
     scores = [majority(c, list(v.values())) for c, v in zip(num_correct, wrong, strict=True)]
     is_ungraded = responses.grades.isnan().all(1)
     return torch.tensor(scores, dtype=torch.float64).masked_fill(is_ungraded, math.nan)
 
 
-def merge_equal_answers(votes: Sequence[Counter[str]], verify: Verify) -> None:
+def merge_equal_answers(votes: Sequence[tuple[str, Counter[str]]], verify: Verify) -> None:
     """Merges the votes of answers that the verifier considers equal, in place.
 
     Args:
-        votes: for each question, the number of responses that gave each answer.
+        votes: the text of each question, with the number of responses that gave each answer.
     """
-    pairs = [(answers, *pair) for answers in votes for pair in combinations(answers, 2)]
-    boxes = [rf"\boxed{{{second}}}" for *_, second in pairs]
-    verdicts = verify([first for _, first, _ in pairs], boxes)
-    for (answers, first, second), verdict in zip(pairs, verdicts, strict=True):
+    pairs = [
+        (question, answers, first, second)
+        for question, answers in votes
+        for first, second in combinations(answers, 2)
+    ]
+    verdicts = verify(
+        [first for *_, first, _ in pairs],
+        [rf"\boxed{{{second}}}" for *_, second in pairs],
+        questions=[question for question, *_ in pairs],
+    )
+    for (_, answers, first, second), verdict in zip(pairs, verdicts, strict=True):
         if verdict == Verdict.RIGHT and first in answers and second in answers:
             answers[first] += answers.pop(second)
 

@@ -86,6 +86,7 @@ class SuiteResponses(NamedTuple):
     """The responses to a benchmark: the first k for each of its Q questions."""
 
     ids: list[str]  # [Q]
+    questions: list[str]  # [Q] the text of each question
     rows: list[Mapping[str, Any]]  # [Q] each question's row in the data set
     # [questions, k] int8: whether each response is correct, wrong or unverifiable
     # (rlzoo.rewards.base.Verdict).
@@ -153,9 +154,9 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
         k: how many responses to read for each question. None uses the smallest number that any
             question has.
     """
-    responses = read_graded(
-        folder, "prompt_id", "row", "verdict", "reward", "length", "truncated", "answer_read"
-    ).to_pandas()
+    of_question = ("prompt_id", "question", "row")
+    of_response = ("verdict", "reward", "length", "truncated", "answer_read")
+    responses = read_graded(folder, *of_question, *of_response).to_pandas()
     if (folder / CURRENT).exists():
         current = load_json_file(folder / CURRENT)
         responses = responses[responses["prompt_id"].isin(current)]
@@ -173,6 +174,7 @@ def read_responses(folder: Path, k: int | None = None) -> SuiteResponses:
     rewards = torch.tensor([group["reward"].tolist() for group in questions])
     return SuiteResponses(
         [group["prompt_id"].iloc[0] for group in questions],
+        [group["question"].iloc[0] for group in questions],
         [json.loads(group["row"].iloc[0]) for group in questions],
         torch.tensor(
             [[Verdict[v.upper()] if v else Verdict.WRONG for v in g["verdict"]] for g in questions]

@@ -315,7 +315,8 @@ def rows(path: Path) -> list[dict[str, str]]:
 def test_groups_are_in_the_order_of_their_numbers(values, expected):
     ones = torch.ones(len(values), 1, dtype=torch.int8)
     rows = [{"level": value} for value in values]
-    responses = SuiteResponses([*map(str, values)], rows, ones, ones, ones == 0, [])
+    names = [*map(str, values)]
+    responses = SuiteResponses(names, names, rows, ones, ones, ones == 0, [])
     assert [*group_metrics(responses, "level")] == expected
 
 

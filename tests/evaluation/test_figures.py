@@ -217,10 +217,10 @@ def test_equal_wrong_answers_in_other_spellings_vote_together():
     read = [["4", "4", r"\frac12", "0.5", "0.50", "7"], ["1", "2", "3", None, "5", "5"]]
     correct = torch.tensor([[1, 1, 0, 0, 0, 0], [0, 0, 0, 0, 0, 0]])
     blank = torch.zeros(2, 6)
-    found = SuiteResponses(["a", "b"], [{}, {}], correct.to(torch.int8), blank, blank, read)
+    found = SuiteResponses(["a", "b"], ["", ""], [{}, {}], correct.char(), blank, blank, read)
     asked = []
 
-    def verify(reference_answers, responses):
+    def verify(reference_answers, responses, questions):
         half = {r"\frac{1}{2}", r"\frac12", "0.5", "0.50"}
         texts = [text.removeprefix(r"\boxed{").removesuffix("}") for text in responses]
         asked.extend(reference_answers)
@@ -244,9 +244,9 @@ def test_the_margin_of_a_mean_over_seeds_is_students():
 def test_majority_needs_the_answers_of_all_rewards(answer):
     ones = torch.ones(2, 2, dtype=torch.int8)
     responses = SuiteResponses(
-        ["a", "b"], [{}, {}], ones, ones, 0 * ones, [["7"] * 2, [answer] * 2]
+        ["a", "b"], ["", ""], [{}, {}], ones, ones, 0 * ones, [["7"] * 2, [answer] * 2]
     )
-    assert ("majority_at_2" in suite_metrics(responses, lambda *_: [])) == bool(answer)
+    assert ("majority_at_2" in suite_metrics(responses, lambda *_, questions: [])) == bool(answer)
 
 
 @pytest.mark.parametrize("function", [estimate, estimate_reward])

@@ -52,6 +52,7 @@ def test_training_and_validation(has_verdicts):
 def test_evaluation_and_comparison(tmp_path):
     columns = {
         "prompt_id": [*"aabbcc"],
+        "question": [*"aabbcc"],
         "row": [f'{{"level": {level}}}' for level in "111122"],
         "verdict": ["unverifiable" if x else None for x in UNSCORED],
         "reward": REWARDS.tolist(),
