@@ -1,11 +1,13 @@
 """In a question about matrices, the order of factors and a transpose belong to the answer."""
 
+import itertools
 import random
 
 import pytest
 
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.majority_vote import MajorityVote
+from rlzoo.rewards.math.matrices import Matrices, differ_as_matrices
 from rlzoo.rewards.math.verdicts import verdict
 from rlzoo.types import Prompt
 
@@ -80,6 +82,12 @@ def test_only_what_the_question_calls_a_matrix_is_one(question, are_matrices):
     ("reference", "answer", "question"),
     [
         ("2Ax", "(A + A^T) x", "Let $A$ be a symmetric matrix."),
+        ("2Ax", "(A + A^T) x", "The matrix $A$ is positive semidefinite."),
+        ("A^{-1} x", "(A^T)^{-1} x", "Let $A$ be the covariance matrix."),
+        ("P A^2 P^T", "P A A^T P^T", "The matrix $P$ is orthogonal, and the matrix $A$ diagonal."),
+        ("A^2 + 2AB + B^2", "(A+B)^2", "Let $A$ and $B$ be diagonal matrices."),
+        ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ are diagonal."),
+        ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ satisfy $[A, B] = 0$."),
         ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ commute."),
         ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ satisfy $AB = BA$."),
     ],
@@ -87,6 +95,36 @@ def test_only_what_the_question_calls_a_matrix_is_one(question, are_matrices):
 def test_stated_symmetry_holds(reference, answer, question):
     assert accepts(reference, answer, question)
     assert not accepts(reference, answer)
+
+
+@pytest.mark.parametrize(
+    "question",
+    [
+        "Let $P$ be an invertible matrix, and let $D$ be a diagonal matrix.",
+        "Find the matrices $P$ and $D$, where $D$ is diagonal.",
+        "Let $P$ and $D$ be diagonalizable matrices.",
+    ],
+)
+def test_a_single_diagonal_matrix_does_not_commute(question):
+    assert not accepts("P D^n P^{-1}", "D^n", question)
+
+
+@pytest.mark.parametrize("are_symmetric", [False, True])
+def test_no_letter_or_power_hides_the_order_of_another_term(are_symmetric):
+    rng = random.Random(0)
+    # E and I are constants, and T marks a transpose.
+    letters = "ABCDFGHJKLMNOPQRSUVWXYZ"
+    matrices = Matrices(frozenset(letters), are_symmetric)
+    for letter, power in itertools.product(letters, [1, 2, 100]):
+        term = f"{letter}^{{{power}}}"
+        x, y = rng.sample(letters, 2)
+        assert differ_as_matrices(f"{term} + {x} {y}", f"{term} + {y} {x}", matrices)
+
+
+@pytest.mark.parametrize("power", [10, 30, 100, 2024])
+@pytest.mark.parametrize("letter", "ABP")
+def test_high_powers_can_be_inverted(letter, power):
+    assert accepts(f"{letter}^{{-{power}}}", f"({letter}^{{{power}}})^{{-1}}")
 
 
 @pytest.mark.parametrize("formula", ["A^T", "A B A^T", "(AB)^T P", "A (A^T A)^{-1} A^T"])

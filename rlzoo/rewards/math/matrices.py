@@ -4,15 +4,17 @@ math-verify reads every variable as a real number, so it calls these equal. If a
 some letters matrices, two formulas must also agree when test matrices replace these letters.
 """
 
+import math
 import random
 import re
 from functools import partial, reduce
 from operator import add, mul
 from typing import NamedTuple
 
+import mpmath
 from antlr4 import ParserRuleContext
 from latex2sympy2_extended.latex2sympy2 import ConversionConfig, _Latex2Sympy
-from sympy import Basic, Eq, FiniteSet, I, Matrix, S, Symbol, Tuple, eye, transpose
+from sympy import Basic, Eq, FiniteSet, I, S, Symbol, Tuple, transpose
 
 from rlzoo.rewards.math.grading import TOLERANCE
 from rlzoo.rewards.math.numeric import ROUNDING_ERROR
@@ -30,13 +32,21 @@ _DECLARATIONS = (
         rf"{_NAMES} (?:be|is|are) (?:(?!\b(?:of|in|and)\b)[^.;?]){{0,60}}?\bmatri(?:x|ces)\b"
     ),
 )
-# Matches "commute", and an equation such as AB = BA.
-_COMMUTE = re.compile(r"commut|\b([A-Z]) ?([A-Z]) ?= ?\2 ?\1\b", re.IGNORECASE)
+# Matches "commute", AB = BA, [A, B] = 0, and the statement that several matrices are diagonal.
+_COMMUTE = re.compile(
+    r"commut|\b([A-Z]) ?([A-Z]) ?= ?\2 ?\1\b|\[[A-Z], ?[A-Z]\] ?= ?[0O]"
+    r"|diagonal matrices|are (?:both )?diagonal\b",
+    re.IGNORECASE,
+)
+# Matches the kinds of real matrices that equal their transpose.
+_SYMMETRIC = re.compile(r"symmetric|definite|covariance|diagonal\b", re.IGNORECASE)
 _TRANSPOSE = re.compile(r"\^ ?(\{ ?)?\\(?:top|intercal)(?![a-z])(?(1) ?\})")
 # Matches what square test matrices cannot evaluate: a word such as "tr", or a transposed vector.
 _WORD_OR_VECTOR = re.compile(rf"{TEXT}|[a-z](?:_\{{?\w\}}?)?\^\{{?T")
 # The number of rows and columns of a test matrix.
 _ORDER = 3
+# Turns orthogonal eigenvectors into those of a matrix that is not symmetric.
+_SHEAR = mpmath.matrix([[1, 1, 1], [0, 1, 1], [0, 0, 1]])
 
 
 class Matrices(NamedTuple):
@@ -54,7 +64,7 @@ def find_matrices(question: str) -> Matrices | None:
     names = " ".join(x for pattern in _DECLARATIONS for x in pattern.findall(text))
     if not names or _COMMUTE.search(text):
         return None
-    return Matrices(frozenset(_CAPITAL.findall(names)), "symmetric" in text.lower())
+    return Matrices(frozenset(_CAPITAL.findall(names)), bool(_SYMMETRIC.search(text)))
 
 
 def with_plain_transposes(answer: str) -> str:
@@ -115,26 +125,40 @@ def _differ(wanted: Basic, answer: Basic, are_symmetric: bool) -> bool:
     if isinstance(wanted, FiniteSet | Tuple) and isinstance(answer, FiniteSet | Tuple):
         return any(all(differ(item, other) for other in answer.args) for item in wanted.args)
     a, b = (_value(x, are_symmetric) for x in (wanted, answer))
-    return bool((a - b).norm() > TOLERANCE * max(a.norm(), b.norm()) + ROUNDING_ERROR)
+    size = max(mpmath.norm(a), mpmath.norm(b))
+    return bool(mpmath.norm(a - b) > TOLERANCE * size + ROUNDING_ERROR)
 
 
-def _value(formula: Basic, are_symmetric: bool) -> Matrix:
+def _value(formula: Basic, are_symmetric: bool) -> mpmath.matrix:
     """Evaluates a formula for the test matrices. A number becomes a multiple of the identity."""
     value = partial(_value, are_symmetric=are_symmetric)
     if not _has_matrix(formula):
-        return eye(_ORDER) * complex(_number(formula))
+        return mpmath.eye(_ORDER) * complex(_number(formula))
     if formula.is_Symbol:
-        rng = random.Random(formula.name)
-        # With smaller entries, a high power would be too close to 0 to differ from anything.
-        matrix = Matrix(_ORDER, _ORDER, lambda row, column: rng.uniform(-3, 3))
-        return matrix + matrix.T if are_symmetric else matrix
+        return _test_matrix(formula.name, are_symmetric)
     if formula.is_Add or formula.is_Mul:
         return reduce(add if formula.is_Add else mul, map(value, formula.args))
     if isinstance(formula, transpose):
         return value(formula.args[0]).T
     if formula.is_Pow and (exponent := _number(formula.exp)).is_Integer:
-        return value(formula.base) ** exponent
+        return value(formula.base) ** int(exponent)
     raise ValueError(f"{formula} has no value for matrices")
+
+
+def _test_matrix(name: str, is_symmetric: bool) -> mpmath.matrix:
+    """Returns the random complex matrix that stands for a variable.
+
+    Its eigenvalues lie on the unit circle. So a high power neither hides the other terms of a sum,
+    nor is too close to singular to be inverted.
+    """
+    rng = random.Random(name)
+    # The eigenvalues are far apart, since a multiple of the identity commutes with every matrix.
+    angles = [math.tau * (i + rng.uniform(0.1, 0.9)) / _ORDER for i in range(_ORDER)]
+    eigenvalues = mpmath.diag([mpmath.expj(angle) for angle in angles])
+    entries = [[rng.gauss() for _ in range(_ORDER)] for _ in range(_ORDER)]
+    rotation, _ = mpmath.qr(mpmath.matrix(entries))
+    eigenvectors = rotation if is_symmetric else rotation * _SHEAR
+    return eigenvectors * eigenvalues * eigenvectors**-1
 
 
 def _number(formula: Basic) -> Basic:
