@@ -9,7 +9,8 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-from rlzoo.rewards.math.grading import copies_question, grade, unusable_reference
+from rlzoo.rewards.math.grading import copies_question, grade
+from rlzoo.rewards.math.references import unusable_reference
 from rlzoo.utils.input_limits import load_json
 
 REFERENCE_HELP = r"""such as '\frac{1}{2}', or a list of accepted answers: '["2", "-2"]'"""

@@ -7,7 +7,7 @@ from enum import Enum, auto
 import numpy as np
 
 from rlzoo.data.lazy import Array
-from rlzoo.rewards.math.grading import is_placeholder
+from rlzoo.rewards.math.references import is_placeholder
 from rlzoo.types.prompts import text_hash
 
 # A column is numeric if at least this share of its undamaged answers are numbers.

@@ -43,8 +43,8 @@ from rlzoo.data.tables import (
     parse,
 )
 from rlzoo.errors import UserError
-from rlzoo.rewards.math.grading import tight
 from rlzoo.rewards.math.spelling import number, with_units
+from rlzoo.rewards.math.values import tight
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash, text_key

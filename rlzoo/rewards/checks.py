@@ -23,7 +23,7 @@ from rlzoo.rewards.made_up import (
     try_groups,
     try_part,
 )
-from rlzoo.rewards.math.grading import unusable_reference
+from rlzoo.rewards.math.references import unusable_reference
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.parts import leading_number, strict_match
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward

@@ -11,7 +11,7 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rewards.math.grading import read_reference_answer
+from rlzoo.rewards.math.references import read_reference_answer
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.utils.first_release import begun_in

@@ -529,7 +529,7 @@
 - [gradient norms without the temperature, Head.slope, self.transform.scale / self.temperature, self.transform.scale, tests/models/test_gradnorms.py]
 
 # rlzoo/rewards
-- [the power of a unit is the last number, grading._read_value, "None if text == section else _stated_value(wanted, text)", "None", tests/rewards/test_symbols.py]
+- [the power of a unit is the last number, reading._read_value, "None if text == section else _stated_value(wanted, text)", "None", tests/rewards/test_symbols.py]
 - [a game that is cut off keeps a positive reward, lower_aborted, "min(float(rollouts.rewards[is_scored].min()), 0.0)", "float(rollouts.rewards[is_scored].min())", tests/environments/agents/test_games.py]
 - [GDPO ignores that an episode was aborted, comparable_scores, "values.masked_fill(aborted, worst_score(values, weights.get(name, 1.0)))", "values", tests/environments/agents/test_gdpo_with_agents.py -k wrong_answer]
 - [GDPO counts the rewards of an agent twice beside a single function, reward_without_agent, "rollouts.rewards - rollouts.parts[AGENT].nan_to_num(0.0)", "rollouts.rewards", tests/environments/agents/test_gdpo_with_agents.py -k in_a_list]

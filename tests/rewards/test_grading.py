@@ -8,7 +8,8 @@ import pytest
 
 from rlzoo.cli.grade import main
 from rlzoo.rewards.base import Verdict
-from rlzoo.rewards.math.grading import grade, unusable_reference
+from rlzoo.rewards.math.grading import grade
+from rlzoo.rewards.math.references import unusable_reference
 from rlzoo.rewards.math.verdicts import verdict
 
 

@@ -18,7 +18,7 @@ from tests.rewards.slow_texts import patterns_of, repeated, seconds, slow_loops
 
 MODULES = (
     "languages spelling text_commands units extraction options choices copies symbols variables"
-    " working grading"
+    " working references reading multiple_choice values"
 )
 SIZE = 2000  # characters
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from rlzoo.rewards.base import Verdict
-from rlzoo.rewards.math.grading import read_answers
+from rlzoo.rewards.math.reading import read_answers
 from rlzoo.rewards.math.verdicts import verdict
 
 ANIMALS = {"A": "trout", "B": "whale", "C": "frog", "D": "crow"}

@@ -11,8 +11,8 @@ from rlzoo.rewards.base import Scores, Verdict
 from rlzoo.rewards.inputs import group_indices
 from rlzoo.rewards.math.copies import is_copied
 from rlzoo.rewards.math.extraction import LOGGED_CHARS, boxed_answer, shorten
-from rlzoo.rewards.math.grading import unusable_reference
 from rlzoo.rewards.math.options import split_label, split_question
+from rlzoo.rewards.math.references import unusable_reference
 from rlzoo.rewards.math.spelling import with_units
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.types import Prompt

@@ -16,9 +16,9 @@ from antlr4 import ParserRuleContext
 from latex2sympy2_extended.latex2sympy2 import ConversionConfig, _Latex2Sympy
 from sympy import Basic, Eq, FiniteSet, I, S, Symbol, Tuple, transpose
 
-from rlzoo.rewards.math.grading import TOLERANCE
 from rlzoo.rewards.math.numeric import ROUNDING_ERROR
 from rlzoo.rewards.math.text_commands import TEXT
+from rlzoo.rewards.math.values import TOLERANCE
 
 _CAPITAL = re.compile(r"(?<![A-Za-z\\])[A-Z](?![A-Za-z])")
 # Matches the delimiters and font commands around a letter in a sentence.

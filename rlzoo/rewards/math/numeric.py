@@ -5,7 +5,7 @@ from sympy import Basic, Expr, Float, UnevaluatedExpr
 from sympy.concrete.expr_with_limits import ExprWithLimits
 from sympy.core.function import AppliedUndef
 
-from rlzoo.rewards.math.grading import TOLERANCE
+from rlzoo.rewards.math.values import TOLERANCE
 
 # Numbers are evaluated to this many digits before they are compared.
 _DIGITS = 40

@@ -1,6 +1,6 @@
 """Parses the multiple-choice options, A to J, that a question lists or an answer names.
 
-`grading.py` compares them.
+`multiple_choice.py` compares them.
 """
 
 import re

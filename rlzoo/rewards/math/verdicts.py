@@ -51,16 +51,7 @@ from sympy.sets import Interval, Union
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.divisors import symbolic_divisors
 from rlzoo.rewards.math.extraction import encode_answer
-from rlzoo.rewards.math.grading import (
-    TEXT_ANSWER,
-    CompareExpressions,
-    bare_values,
-    copies_question,
-    correctness,
-    read_answers,
-    read_reference_answer,
-    tight,
-)
+from rlzoo.rewards.math.grading import copies_question, correctness
 from rlzoo.rewards.math.matrices import (
     Matrices,
     differ_as_matrices,
@@ -74,10 +65,13 @@ from rlzoo.rewards.math.numeric import (
     differ_at_a_point,
 )
 from rlzoo.rewards.math.options import split_question
+from rlzoo.rewards.math.reading import read_answers
+from rlzoo.rewards.math.references import read_reference_answer
 from rlzoo.rewards.math.relations import are_equivalent
 from rlzoo.rewards.math.sets import have_equal_items
 from rlzoo.rewards.math.spelling import finish, normalise, number, with_both_signs
 from rlzoo.rewards.math.text_commands import TEXT
+from rlzoo.rewards.math.values import TEXT_ANSWER, CompareExpressions, bare_values, tight
 
 # The result of math-verify's `parse`: the sympy expression, followed by its text.
 Parsed = list[Basic | MatrixBase | str]
