@@ -4,10 +4,11 @@ import math
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from itertools import combinations
+from itertools import permutations
 from typing import Any, Protocol
 
 import torch
+from scipy.cluster.hierarchy import DisjointSet
 from torch import Tensor
 
 from rlzoo.evaluation.responses import SuiteResponses
@@ -160,22 +161,29 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
 def merge_equal_answers(votes: Sequence[tuple[str, Counter[str]]], verify: Verify) -> None:
     """Merges the votes of answers that the verifier considers equal, in place.
 
+    Two answers that equal a third are merged too, so the order of the responses does not matter.
+
     Args:
         votes: the text of each question, with the number of responses that gave each answer.
     """
+    # Both orders are graded, since only a response is rejected for copying from the question.
     pairs = [
-        (question, answers, first, second)
-        for question, answers in votes
-        for first, second in combinations(answers, 2)
+        (i, first, second)
+        for i, (_, answers) in enumerate(votes)
+        for first, second in permutations(answers, 2)
     ]
     verdicts = verify(
-        [first for *_, first, _ in pairs],
-        [rf"\boxed{{{second}}}" for *_, second in pairs],
-        questions=[question for question, *_ in pairs],
+        [first for _, first, _ in pairs],
+        [rf"\boxed{{{second}}}" for _, _, second in pairs],
+        questions=[votes[i][0] for i, _, _ in pairs],
     )
-    for (_, answers, first, second), verdict in zip(pairs, verdicts, strict=True):
-        if verdict == Verdict.RIGHT and first in answers and second in answers:
-            answers[first] += answers.pop(second)
+    equal_answers = [DisjointSet(answers) for _, answers in votes]
+    for (i, first, second), verdict in zip(pairs, verdicts, strict=True):
+        if verdict == Verdict.RIGHT:
+            equal_answers[i].merge(first, second)
+    for (_, answers), sets in zip(votes, equal_answers, strict=True):
+        for kept, *others in map(sorted, sets.subsets()):
+            answers[kept] += sum(map(answers.pop, others))
 
 
 def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:

@@ -1,5 +1,6 @@
 """In maj@k, wrong answers vote together if the verifier calls them equal for their question."""
 
+import itertools
 import random
 
 import pyarrow
@@ -18,6 +19,12 @@ CASES = [
     (CHOICE, "A", "6", False),
     ("How far is it?", r"5 \text{ km}", "5", True),
     ("How many are there?", "1,234", "1234", True),
+    (
+        r"If $\sin x = \frac{\sqrt{3}}{3}$, find $y$.",
+        r"\frac{\sqrt{3}}{3}",
+        r"\frac1{\sqrt3}",
+        True,
+    ),
     ("Find the area of a cylinder of height $h$.", r"2\pi h", r"2\pi", False),
     ("Let A and B be matrices.", "A^{-1} B", "B A^{-1}", False),
     ("Let A and B be numbers.", "A^{-1} B", "B A^{-1}", True),
@@ -37,6 +44,12 @@ def response(prompt_id, question, answer, verdict):
     }
 
 
+def scores_of(rows, folder):
+    pq.write_table(pyarrow.Table.from_pylist(rows), folder / "part_0.parquet")
+    with VerifierPool(num_workers=1) as pool:
+        return majority_scores(read_responses(folder), pool.verify).tolist()
+
+
 @pytest.mark.slow
 def test_wrong_answers_are_compared_for_their_question(tmp_path):
     """Three correct responses beat two pairs of wrong ones, unless the pairs vote together."""
@@ -47,7 +60,15 @@ def test_wrong_answers_are_compared_for_their_question(tmp_path):
         votes = [("12", "right")] * 3 + [(first, "wrong"), (second, "wrong")] * 2
         rng.shuffle(votes)
         rows += [response(str(i), question, *vote) for vote in votes]
-    pq.write_table(pyarrow.Table.from_pylist(rows), tmp_path / "part_0.parquet")
-    with VerifierPool(num_workers=1) as pool:
-        scores = majority_scores(read_responses(tmp_path), pool.verify).tolist()
+    scores = scores_of(rows, tmp_path)
     assert {case for case, score in zip(cases, scores, strict=True) if score == case[-1]} == set()
+
+
+@pytest.mark.slow
+def test_order_of_the_responses_changes_no_score(tmp_path):
+    """`5` equals both `5 m` and `5 N`, but these two differ."""
+    rows = []
+    for i, answers in enumerate(itertools.permutations(["5", "5 m", "5 N"])):
+        votes = [("12", "right")] * 3 + [(answer, "wrong") for answer in answers]
+        rows += [response(str(i), "How much is it?", *vote) for vote in votes]
+    assert set(scores_of(rows, tmp_path)) == {0.5}
