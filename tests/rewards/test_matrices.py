@@ -84,7 +84,7 @@ def test_only_what_the_question_calls_a_matrix_is_one(question, are_matrices):
         ("2Ax", "(A + A^T) x", "Let $A$ be a symmetric matrix."),
         ("2Ax", "(A + A^T) x", "The matrix $A$ is positive semidefinite."),
         ("A^{-1} x", "(A^T)^{-1} x", "Let $A$ be the covariance matrix."),
-        ("P A^2 P^T", "P A A^T P^T", "The matrix $P$ is orthogonal, and the matrix $A$ diagonal."),
+        ("P A^2 P^T", "P A A^T P^T", "Take the matrix $P$ and a diagonal matrix $A$."),
         ("A^2 + 2AB + B^2", "(A+B)^2", "Let $A$ and $B$ be diagonal matrices."),
         ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ are diagonal."),
         ("A^2 + 2AB + B^2", "(A+B)^2", "The matrices $A$ and $B$ satisfy $[A, B] = 0$."),
@@ -97,16 +97,38 @@ def test_stated_symmetry_holds(reference, answer, question):
     assert not accepts(reference, answer)
 
 
+@pytest.mark.parametrize("kind", ["diagonal", "positive definite", "covariance"])
 @pytest.mark.parametrize(
     "question",
     [
-        "Let $P$ be an invertible matrix, and let $D$ be a diagonal matrix.",
-        "Find the matrices $P$ and $D$, where $D$ is diagonal.",
-        "Let $P$ and $D$ be diagonalizable matrices.",
+        "Let $P$ be a square matrix, and let $D$ be a # matrix.",
+        "Find the matrices $P$ and $D$, where $D$ is a # one.",
+        "The matrix $P$ transforms the # matrices $D$ and $F$.",
     ],
 )
-def test_a_single_diagonal_matrix_does_not_commute(question):
+def test_a_property_holds_only_for_its_own_letters(question, kind):
+    question = question.replace("#", kind)
+    assert accepts("P D P^T", "P D^T P^T", question)
+    assert not accepts("P D P^T", "P^T D P", question)
     assert not accepts("P D^n P^{-1}", "D^n", question)
+
+
+@pytest.mark.parametrize(
+    "question",
+    [
+        "Let $A$ and $B$ be diagonalizable matrices.",
+        "Let $A$ and $B$ be tridiagonal matrices.",
+        "Let $A$ and $B$ be block diagonal matrices.",
+        "The matrices $A$ and $B$ are not diagonal.",
+        "Let $A$ and $B$ be triangular matrices with ones on the diagonal.",
+        "Let $A$ and $B$ be data matrices, and find the covariance.",
+        "The matrices $A$ and $B$ are definitely square.",
+        "The matrices $A$ and $B$ satisfy $[A, B] = 0.5 I$.",
+    ],
+)
+def test_similar_words_state_no_property(question):
+    assert not accepts("AB", "BA", question)
+    assert not accepts("A^T A", "A A^T", question)
 
 
 @pytest.mark.parametrize("are_symmetric", [False, True])
@@ -114,7 +136,8 @@ def test_no_letter_or_power_hides_the_order_of_another_term(are_symmetric):
     rng = random.Random(0)
     # E and I are constants, and T marks a transpose.
     letters = "ABCDFGHJKLMNOPQRSUVWXYZ"
-    matrices = Matrices(frozenset(letters), are_symmetric)
+    symmetric = frozenset(letters if are_symmetric else "")
+    matrices = Matrices(frozenset(letters), symmetric, diagonal=frozenset())
     for letter, power in itertools.product(letters, [1, 2, 100]):
         term = f"{letter}^{{{power}}}"
         x, y = rng.sample(letters, 2)
@@ -122,9 +145,11 @@ def test_no_letter_or_power_hides_the_order_of_another_term(are_symmetric):
 
 
 @pytest.mark.parametrize("power", [10, 30, 100, 2024])
-@pytest.mark.parametrize("letter", "ABP")
-def test_high_powers_can_be_inverted(letter, power):
-    assert accepts(f"{letter}^{{-{power}}}", f"({letter}^{{{power}}})^{{-1}}")
+@pytest.mark.parametrize("base", ["A", "B", "(AB)", "(A^T A)", "(A + B)"])
+def test_high_powers_can_be_inverted(base, power):
+    inverse = f"{base}^{{-{power}}}"
+    assert accepts(inverse, f"({base}^{{{power}}})^{{-1}}")
+    assert accepts(inverse, f"({base}^{{-1}})^{{{power}}}")
 
 
 @pytest.mark.parametrize("formula", ["A^T", "A B A^T", "(AB)^T P", "A (A^T A)^{-1} A^T"])

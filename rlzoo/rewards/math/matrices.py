@@ -32,28 +32,29 @@ _DECLARATIONS = (
         rf"{_NAMES} (?:be|is|are) (?:(?!\b(?:of|in|and)\b)[^.;?]){{0,60}}?\bmatri(?:x|ces)\b"
     ),
 )
-# Matches "commute", AB = BA, [A, B] = 0, and the statement that several matrices are diagonal.
+# Matches "commute", and an equation such as AB = BA or [A, B] = 0.
 _COMMUTE = re.compile(
-    r"commut|\b([A-Z]) ?([A-Z]) ?= ?\2 ?\1\b|\[[A-Z], ?[A-Z]\] ?= ?[0O]"
-    r"|diagonal matrices|are (?:both )?diagonal\b",
-    re.IGNORECASE,
+    r"commut|\b([A-Z]) ?([A-Z]) ?= ?\2 ?\1\b|\[[A-Z], ?[A-Z]\] ?= ?[0O](?!\.?\d)", re.IGNORECASE
 )
-# Matches the kinds of real matrices that equal their transpose.
-_SYMMETRIC = re.compile(r"symmetric|definite|covariance|diagonal\b", re.IGNORECASE)
+# Matches the words "a real, positive" in "A is a real, positive definite matrix".
+_ADJECTIVES = r"(?:(?!\b(?:of|in|and|with|not|matri\w+)\b)[^.;?]){0,60}?"
 _TRANSPOSE = re.compile(r"\^ ?(\{ ?)?\\(?:top|intercal)(?![a-z])(?(1) ?\})")
 # Matches what square test matrices cannot evaluate: a word such as "tr", or a transposed vector.
 _WORD_OR_VECTOR = re.compile(rf"{TEXT}|[a-z](?:_\{{?\w\}}?)?\^\{{?T")
 # The number of rows and columns of a test matrix.
 _ORDER = 3
+# Above this condition number, rounding errors could make two equal inverses differ.
+_MAX_CONDITION = 1e8
 # Turns orthogonal eigenvectors into those of a matrix that is not symmetric.
 _SHEAR = mpmath.matrix([[1, 1, 1], [0, 1, 1], [0, 0, 1]])
 
 
 class Matrices(NamedTuple):
-    """The matrices of a question."""
+    """The letters of a question's matrices, and those among them that have a property."""
 
     letters: frozenset[str]
-    are_symmetric: bool
+    symmetric: frozenset[str]
+    diagonal: frozenset[str]
 
 
 def find_matrices(question: str) -> Matrices | None:
@@ -64,7 +65,22 @@ def find_matrices(question: str) -> Matrices | None:
     names = " ".join(x for pattern in _DECLARATIONS for x in pattern.findall(text))
     if not names or _COMMUTE.search(text):
         return None
-    return Matrices(frozenset(_CAPITAL.findall(names)), bool(_SYMMETRIC.search(text)))
+    letters = frozenset(_CAPITAL.findall(names))
+    if "symmetric" in text.lower():
+        symmetric = letters
+    else:
+        symmetric = _letters_called("(?:semi)?definite|covariance", text)
+    return Matrices(letters, symmetric, _letters_called("(?<!block )(?<!-)diagonal", text))
+
+
+def _letters_called(kind: str, text: str) -> frozenset[str]:
+    """Returns the letters in "the KIND matrices A and B" and in "A and B are KIND"."""
+    patterns = (
+        rf"\b(?:{kind}) matri(?:x|ces) {_NAMES}",
+        rf"{_NAMES} (?:be|is|are) {_ADJECTIVES}\b(?:{kind})\b",
+    )
+    names = " ".join(x for pattern in patterns for x in re.findall(pattern, text))
+    return frozenset(_CAPITAL.findall(names))
 
 
 def with_plain_transposes(answer: str) -> str:
@@ -81,7 +97,7 @@ def differ_as_matrices(wanted: str, answer: str, matrices: Matrices) -> bool:
         return False
     try:
         a, b = (_MatrixParser(matrices.letters).parse(x) for x in (wanted, answer))
-        return (_has_matrix(a) or _has_matrix(b)) and _differ(a, b, matrices.are_symmetric)
+        return (_has_matrix(a) or _has_matrix(b)) and _differ(a, b, matrices)
     except Exception:
         # The parser and sympy raise many different types of exception.
         return False
@@ -115,49 +131,58 @@ def _has_matrix(formula: Basic) -> bool:
     return not all(x.is_commutative for x in formula.free_symbols)
 
 
-def _differ(wanted: Basic, answer: Basic, are_symmetric: bool) -> bool:
+def _differ(wanted: Basic, answer: Basic, matrices: Matrices) -> bool:
     """Compares tuples by position, lists in any order, and equations by their right sides."""
-    differ = partial(_differ, are_symmetric=are_symmetric)
+    differ = partial(_differ, matrices=matrices)
     if isinstance(wanted, Eq) and isinstance(answer, Eq):
         return wanted.lhs == answer.lhs and differ(wanted.rhs, answer.rhs)
     if isinstance(wanted, Tuple) and isinstance(answer, Tuple):
         return any(map(differ, wanted, answer))
     if isinstance(wanted, FiniteSet | Tuple) and isinstance(answer, FiniteSet | Tuple):
         return any(all(differ(item, other) for other in answer.args) for item in wanted.args)
-    a, b = (_value(x, are_symmetric) for x in (wanted, answer))
+    a, b = (_value(x, matrices) for x in (wanted, answer))
     size = max(mpmath.norm(a), mpmath.norm(b))
     return bool(mpmath.norm(a - b) > TOLERANCE * size + ROUNDING_ERROR)
 
 
-def _value(formula: Basic, are_symmetric: bool) -> mpmath.matrix:
+def _value(formula: Basic, matrices: Matrices) -> mpmath.matrix:
     """Evaluates a formula for the test matrices. A number becomes a multiple of the identity."""
-    value = partial(_value, are_symmetric=are_symmetric)
+    value = partial(_value, matrices=matrices)
     if not _has_matrix(formula):
         return mpmath.eye(_ORDER) * complex(_number(formula))
     if formula.is_Symbol:
-        return _test_matrix(formula.name, are_symmetric)
+        return _test_matrix(formula.name, matrices)
     if formula.is_Add or formula.is_Mul:
         return reduce(add if formula.is_Add else mul, map(value, formula.args))
     if isinstance(formula, transpose):
         return value(formula.args[0]).T
     if formula.is_Pow and (exponent := _number(formula.exp)).is_Integer:
-        return value(formula.base) ** int(exponent)
+        base = value(formula.base)
+        return _inverse(base) ** int(-exponent) if exponent < 0 else base ** int(exponent)
     raise ValueError(f"{formula} has no value for matrices")
 
 
-def _test_matrix(name: str, is_symmetric: bool) -> mpmath.matrix:
+def _inverse(matrix: mpmath.matrix) -> mpmath.matrix:
+    if mpmath.cond(matrix) > _MAX_CONDITION:
+        raise ValueError("the matrix is too close to singular")
+    return matrix**-1
+
+
+def _test_matrix(name: str, matrices: Matrices) -> mpmath.matrix:
     """Returns the random complex matrix that stands for a variable.
 
-    Its eigenvalues lie on the unit circle. So a high power neither hides the other terms of a sum,
-    nor is too close to singular to be inverted.
+    Its eigenvalues lie on the unit circle. So its high powers do not hide the other terms of a sum.
     """
     rng = random.Random(name)
     # The eigenvalues are far apart, since a multiple of the identity commutes with every matrix.
     angles = [math.tau * (i + rng.uniform(0.1, 0.9)) / _ORDER for i in range(_ORDER)]
     eigenvalues = mpmath.diag([mpmath.expj(angle) for angle in angles])
+    letter = name[0]
+    if letter in matrices.diagonal:
+        return eigenvalues
     entries = [[rng.gauss() for _ in range(_ORDER)] for _ in range(_ORDER)]
     rotation, _ = mpmath.qr(mpmath.matrix(entries))
-    eigenvectors = rotation if is_symmetric else rotation * _SHEAR
+    eigenvectors = rotation if letter in matrices.symmetric else rotation * _SHEAR
     return eigenvectors * eigenvalues * eigenvectors**-1
 
 
