@@ -1,12 +1,32 @@
 """Corrects how math-verify compares equations and inequalities.
 
 It calls two of them equal if sympy finds the same solutions, also if it finds none. Then `e^x+1=0`
-equals `x^2+1=0`, and `f(1)=2` equals `f(1)=3`.
+equals `x^2+1=0`, and `f(1)=2` equals `f(1)=3`. It also calls them equal if their sides have the
+same difference, so that `1+1=2` equals every true equation of numbers.
 """
 
-from math_verify.grader import sympy_solve_and_compare
-from sympy import Eq, S, simplify, solve
+from math_verify.grader import sympy_compare_relational, sympy_expr_eq, sympy_solve_and_compare
+from sympy import Basic, Eq, S, simplify, solve
 from sympy.core.relational import Relational
+
+
+def are_equal_relations(
+    gold: Basic, pred: Basic, float_rounding: int, numeric_precision: int
+) -> bool:
+    """Compares as math-verify does, but two relations between numbers also need equal sides."""
+    precision = float_rounding, numeric_precision
+    if not sympy_compare_relational(gold, pred, *precision):
+        return False
+    if not (_relates_numbers(gold) and _relates_numbers(pred)):
+        return True
+    return any(
+        sympy_expr_eq(gold.lhs, left, *precision) and sympy_expr_eq(gold.rhs, right, *precision)
+        for left, right in ((pred.lhs, pred.rhs), (pred.rhs, pred.lhs))
+    )
+
+
+def _relates_numbers(relation: Basic) -> bool:
+    return isinstance(relation, Relational) and relation.lhs.is_number and relation.rhs.is_number
 
 
 def are_equivalent(
@@ -24,7 +44,7 @@ def are_equivalent(
     solutions = solve(gold, gold.free_symbols)
     if solutions not in ([], S.true, S.false):
         return True
-    if type(gold) is not type(pred) or gold.lhs.is_number and gold.rhs.is_number:
+    if type(gold) is not type(pred) or _relates_numbers(gold):
         return False
     factor = simplify((gold.lhs - gold.rhs) / (pred.lhs - pred.rhs))
     is_allowed = factor.is_nonzero if isinstance(gold, Eq) else factor.is_positive

@@ -67,7 +67,7 @@ from rlzoo.rewards.math.numeric import (
 from rlzoo.rewards.math.options import split_question
 from rlzoo.rewards.math.reading import read_answers
 from rlzoo.rewards.math.references import read_reference_answer
-from rlzoo.rewards.math.relations import are_equivalent
+from rlzoo.rewards.math.relations import are_equal_relations, are_equivalent
 from rlzoo.rewards.math.sets import have_equal_items
 from rlzoo.rewards.math.spelling import finish, normalise, number, with_both_signs
 from rlzoo.rewards.math.text_commands import TEXT
@@ -88,6 +88,7 @@ _LATEX = LatexExtractionConfig(
 _COMPARISONS = {
     "sympy_numeric_eq": are_equal_numbers,
     "sympy_symbolic_eq": are_equal_formulas,
+    "sympy_compare_relational": are_equal_relations,
     "sympy_solve_and_compare": are_equivalent,
     "sympy_deep_compare_set_and_tuple": have_equal_items,
 }
