@@ -4,11 +4,10 @@ import math
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from itertools import permutations
-from typing import Any, Protocol
+from itertools import combinations, permutations
+from typing import Any, NamedTuple, Protocol
 
 import torch
-from scipy.cluster.hierarchy import DisjointSet
 from torch import Tensor
 
 from rlzoo.evaluation.responses import SuiteResponses
@@ -23,6 +22,7 @@ from rlzoo.evaluation.statistics import (
 )
 from rlzoo.evaluation.tables import interval, markdown_table, percent
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math.grading import copies_question
 from rlzoo.rewards.math.spelling import with_units
 
 # Wrong answers are cut to this many characters before the majority vote compares them.
@@ -40,6 +40,18 @@ class Verify(Protocol):
         *,
         questions: Sequence[str],
     ) -> Sequence[Verdict]: ...
+
+
+class AnswerPair(NamedTuple):
+    """Two wrong answers to a question, of which one takes the place of the reference answer."""
+
+    question: str
+    reference: str
+    answer: str
+
+    @property
+    def response(self) -> str:
+        return rf"\boxed{{{self.answer}}}"
 
 
 def suite_metrics(
@@ -136,7 +148,7 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
     If the correct answer ties with n wrong ones, the score is 1 / (n + 1).
 
     Ungraded responses and those without an answer do not vote. All correct answers count as one
-    answer. Two wrong answers count as one if the verifier accepts one for the other, given their
+    answer. Two wrong answers count as one if the verifier accepts each for the other, given their
     question. It is only called where it can change the result. A question without any graded
     response gets NaN.
     """
@@ -161,29 +173,46 @@ def majority_scores(responses: SuiteResponses, verify: Verify) -> Tensor:
 def merge_equal_answers(votes: Sequence[tuple[str, Counter[str]]], verify: Verify) -> None:
     """Merges the votes of answers that the verifier considers equal, in place.
 
-    Two answers that equal a third are merged too, so the order of the responses does not matter.
+    An answer joins the most frequent one that it equals. Ties are broken by the text, so the order
+    of the responses does not matter.
 
     Args:
         votes: the text of each question, with the number of responses that gave each answer.
     """
-    # Both orders are graded, since only a response is rejected for copying from the question.
     pairs = [
-        (i, first, second)
-        for i, (_, answers) in enumerate(votes)
+        AnswerPair(question, first, second)
+        for question, answers in votes
         for first, second in permutations(answers, 2)
     ]
+    equal = equal_pairs(pairs, verify)
+    for question, answers in votes:
+        ranked = sorted(sorted(answers), key=answers.__getitem__, reverse=True)
+        for first, second in combinations(ranked, 2):
+            if (question, first, second) in equal and first in answers and second in answers:
+                answers[first] += answers.pop(second)
+
+
+def equal_pairs(pairs: Sequence[AnswerPair], verify: Verify) -> set[AnswerPair]:
+    """Returns the pairs in which each answer is correct if the other is the reference answer.
+
+    One direction is not enough, since the reference answer 0 accepts any equation that ends in 0.
+    The exception is a direction in which the verifier only rejects a copy from the question.
+
+    Args:
+        pairs: every pair must be there in both orders.
+    """
     verdicts = verify(
-        [first for _, first, _ in pairs],
-        [rf"\boxed{{{second}}}" for _, _, second in pairs],
-        questions=[votes[i][0] for i, _, _ in pairs],
+        [pair.reference for pair in pairs],
+        [pair.response for pair in pairs],
+        questions=[pair.question for pair in pairs],
     )
-    equal_answers = [DisjointSet(answers) for _, answers in votes]
-    for (i, first, second), verdict in zip(pairs, verdicts, strict=True):
-        if verdict == Verdict.RIGHT:
-            equal_answers[i].merge(first, second)
-    for (_, answers), sets in zip(votes, equal_answers, strict=True):
-        for kept, *others in map(sorted, sets.subsets()):
-            answers[kept] += sum(map(answers.pop, others))
+    accepted = {x for x, verdict in zip(pairs, verdicts, strict=True) if verdict == Verdict.RIGHT}
+    equal = set()
+    for pair in accepted:
+        other = AnswerPair(pair.question, pair.answer, pair.reference)
+        if other in accepted or copies_question(other.question, other.reference, other.response):
+            equal |= {pair, other}
+    return equal
 
 
 def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:

@@ -65,10 +65,19 @@ def test_wrong_answers_are_compared_for_their_question(tmp_path):
 
 
 @pytest.mark.slow
-def test_order_of_the_responses_changes_no_score(tmp_path):
-    """`5` equals both `5 m` and `5 N`, but these two differ."""
+@pytest.mark.parametrize(
+    ("answers", "vague", "expected"),
+    [
+        (["5 m", "5 N"], "5", 0.5),
+        (["0.5", "50"], r"50\%", 0.5),
+        (["(1, 2)", "(2, 1)"], "1, 2", 0.5),
+        (["x+2y-3=0", "2x-y+1=0"], "0", 1),
+    ],
+)
+def test_vague_answer_joins_no_two_others_in_any_order(tmp_path, answers, vague, expected):
+    """Three correct responses beat two pairs of wrong ones, or tie if a pair gets a third vote."""
     rows = []
-    for i, answers in enumerate(itertools.permutations(["5", "5 m", "5 N"])):
-        votes = [("12", "right")] * 3 + [(answer, "wrong") for answer in answers]
-        rows += [response(str(i), "How much is it?", *vote) for vote in votes]
-    assert set(scores_of(rows, tmp_path)) == {0.5}
+    for i, order in enumerate(itertools.permutations([*answers, vague])):
+        votes = [("12", "right")] * 3 + [(answer, "wrong") for answer in (*order, *answers)]
+        rows += [response(str(i), "What is it?", *vote) for vote in votes]
+    assert set(scores_of(rows, tmp_path)) == {expected}
