@@ -97,13 +97,17 @@ def test_stated_symmetry_holds(reference, answer, question):
     assert not accepts(reference, answer)
 
 
-@pytest.mark.parametrize("kind", ["diagonal", "positive definite", "covariance"])
+@pytest.mark.parametrize("kind", ["diagonal", "Positive Definite", "covariance"])
 @pytest.mark.parametrize(
     "question",
     [
         "Let $P$ be a square matrix, and let $D$ be a # matrix.",
         "Find the matrices $P$ and $D$, where $D$ is a # one.",
         "The matrix $P$ transforms the # matrices $D$ and $F$.",
+        r"Take the matrix $P$ and a # $n \times n$ matrix $D$.",
+        r"Take the matrix $P$. The matrix $D \in \mathbb{R}^{n \times n}$ is real and #.",
+        "The matrix $D$ is # and the matrix $P$ is not.",
+        "Let $P$ be a matrix, and let $D$ be a square matrix which is #.",
     ],
 )
 def test_a_property_holds_only_for_its_own_letters(question, kind):

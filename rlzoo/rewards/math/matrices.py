@@ -36,8 +36,16 @@ _DECLARATIONS = (
 _COMMUTE = re.compile(
     r"commut|\b([A-Z]) ?([A-Z]) ?= ?\2 ?\1\b|\[[A-Z], ?[A-Z]\] ?= ?[0O](?!\.?\d)", re.IGNORECASE
 )
-# Matches the words "a real, positive" in "A is a real, positive definite matrix".
-_ADJECTIVES = r"(?:(?!\b(?:of|in|and|with|not|matri\w+)\b)[^.;?]){0,60}?"
+# These match the adjectives for a property, but not the nouns "the diagonal" and "the covariance".
+_ADJECTIVE = r"\b(?<!not )(?:(?<!the )(?:{0})\b|(?:{0})(?= matri))"
+_DIAGONAL = re.compile(_ADJECTIVE.format("(?<!block )(?<!-)diagonal"), re.IGNORECASE)
+_IMPLIES_SYMMETRY = re.compile(_ADJECTIVE.format("(?:semi)?definite|covariance"), re.IGNORECASE)
+# These capture the letters that an adjective describes: the next ones, as in "a diagonal n x n
+# matrix A", or else the last ones of the sentence so far.
+_NAMES_AFTER = re.compile(rf"(?:(?!\b(?:and|the|an?)\b)[^.;?,A-Z]){{1,20}}?matri(?:x|ces) {_NAMES}")
+_NAMES_BEFORE = re.compile(rf"{_NAMES}(?:(?!{_CAPITAL.pattern})[^.;?])*$")
+# The letters are searched in this many characters before an adjective.
+_CONTEXT = 120
 _TRANSPOSE = re.compile(r"\^ ?(\{ ?)?\\(?:top|intercal)(?![a-z])(?(1) ?\})")
 # Matches what square test matrices cannot evaluate: a word such as "tr", or a transposed vector.
 _WORD_OR_VECTOR = re.compile(rf"{TEXT}|[a-z](?:_\{{?\w\}}?)?\^\{{?T")
@@ -66,21 +74,18 @@ def find_matrices(question: str) -> Matrices | None:
     if not names or _COMMUTE.search(text):
         return None
     letters = frozenset(_CAPITAL.findall(names))
-    if "symmetric" in text.lower():
-        symmetric = letters
-    else:
-        symmetric = _letters_called("(?:semi)?definite|covariance", text)
-    return Matrices(letters, symmetric, _letters_called("(?<!block )(?<!-)diagonal", text))
+    symmetric = letters if "symmetric" in text.lower() else _described(_IMPLIES_SYMMETRY, text)
+    return Matrices(letters, symmetric, _described(_DIAGONAL, text))
 
 
-def _letters_called(kind: str, text: str) -> frozenset[str]:
-    """Returns the letters in "the KIND matrices A and B" and in "A and B are KIND"."""
-    patterns = (
-        rf"\b(?:{kind}) matri(?:x|ces) {_NAMES}",
-        rf"{_NAMES} (?:be|is|are) {_ADJECTIVES}\b(?:{kind})\b",
-    )
-    names = " ".join(x for pattern in patterns for x in re.findall(pattern, text))
-    return frozenset(_CAPITAL.findall(names))
+def _described(adjective: re.Pattern[str], text: str) -> frozenset[str]:
+    """Returns the letters that a text describes with an adjective."""
+    letters: set[str] = set()
+    for word in adjective.finditer(text):
+        before = text[max(0, word.start() - _CONTEXT) : word.start()]
+        if names := _NAMES_AFTER.match(text, word.end()) or _NAMES_BEFORE.search(before):
+            letters.update(_CAPITAL.findall(names[1]))
+    return frozenset(letters)
 
 
 def with_plain_transposes(answer: str) -> str:
