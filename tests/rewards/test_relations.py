@@ -1,4 +1,4 @@
-"""A relation between numbers is an answer by its two sides, and not by being true."""
+"""Equations and inequalities are compared by the values that they state."""
 
 import random
 
@@ -34,3 +34,29 @@ def test_relations_of_numbers_need_equal_sides(form, sign):
         assert accepts(reference, respelled)
         assert accepts(reference, swapped)
         assert not accepts(reference, shifted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["x", "x_1", "e", "I", r"\theta"])
+def test_named_value_is_rounded_as_a_bare_one(name):
+    for value, decimal in [(r"\frac13", 1 / 3), (r"\sqrt{2}", 2**0.5), (r"\frac{22}{7}", 22 / 7)]:
+        assert accepts(f"{name} = {value}", f"{name} = {decimal:.6f}")
+        assert not accepts(f"{name} = {value}", f"{name} = {decimal:.4f}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["xy", "ab", "xyz"])
+def test_tuple_gives_the_values_of_several_unknowns_in_order(names):
+    rng = random.Random(names)
+    for _ in range(4):
+        values = [*map(str, rng.sample(range(-9, 10), len(names)))]
+        equations = [f"{name} = {value}" for name, value in zip(names, values, strict=True)]
+        in_order = f"({', '.join(values)})"
+        reverse = f"({', '.join(values[::-1])})"
+        assert accepts(", ".join(equations), in_order)
+        assert not accepts(", ".join(equations), reverse)
+        # Unknowns that are not in alphabetical order leave both orders open.
+        assert accepts(", ".join(equations[::-1]), in_order)
+        assert accepts(", ".join(equations[::-1]), reverse)
+        roots = ", ".join(f"x_{i} = {value}" for i, value in enumerate(values, 1))
+        assert accepts(roots, reverse)

@@ -13,8 +13,14 @@ from sympy.core.relational import Relational
 def are_equal_relations(
     gold: Basic, pred: Basic, float_rounding: int, numeric_precision: int
 ) -> bool:
-    """Compares as math-verify does, but two relations between numbers also need equal sides."""
+    """Compares as math-verify does, but two relations between numbers also need equal sides.
+
+    The values in `x = 1/3` and `x = 0.333333` are compared as they are without their name.
+    """
     precision = float_rounding, numeric_precision
+    has_same_name = isinstance(gold, Eq) and isinstance(pred, Eq) and gold.lhs == pred.lhs
+    if has_same_name and gold.rhs.is_number and sympy_expr_eq(gold.rhs, pred.rhs, *precision):
+        return True
     if not sympy_compare_relational(gold, pred, *precision):
         return False
     if not (_relates_numbers(gold) and _relates_numbers(pred)):

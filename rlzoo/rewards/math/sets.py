@@ -1,11 +1,11 @@
 """Corrects how math-verify compares two sets, such as lists of solutions.
 
 It sorts both by the form of their items, and compares them in that order. Then `x(x+1), x^2-1`
-differs from `x^2+x, (x-1)(x+1)`.
+differs from `x^2+x, (x-1)(x+1)`. It also sorts a tuple, so that `x=2, y=1` equals `(1, 2)`.
 """
 
 from math_verify.grader import sort_key, sympy_deep_compare_set_and_tuple, sympy_expr_eq
-from sympy import FiniteSet, Tuple, ordered
+from sympy import Eq, FiniteSet, Tuple, ordered
 
 
 def have_equal_items(
@@ -16,6 +16,10 @@ def have_equal_items(
     In two sets, each item needs an equal item of its own in the other, at any position.
     """
     precision = float_rounding, numeric_precision
+    if isinstance(pred, Tuple) and _has_several_unknowns(gold):
+        # The tuple may have the unknowns as they are written, or in alphabetical order.
+        orders = gold._unsorted_args, sorted(gold.args, key=lambda x: x.lhs.name)
+        return any(have_equal_items(Tuple(*order), pred, *precision) for order in orders)
     if isinstance(gold, Tuple) or isinstance(pred, Tuple):
         return bool(sympy_deep_compare_set_and_tuple(gold, pred, *precision))
     if len(gold) != len(pred):
@@ -28,3 +32,10 @@ def have_equal_items(
             return False
         unpaired.remove(partner)
     return True
+
+
+def _has_several_unknowns(items: FiniteSet | Tuple) -> bool:
+    """Returns whether a set is like `x=2, y=1`. The roots `x_1=2, x_2=1` have no order."""
+    unknowns = [x.lhs for x in items.args if isinstance(x, Eq) and x.lhs.is_Symbol]
+    letters = {unknown.name.partition("_")[0] for unknown in unknowns}
+    return isinstance(items, FiniteSet) and len(letters) == len(items)
