@@ -42,7 +42,9 @@ _DIAGONAL = re.compile(_ADJECTIVE.format("(?<!block )(?<!-)diagonal"), re.IGNORE
 _IMPLIES_SYMMETRY = re.compile(_ADJECTIVE.format("(?:semi)?definite|covariance"), re.IGNORECASE)
 # These capture the letters that an adjective describes: the next ones, as in "a diagonal n x n
 # matrix A", or else the last ones of the sentence so far.
-_NAMES_AFTER = re.compile(rf"(?:(?!\b(?:and|the|an?)\b)[^.;?,A-Z]){{1,20}}?matri(?:x|ces) {_NAMES}")
+_NAMES_AFTER = re.compile(
+    rf"(?:(?!\b(?:and|with|the|an?)\b)[^.;?,A-Z]){{1,20}}?matri(?:x|ces) {_NAMES}"
+)
 _NAMES_BEFORE = re.compile(rf"{_NAMES}(?:(?!{_CAPITAL.pattern})[^.;?])*$")
 # The letters are searched in this many characters before an adjective.
 _CONTEXT = 120
@@ -74,6 +76,8 @@ def find_matrices(question: str) -> Matrices | None:
     if not names or _COMMUTE.search(text):
         return None
     letters = frozenset(_CAPITAL.findall(names))
+    # Other capitals, such as the N of "an N x N diagonal matrix", must not get a property.
+    text = _CAPITAL.sub(lambda x: x[0] if x[0] in letters else x[0].lower(), text)
     symmetric = letters if "symmetric" in text.lower() else _described(_IMPLIES_SYMMETRY, text)
     return Matrices(letters, symmetric, _described(_DIAGONAL, text))
 
