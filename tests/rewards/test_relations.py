@@ -1,5 +1,6 @@
 """Equations and inequalities are compared by the values that they state."""
 
+import itertools
 import random
 
 import pytest
@@ -60,3 +61,32 @@ def test_tuple_gives_the_values_of_several_unknowns_in_order(names):
         assert accepts(", ".join(equations[::-1]), reverse)
         roots = ", ".join(f"x_{i} = {value}" for i, value in enumerate(values, 1))
         assert accepts(roots, reverse)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("names", "suffix"), [("mn", ""), ("kb", ""), ("kb", r"\%"), ("zxy", ""), ("zxy", "i")]
+)
+def test_names_in_a_tuple_decide_its_order(names, suffix):
+    rng = random.Random(names)
+    values = {
+        name: f"{n}{suffix}" for name, n in zip(names, rng.sample(range(2, 9), 3), strict=False)
+    }
+    reference = ", ".join(f"{name} = {value}" for name, value in values.items())
+    assert accepts(reference, f"({', '.join(values.values())})")
+    for left, right in itertools.product(itertools.permutations(names), repeat=2):
+        answer = f"({', '.join(left)}) = ({', '.join(values[name] for name in right)})"
+        assert accepts(reference, answer) == (left == right)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("reference", "right", "wrong"),
+    [
+        ("x = 2, y = 1", "(y = 1, x = 2)", "(y = 2, x = 1)"),
+        (r"x = \infty", r"x = +\infty", r"x = -\infty"),
+    ],
+)
+def test_unusual_names_and_values(reference, right, wrong):
+    assert accepts(reference, right)
+    assert not accepts(reference, wrong)

@@ -19,8 +19,8 @@ def are_equal_relations(
     """
     precision = float_rounding, numeric_precision
     has_same_name = isinstance(gold, Eq) and isinstance(pred, Eq) and gold.lhs == pred.lhs
-    if has_same_name and gold.rhs.is_number and sympy_expr_eq(gold.rhs, pred.rhs, *precision):
-        return True
+    if has_same_name and gold.rhs.is_number and pred.rhs.is_number:
+        return bool(sympy_expr_eq(gold.rhs, pred.rhs, *precision))
     if not sympy_compare_relational(gold, pred, *precision):
         return False
     if not (_relates_numbers(gold) and _relates_numbers(pred)):

@@ -68,7 +68,7 @@ from rlzoo.rewards.math.options import split_question
 from rlzoo.rewards.math.reading import read_answers
 from rlzoo.rewards.math.references import read_reference_answer
 from rlzoo.rewards.math.relations import are_equal_relations, are_equivalent
-from rlzoo.rewards.math.sets import have_equal_items
+from rlzoo.rewards.math.sets import have_equal_items, with_named_items, written_arguments
 from rlzoo.rewards.math.spelling import finish, normalise, number, with_both_signs
 from rlzoo.rewards.math.text_commands import TEXT
 from rlzoo.rewards.math.values import TEXT_ANSWER, CompareExpressions, bare_values, tight
@@ -294,6 +294,8 @@ def _compare_expressions(wanted: str, answer: str) -> Verdict:
 
 
 def _compare(wanted: Parsed, answer: Parsed) -> Verdict:
+    if wanted and answer and isinstance(wanted[0], FiniteSet):
+        answer = [with_named_items(wanted[0], answer[0]), *answer[1:]]
     if any(isinstance(part, Interval | Union) for part in (*wanted[:1], *answer[:1])):
         wanted = _solution_set(wanted)
         answer = _solution_set(answer)
@@ -449,7 +451,7 @@ def _with_assumptions(part: Basic | MatrixBase, complex_names: set[str]) -> Basi
     try:
         if not part.has(Eq):
             return part.xreplace(variables | {s: I for s in symbols if s.name == "i"})
-        arguments = [_with_assumptions(x, complex_names) for x in part.args]
+        arguments = [_with_assumptions(x, complex_names) for x in written_arguments(part)]
         # Keep the equation unevaluated: with a real x, sympy would evaluate x = 1 + i to false.
         return Eq(*arguments, evaluate=False) if isinstance(part, Eq) else part.func(*arguments)
     except Exception:
@@ -477,5 +479,5 @@ def _percentage(part: Basic | MatrixBase | str) -> Basic | MatrixBase | str:
     if isinstance(part, Eq):
         return Eq(part.lhs, _percentage(part.rhs), evaluate=False)
     if isinstance(part, (FiniteSet, Tuple)):
-        return type(part)(*map(_percentage, part.args))
+        return type(part)(*map(_percentage, written_arguments(part)))
     return convert_to_pct(part.doit() if part.is_number else part)
