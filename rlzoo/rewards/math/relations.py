@@ -6,7 +6,7 @@ same difference, so that `1+1=2` equals every true equation of numbers.
 """
 
 from math_verify.grader import sympy_compare_relational, sympy_expr_eq, sympy_solve_and_compare
-from sympy import Basic, Eq, S, simplify, solve
+from sympy import Basic, Eq, Expr, FiniteSet, Ne, S, simplify, solve
 from sympy.core.relational import Relational
 
 
@@ -15,11 +15,15 @@ def are_equal_relations(
 ) -> bool:
     """Compares as math-verify does, but two relations between numbers also need equal sides.
 
-    The values in `x = 1/3` and `x = 0.333333` are compared as they are without their name.
+    The values in `x = 1/3` and `x = 0.333333` are compared as they are without their name, and so
+    are tuples, sets, intervals and matrices.
     """
     precision = float_rounding, numeric_precision
+    if isinstance(gold, Ne) and isinstance(pred, Ne):
+        # math-verify can swap the sides of an equation, but not those of its negation.
+        gold, pred = (Eq(*relation.args, evaluate=False) for relation in (gold, pred))
     has_same_name = isinstance(gold, Eq) and isinstance(pred, Eq) and gold.lhs == pred.lhs
-    if has_same_name and gold.rhs.is_number and pred.rhs.is_number:
+    if has_same_name and _are_values(gold.rhs, pred.rhs):
         return bool(sympy_expr_eq(gold.rhs, pred.rhs, *precision))
     if not sympy_compare_relational(gold, pred, *precision):
         return False
@@ -29,6 +33,14 @@ def are_equal_relations(
         sympy_expr_eq(gold.lhs, left, *precision) and sympy_expr_eq(gold.rhs, right, *precision)
         for left, right in ((pred.lhs, pred.rhs), (pred.rhs, pred.lhs))
     )
+
+
+def _are_values(gold: Basic, pred: Basic) -> bool:
+    """Returns whether two right sides can be compared without solving their equations."""
+    # math-verify would take the interval (1, 2) for the set of its two ends.
+    if isinstance(gold, FiniteSet) != isinstance(pred, FiniteSet):
+        return False
+    return all(x.is_number or x.is_Matrix or not isinstance(x, Expr) for x in (gold, pred))
 
 
 def _relates_numbers(relation: Basic) -> bool:

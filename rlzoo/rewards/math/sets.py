@@ -7,7 +7,7 @@ differs from `x^2+x, (x-1)(x+1)`. It also sorts a tuple, so that `x=2, y=1` equa
 from collections.abc import Sequence
 
 from math_verify.grader import sort_key, sympy_deep_compare_set_and_tuple, sympy_expr_eq
-from sympy import Basic, Eq, FiniteSet, Interval, Tuple, ordered
+from sympy import Basic, E, Eq, FiniteSet, I, Interval, Tuple, ordered
 
 
 def have_equal_items(
@@ -18,10 +18,10 @@ def have_equal_items(
     In two sets, each item needs an equal item of its own in the other, at any position.
     """
     precision = float_rounding, numeric_precision
-    if isinstance(pred, Tuple) and _has_several_unknowns(gold) and not pred.has(Eq):
-        # The tuple may have the unknowns as they are written, or in alphabetical order.
-        orders = written_arguments(gold), sorted(gold.args, key=lambda x: x.lhs.name)
-        return any(have_equal_items(Tuple(*order), pred, *precision) for order in orders)
+    if _is_plain_tuple(pred) and _has_several_unknowns(gold):
+        return any(have_equal_items(x, pred, *precision) for x in _possible_tuples(gold))
+    if _is_plain_tuple(gold) and _has_several_unknowns(pred):
+        return any(have_equal_items(gold, x, *precision) for x in _possible_tuples(pred))
     if isinstance(gold, Tuple) or isinstance(pred, Tuple):
         return bool(sympy_deep_compare_set_and_tuple(gold, pred, *precision))
     if len(gold) != len(pred):
@@ -36,26 +36,51 @@ def have_equal_items(
     return True
 
 
+def _is_plain_tuple(items: Basic) -> bool:
+    return isinstance(items, Tuple) and not items.has(Eq)
+
+
+def _possible_tuples(equations: FiniteSet) -> list[Tuple]:
+    """Returns the values of the unknowns as they are written, and in alphabetical order."""
+    orders = written_arguments(equations), sorted(equations.args, key=lambda x: _name(x.lhs))
+    return [Tuple(*(equation.rhs for equation in order)) for order in orders]
+
+
 def _has_several_unknowns(items: Basic) -> bool:
     """Returns whether a set is like `x=2, y=1`. The roots `x_1=2, x_2=1` have no order."""
-    unknowns = [x.lhs for x in items.args if isinstance(x, Eq) and x.lhs.is_Symbol]
-    letters = {unknown.name.partition("_")[0] for unknown in unknowns}
+    sides = [x.lhs for x in items.args if isinstance(x, Eq)]
+    # The parser reads the unknowns i and e as constants.
+    unknowns = [x for x in sides if x.is_Symbol or x in (I, E)]
+    letters = {_name(unknown).partition("_")[0] for unknown in unknowns}
     return isinstance(items, FiniteSet) and len(letters) == len(items)
 
 
-def with_named_items(wanted: Basic, answer: Basic) -> Basic:
-    """Rewrites `(y, x) = (1, 2)` as `y=1, x=2`, if the reference answer has these unknowns."""
-    if not (_has_several_unknowns(wanted) and isinstance(answer, Eq)):
-        return answer
-    names, values = map(_tuple_items, answer.args)
-    if len(names) != len(values) or {*map(str, names)} != {str(x.lhs) for x in wanted.args}:
-        return answer
+def _name(unknown: Basic) -> str:
+    return str(unknown).lower()
+
+
+def with_named_items(wanted: Basic, answer: Basic) -> tuple[Basic, Basic]:
+    """Rewrites `(y, x) = (1, 2)` as `y=1, x=2`, if both answers have these unknowns."""
+    lists = _as_equations(wanted), _as_equations(answer)
+    if not all(isinstance(x, FiniteSet) and _has_several_unknowns(x) for x in lists):
+        return wanted, answer
+    wanted_names, names = ({_name(equation.lhs) for equation in x.args} for x in lists)
+    return lists if wanted_names == names else (wanted, answer)
+
+
+def _as_equations(value: Basic) -> Basic:
+    """Splits an equation of two tuples into those of their items."""
+    if not isinstance(value, Eq):
+        return value
+    names, values = map(_tuple_items, value.args)
+    if not names or len(names) != len(values):
+        return value
     return FiniteSet(*(Eq(*pair, evaluate=False) for pair in zip(names, values, strict=True)))
 
 
 def _tuple_items(value: Basic) -> Sequence[Basic]:
     """Returns the items of a tuple, or () for another value. `(1, 2)` is parsed as an interval."""
-    if isinstance(value, Interval) and value.is_open:
+    if isinstance(value, Interval) and value.left_open and value.right_open:
         return value.start, value.end
     return [*value] if isinstance(value, Tuple) else ()
 

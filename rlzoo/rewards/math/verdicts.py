@@ -16,7 +16,7 @@ rlzoo calls these pairs equal: `6-5i` and `6-5 i`, `\frac1{1+i}` and `\frac{1-i}
 
 import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from fractions import Fraction
 from functools import lru_cache, partial
@@ -294,8 +294,10 @@ def _compare_expressions(wanted: str, answer: str) -> Verdict:
 
 
 def _compare(wanted: Parsed, answer: Parsed) -> Verdict:
-    if wanted and answer and isinstance(wanted[0], FiniteSet):
-        answer = [with_named_items(wanted[0], answer[0]), *answer[1:]]
+    if wanted and answer:
+        wanted_items, items = with_named_items(wanted[0], answer[0])
+        wanted = [wanted_items, *wanted[1:]]
+        answer = [items, *answer[1:]]
     if any(isinstance(part, Interval | Union) for part in (*wanted[:1], *answer[:1])):
         wanted = _solution_set(wanted)
         answer = _solution_set(answer)
@@ -327,7 +329,9 @@ def _solution_set(parsed: Parsed) -> Parsed:
     parts: Any = parsed[0].args if parsed and isinstance(parsed[0], FiniteSet) else parsed[:1]
     if not parts or not all(isinstance(part, Boolean) for part in parts):
         return parsed
-    conditions = (condition for part in parts for condition in part.atoms(Relational))
+    conditions = [condition for part in parts for condition in part.atoms(Relational)]
+    if not all(condition.free_symbols for condition in conditions):
+        return parsed
     names = {side for c in conditions for side in c.args if not side.is_number}
     if len(names) != 1 or not names.pop().is_Symbol:
         return parsed
@@ -450,13 +454,23 @@ def _with_assumptions(part: Basic | MatrixBase, complex_names: set[str]) -> Basi
     variables |= {s: Symbol(s.name) for s in symbols if s.name in complex_names}
     try:
         if not part.has(Eq):
-            return part.xreplace(variables | {s: I for s in symbols if s.name == "i"})
+            imaginary_units = {s: I for s in symbols if s.name == "i"}
+            return _with_pairs(part, imaginary_units).xreplace(variables | imaginary_units)
         arguments = [_with_assumptions(x, complex_names) for x in written_arguments(part)]
         # Keep the equation unevaluated: with a real x, sympy would evaluate x = 1 + i to false.
         return Eq(*arguments, evaluate=False) if isinstance(part, Eq) else part.func(*arguments)
     except Exception:
         # sympy raises many different types of exception, for example for x < i.
         return part
+
+
+def _with_pairs(
+    part: Basic | MatrixBase, imaginary_units: Collection[Symbol]
+) -> Basic | MatrixBase:
+    """Reads `(1+i, 1-i)` as a pair, because complex numbers bound no interval."""
+    open_intervals = [x for x in part.atoms(Interval) if x.left_open and x.right_open]
+    pairs = [x for x in open_intervals if x.has(*imaginary_units)]
+    return part.xreplace({pair: Tuple(pair.start, pair.end) for pair in pairs})
 
 
 def _complex_names(part: Basic | MatrixBase) -> set[str]:
