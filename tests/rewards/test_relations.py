@@ -6,6 +6,7 @@ import random
 import pytest
 
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math import relations
 from rlzoo.rewards.math.verdicts import verdict
 
 REVERSED = {"=": "=", "<": ">", r"\le": r"\ge", r"\ne": r"\ne"}
@@ -75,7 +76,7 @@ def test_named_value_is_rounded_as_a_bare_one(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["xy", "ab", "xyz", "ij", "ijk", "de", "IV"])
+@pytest.mark.parametrize("names", ["xy", "ab", "xyz", "ij", "ijk", "de", "HI"])
 def test_tuple_gives_the_values_of_several_unknowns_in_order(names):
     rng = random.Random(names)
     for _ in range(4):
@@ -85,7 +86,7 @@ def test_tuple_gives_the_values_of_several_unknowns_in_order(names):
         reverse = f"({', '.join(values[::-1])})"
         assert accepts(", ".join(equations), in_order)
         assert not accepts(", ".join(equations), reverse)
-        # Unknowns that are not in alphabetical order leave both orders open.
+        # Consecutive letters that are not in alphabetical order leave both orders open.
         assert accepts(", ".join(equations[::-1]), in_order)
         assert accepts(", ".join(equations[::-1]), reverse)
         assert accepts(in_order, ", ".join(equations[::-1]))
@@ -120,6 +121,7 @@ def test_names_in_a_tuple_decide_its_order(names, suffix):
     ("reference", "right", "wrong"),
     [
         ("x = 2, y = 1", "(y = 1, x = 2)", "(y = 2, x = 1)"),
+        ("(3, 1)", "k = 3, b = 1", "k = 1, b = 3"),
         (r"D = [\frac12, 2)", "D = [0.5, 2)", "D = (0.5, 2)"),
         (r"S = \{\frac12, 2\}", r"S = \{2, 0.5\}", "S = (0.5, 2)"),
         (r"x = \infty", r"x = +\infty", r"x = -\infty"),
@@ -128,3 +130,71 @@ def test_names_in_a_tuple_decide_its_order(names, suffix):
 def test_unusual_names_and_values(reference, right, wrong):
     assert accepts(reference, right)
     assert not accepts(reference, wrong)
+
+
+def spellings_of_solutions(solutions):
+    pairs = [f"({x}, {y})" for x, y in solutions]
+    equations = [f"x = {x}, y = {y}" for x, y in solutions]
+    return [
+        ", ".join(pairs),
+        f"(x, y) = {', '.join(pairs)}",
+        r" \text{ or } ".join(f"(x, y) = {pair}" for pair in pairs),
+        r" \text{ or } ".join(equations),
+        "; ".join(equations),
+        ", ".join(f"y_{i} = {y}, x_{i} = {x}" for i, (x, y) in enumerate(solutions, 1)),
+    ]
+
+
+@pytest.mark.slow
+def test_solutions_of_a_system_keep_their_pairs():
+    rng = random.Random(0)
+    a, b, c, d = rng.sample(range(-9, 10), 4)
+    references = spellings_of_solutions([(a, b), (c, d)])
+    right = spellings_of_solutions([(c, d), (a, b)])
+    wrong = spellings_of_solutions([(a, d), (c, b)])
+    for reference in references:
+        for spelling in rng.sample(range(len(references)), 3):
+            assert accepts(reference, right[spelling])
+            assert not accepts(reference, wrong[spelling])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("inequality", "interval", "ends"),
+    [
+        ("-1 < x < 3", "(-1, 3)", "-1, 3"),
+        ("-2 < x < 2", "(-2, 2)", r"x = \pm 2"),
+        (r"-2 \le x \le 7", "[-2, 7]", "x = -2, x = 7"),
+        (r"x < 1 \text{ or } x > 2", r"(-\infty, 1) \cup (2, \infty)", r"\{1, 2\}"),
+    ],
+)
+def test_range_is_not_its_ends(inequality, interval, ends):
+    membership = rf"x \in {interval}"
+    assert not accepts(membership, inequality.replace("x ", "y "))
+    for one, other in itertools.permutations([inequality, membership]):
+        assert accepts(one, other)
+        assert not accepts(one, ends)
+        assert not accepts(ends, one)
+
+
+@pytest.mark.slow
+def test_complex_roots_are_no_interval():
+    for reference, answer in itertools.permutations(["(1, 2)", "x = 1+i, x = 1-i"]):
+        assert verdict(reference, rf"\boxed{{{answer}}}") is Verdict.WRONG
+
+
+@pytest.mark.slow
+def test_equations_that_are_solved_for_a_name_are_not_solved_again(monkeypatch):
+    calls = []
+    monkeypatch.setattr(relations, "sympy_solve_and_compare", lambda *x: calls.append(x))
+    assert not accepts(r"(x, y) = (t - \sin t, 1)", r"(x, y) = (t + \sin t, 1)")
+    assert not calls
+
+
+@pytest.mark.slow
+def test_arguments_of_a_fraction_need_no_braces():
+    for top, bottom in itertools.permutations([r"\pi", "3", "x"], 2):
+        reference = rf"\frac{{{top}}}{{{bottom}}}"
+        for arguments in (f" {top} {bottom}", f"{{{top}}}{bottom}", f" {top}{{{bottom}}}"):
+            assert accepts(reference, rf"\frac{arguments}")
+            assert not accepts(rf"\frac{arguments}", rf"\frac{{{bottom}}}{{{top}}}")

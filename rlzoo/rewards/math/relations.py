@@ -19,13 +19,10 @@ def are_equal_relations(
     are tuples, sets, intervals and matrices.
     """
     precision = float_rounding, numeric_precision
-    if isinstance(gold, Ne) and isinstance(pred, Ne):
-        # math-verify can swap the sides of an equation, but not those of its negation.
-        gold, pred = (Eq(*relation.args, evaluate=False) for relation in (gold, pred))
     has_same_name = isinstance(gold, Eq) and isinstance(pred, Eq) and gold.lhs == pred.lhs
     if has_same_name and _are_values(gold.rhs, pred.rhs):
         return bool(sympy_expr_eq(gold.rhs, pred.rhs, *precision))
-    if not sympy_compare_relational(gold, pred, *precision):
+    if not _state_the_same(gold, pred, *precision):
         return False
     if not (_relates_numbers(gold) and _relates_numbers(pred)):
         return True
@@ -33,6 +30,14 @@ def are_equal_relations(
         sympy_expr_eq(gold.lhs, left, *precision) and sympy_expr_eq(gold.rhs, right, *precision)
         for left, right in ((pred.lhs, pred.rhs), (pred.rhs, pred.lhs))
     )
+
+
+def _state_the_same(gold: Basic, pred: Basic, *precision: int) -> bool:
+    r"""Compares as math-verify does, and also swaps the sides of `\ne`."""
+    if not (isinstance(gold, Ne) and isinstance(pred, Ne)):
+        return bool(sympy_compare_relational(gold, pred, *precision))
+    differences = pred.lhs - pred.rhs, pred.rhs - pred.lhs
+    return any(sympy_expr_eq(gold.lhs - gold.rhs, x, *precision) for x in differences)
 
 
 def _are_values(gold: Basic, pred: Basic) -> bool:
@@ -47,6 +52,12 @@ def _relates_numbers(relation: Basic) -> bool:
     return isinstance(relation, Relational) and relation.lhs.is_number and relation.rhs.is_number
 
 
+def _is_solved(relation: Relational) -> bool:
+    """Returns whether a relation is like `y = 2x`, with a variable alone on its left side."""
+    is_named = isinstance(relation, Eq) and relation.lhs.is_Symbol
+    return bool(is_named and not relation.rhs.has(relation.lhs))
+
+
 def are_equivalent(
     gold: Relational, pred: Relational, float_rounding: int, numeric_precision: int
 ) -> bool:
@@ -56,6 +67,9 @@ def are_equivalent(
     """
     # Solving can take seconds, and relations between different variables do not need it.
     if {x.name for x in gold.free_symbols} != {x.name for x in pred.free_symbols}:
+        return False
+    # Two formulas for the same variable have already been compared by their difference.
+    if _is_solved(gold) and _is_solved(pred) and gold.lhs == pred.lhs:
         return False
     if not sympy_solve_and_compare(gold, pred, float_rounding, numeric_precision):
         return False

@@ -5,9 +5,11 @@ differs from `x^2+x, (x-1)(x+1)`. It also sorts a tuple, so that `x=2, y=1` equa
 """
 
 from collections.abc import Sequence
+from string import ascii_lowercase
 
+from latex2sympy2_extended.sets import FiniteSet as WrittenSet
 from math_verify.grader import sort_key, sympy_deep_compare_set_and_tuple, sympy_expr_eq
-from sympy import Basic, E, Eq, FiniteSet, I, Interval, Tuple, ordered
+from sympy import Basic, E, Eq, FiniteSet, I, Interval, Symbol, Tuple, ordered
 
 
 def have_equal_items(
@@ -36,46 +38,90 @@ def have_equal_items(
     return True
 
 
-def _is_plain_tuple(items: Basic) -> bool:
-    return isinstance(items, Tuple) and not items.has(Eq)
+def _is_plain_tuple(value: Basic) -> bool:
+    return bool(_tuple_items(value)) and not value.has(Eq)
 
 
 def _possible_tuples(equations: FiniteSet) -> list[Tuple]:
-    """Returns the values of the unknowns as they are written, and in alphabetical order."""
-    orders = written_arguments(equations), sorted(equations.args, key=lambda x: _name(x.lhs))
+    """Returns the values of the unknowns as they are written.
+
+    Consecutive letters, such as y and x, may also be meant in alphabetical order.
+    """
+    orders = [written_arguments(equations)]
+    alphabetical = sorted(equations.args, key=_letter)
+    if "".join(_letter(x)[0] for x in alphabetical) in ascii_lowercase:
+        orders.append(alphabetical)
     return [Tuple(*(equation.rhs for equation in order)) for order in orders]
 
 
 def _has_several_unknowns(items: Basic) -> bool:
     """Returns whether a set is like `x=2, y=1`. The roots `x_1=2, x_2=1` have no order."""
-    sides = [x.lhs for x in items.args if isinstance(x, Eq)]
+    if not (isinstance(items, FiniteSet) and all(map(_names_unknown, items.args))):
+        return False
+    return len({*map(_letter, items.args)}) == len(items)
+
+
+def _names_unknown(item: Basic) -> bool:
     # The parser reads the unknowns i and e as constants.
-    unknowns = [x for x in sides if x.is_Symbol or x in (I, E)]
-    letters = {_name(unknown).partition("_")[0] for unknown in unknowns}
-    return isinstance(items, FiniteSet) and len(letters) == len(items)
+    return isinstance(item, Eq) and (item.lhs.is_Symbol or item.lhs in (I, E))
 
 
-def _name(unknown: Basic) -> str:
-    return str(unknown).lower()
+def _letter(equation: Eq) -> str:
+    """Returns the name of an equation's unknown, without an index."""
+    return str(equation.lhs).lower().partition("_")[0]
 
 
-def with_named_items(wanted: Basic, answer: Basic) -> tuple[Basic, Basic]:
-    """Rewrites `(y, x) = (1, 2)` as `y=1, x=2`, if both answers have these unknowns."""
+def as_solutions(wanted: Basic, answer: Basic) -> tuple[Basic, Basic]:
+    """Brings the solutions of a system into one form, if both answers state some.
+
+    One solution becomes a set such as `{x=1, y=2}`, and several become a set of such sets.
+    """
+    wanted_solutions, solutions = _solutions(wanted), _solutions(answer)
+    if len(wanted_solutions) > 1 and len(solutions) > 1:
+        return WrittenSet(*wanted_solutions), WrittenSet(*solutions)
     lists = _as_equations(wanted), _as_equations(answer)
-    if not all(isinstance(x, FiniteSet) and _has_several_unknowns(x) for x in lists):
+    if not all(map(_has_several_unknowns, lists)):
         return wanted, answer
-    wanted_names, names = ({_name(equation.lhs) for equation in x.args} for x in lists)
+    wanted_names, names = ({str(equation.lhs) for equation in x.args} for x in lists)
     return lists if wanted_names == names else (wanted, answer)
 
 
+def _solutions(value: Basic) -> Sequence[Basic]:
+    """Splits a list of solutions into tuples or sets of equations. Any other answer gives ()."""
+    if isinstance(value, Eq) and isinstance(value.rhs, FiniteSet):
+        named = [_as_equations(Eq(value.lhs, x, evaluate=False)) for x in value.rhs.args]
+        return named if all(map(_has_several_unknowns, named)) else ()
+    if not isinstance(value, FiniteSet):
+        return ()
+    items = written_arguments(value)
+    if all(map(_is_plain_tuple, items)):
+        return items
+    # The parser makes a tuple of the equations between two semicolons.
+    equations = [x for item in items for x in _tuple_items(item) or [item]]
+    return _grouped(equations) if all(map(_names_unknown, equations)) else ()
+
+
+def _grouped(equations: Sequence[Eq]) -> Sequence[Basic]:
+    """Splits `x_1=1, y_1=2, x_2=3, y_2=4` into `{x=1, y=2}` and `{x=3, y=4}`.
+
+    The result is () unless the same several letters come up again and again.
+    """
+    size = len({*map(_letter, equations)})
+    renamed = [Eq(Symbol(_letter(x), real=True), x.rhs, evaluate=False) for x in equations]
+    groups = [renamed[start : start + size] for start in range(0, len(renamed), size)]
+    if size == 1 or any(len({*map(_letter, group)}) < size for group in groups):
+        return ()
+    return [WrittenSet(*group) for group in groups]
+
+
 def _as_equations(value: Basic) -> Basic:
-    """Splits an equation of two tuples into those of their items."""
+    """Rewrites `(y, x) = (1, 2)` as `y=1, x=2`, and returns any other answer as it is."""
     if not isinstance(value, Eq):
         return value
     names, values = map(_tuple_items, value.args)
     if not names or len(names) != len(values):
         return value
-    return FiniteSet(*(Eq(*pair, evaluate=False) for pair in zip(names, values, strict=True)))
+    return WrittenSet(*(Eq(*pair, evaluate=False) for pair in zip(names, values, strict=True)))
 
 
 def _tuple_items(value: Basic) -> Sequence[Basic]:

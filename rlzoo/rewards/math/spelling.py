@@ -34,6 +34,7 @@ _GREEK = "alpha beta gamma delta epsilon theta lambda mu pi rho sigma tau phi ps
 _GREEK_SIGNS = str.maketrans(
     {sign: rf"\{name} " for sign, name in zip("αβγδεθλμπρστφψω", _GREEK, strict=True)}
 )
+_LETTER = rf"[A-Za-z]|\\(?:{'|'.join(_GREEK)})(?![a-z])"
 
 _WRAPPERS = re.compile(
     r"(?:^|\\(?:boldsymbol|bm|mathbf|mathit|mathsf|mathtt|mathnormal|underline|ensuremath|num"
@@ -145,6 +146,9 @@ _RULES: list[tuple[re.Pattern[str], str | Callable[[re.Match[str]], str]]] = [
             _flat_unit,
         ),
         (r"\\(?:nice|s|flat)frac(?![a-z])|(?<![\\a-z])frac(?=\{)", r"\\frac"),
+        # Put braces around a letter that is an argument of a fraction, as in \frac\pi3.
+        (rf"(\\[dtc]?frac)(?![a-z]) ?({_LETTER}) ?", r"\1{\2}"),
+        (rf"(\\[dtc]?frac ?(?:\w|\{{[^{{}}]*\}})) ?({_LETTER})", r"\1{\2}"),
         # Read \text{gcd} of variables as the function. Of numbers, it repeats the question.
         (
             rf"{TEXT}\{{ ?(?i:(gcd|lcm)) ?\}}(?= ?\([^()]{{0,40}}(?<![a-z\\])[a-z](?![a-z]))",

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from fractions import Fraction
 from functools import lru_cache, partial
-from itertools import accumulate, combinations
+from itertools import accumulate
 from typing import Any
 
 from antlr4 import Parser, ParserRuleContext
@@ -44,9 +44,8 @@ from sympy import (
     zoo,
 )
 from sympy.concrete.expr_with_limits import ExprWithLimits
-from sympy.core.relational import Relational
-from sympy.logic.boolalg import Boolean, BooleanAtom
-from sympy.sets import Interval, Union
+from sympy.logic.boolalg import BooleanAtom
+from sympy.sets import Interval
 
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.divisors import symbolic_divisors
@@ -65,10 +64,11 @@ from rlzoo.rewards.math.numeric import (
     differ_at_a_point,
 )
 from rlzoo.rewards.math.options import split_question
+from rlzoo.rewards.math.ranges import as_intervals, is_range, lists_values
 from rlzoo.rewards.math.reading import read_answers
 from rlzoo.rewards.math.references import read_reference_answer
 from rlzoo.rewards.math.relations import are_equal_relations, are_equivalent
-from rlzoo.rewards.math.sets import have_equal_items, with_named_items, written_arguments
+from rlzoo.rewards.math.sets import as_solutions, have_equal_items, written_arguments
 from rlzoo.rewards.math.spelling import finish, normalise, number, with_both_signs
 from rlzoo.rewards.math.text_commands import TEXT
 from rlzoo.rewards.math.values import TEXT_ANSWER, CompareExpressions, bare_values, tight
@@ -100,6 +100,7 @@ _SPACED_NUMBERS = re.compile(r"(?:^|[=,(\[] ?)[0-9.]+(?: [0-9.]+)+(?:$| ?[,)\]]|
 _NAMED_SIGNS = re.compile(r"^(\w ?=)(?=.*\\pm(?!od))([^=]*+)$")
 # Matches an equation whose left side is no single variable, such as y^2 = 2x.
 _UNSOLVED = re.compile(r"(?!(?:\\\{ ?)?\w(?:_\w|_\{[^{}]*\})? ?=)[^=]*=")
+_TUPLE_OF_NAMES = re.compile(r"\([a-z](?:, ?[a-z])+\) ?=", re.IGNORECASE)
 EXACT = Fraction(0)
 # These expressions are parsed before the first worker process is forked. The parser builds its
 # tables on first use, so the workers inherit the finished tables.
@@ -294,19 +295,23 @@ def _compare_expressions(wanted: str, answer: str) -> Verdict:
 
 
 def _compare(wanted: Parsed, answer: Parsed) -> Verdict:
-    if wanted and answer:
-        wanted_items, items = with_named_items(wanted[0], answer[0])
-        wanted = [wanted_items, *wanted[1:]]
-        answer = [items, *answer[1:]]
-    if any(isinstance(part, Interval | Union) for part in (*wanted[:1], *answer[:1])):
-        wanted = _solution_set(wanted)
-        answer = _solution_set(answer)
-    if wanted and answer and _differ_in_value(wanted[0], answer[0]):
-        return Verdict.WRONG
+    if wanted and answer and isinstance(wanted[0], Basic) and isinstance(answer[0], Basic):
+        if _lists_ends(wanted, answer) or _lists_ends(answer, wanted):
+            return Verdict.WRONG
+        wanted_value, value = as_intervals(*as_solutions(wanted[0], answer[0]))
+        if _differ_in_value(wanted_value, value):
+            return Verdict.WRONG
+        wanted = [wanted_value, *wanted[1:]]
+        answer = [value, *answer[1:]]
     with _own_comparisons():
         if verify(wanted, answer, timeout_seconds=None):
             return Verdict.RIGHT
     return Verdict.WRONG if _is_parsed(wanted) else Verdict.UNVERIFIABLE
+
+
+def _lists_ends(parsed: Parsed, other: Parsed) -> bool:
+    """Returns whether an answer lists single values where the other one states a range."""
+    return lists_values(parsed[0]) and is_range(other[0], str(other[-1]))
 
 
 @contextmanager
@@ -318,26 +323,6 @@ def _own_comparisons() -> Iterator[None]:
         yield
     finally:
         vars(grader).update(originals)
-
-
-def _solution_set(parsed: Parsed) -> Parsed:
-    """Converts `x < 2` to an interval, and `x < 2, x > 3` to a union of two intervals.
-
-    Inequalities that are not solved for the variable are kept, because they may repeat the
-    question. So are those that overlap, because `x > 1, x < 2` means that both hold.
-    """
-    parts: Any = parsed[0].args if parsed and isinstance(parsed[0], FiniteSet) else parsed[:1]
-    if not parts or not all(isinstance(part, Boolean) for part in parts):
-        return parsed
-    conditions = [condition for part in parts for condition in part.atoms(Relational)]
-    if not all(condition.free_symbols for condition in conditions):
-        return parsed
-    names = {side for c in conditions for side in c.args if not side.is_number}
-    if len(names) != 1 or not names.pop().is_Symbol:
-        return parsed
-    solutions = [part.as_set() for part in parts]
-    overlap = any(not (a & b).is_finite_set for a, b in combinations(solutions, 2))
-    return parsed if overlap or S.EmptySet in solutions else [Union(*solutions)]
 
 
 def _differ_in_value(wanted: Any, answer: Any) -> bool:
@@ -372,6 +357,7 @@ def parse_answer(answer: str) -> Parsed:
     if TEXT_ANSWER.fullmatch(answer):
         # Otherwise a word would be parsed as a product of variables, and equal its anagrams.
         answer = rf"\text{{{answer}}}"
+    answer = _without_repeated_names(answer)
     parts = answer.split(",")
     are_percentages = all(part.rstrip().endswith("%") and part.count("%") == 1 for part in parts)
     if are_percentages:
@@ -406,6 +392,12 @@ def parse_answer(answer: str) -> Parsed:
 
 # Cached, because the responses of a group share their reference answer.
 _parse_reference = lru_cache(maxsize=4096)(parse_answer)
+
+
+def _without_repeated_names(answer: str) -> str:
+    """Rewrites `(x, y) = (1, 2), (x, y) = (3, 4)`, which parses only with one `(x, y) =`."""
+    names = _TUPLE_OF_NAMES.match(answer)
+    return names[0] + answer.replace(names[0], "") if names else answer
 
 
 def _closes_box(answer: str) -> bool:
