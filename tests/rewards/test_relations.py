@@ -122,6 +122,13 @@ def test_names_in_a_tuple_decide_its_order(names, suffix):
     [
         ("x = 2, y = 1", "(y = 1, x = 2)", "(y = 2, x = 1)"),
         ("(3, 1)", "k = 3, b = 1", "k = 1, b = 3"),
+        ("d = 2, a_1 = 1", "(1, 2)", "(1, 3)"),
+        ("y = 0.72x", r"y = 0.8 \times 0.9x", "y = 0.7x"),
+        ("y = x, x = 1, y = -x, x = -1", "x = -1, y = x, x = 1, y = -x", "y = x, x = 1"),
+        ("a_1=1, v_1=2, a_2=3, v_2=4", "a_1=1, v_2=4, a_2=3, v_1=2", "a_1=3, v_1=4, a_2=1, v_2=2"),
+        ("x = 1, y = 2", r"(x, y) \in (1, 2)", r"(x, y) \in (2, 1)"),
+        (r"x^2 \le 0", r"\{0\}", r"\{1\}"),
+        (r"x \ne \infty", r"x \ne +\infty", r"x \ne -\infty"),
         (r"D = [\frac12, 2)", "D = [0.5, 2)", "D = (0.5, 2)"),
         (r"S = \{\frac12, 2\}", r"S = \{2, 0.5\}", "S = (0.5, 2)"),
         (r"x = \infty", r"x = +\infty", r"x = -\infty"),
@@ -152,8 +159,9 @@ def test_solutions_of_a_system_keep_their_pairs():
     references = spellings_of_solutions([(a, b), (c, d)])
     right = spellings_of_solutions([(c, d), (a, b)])
     wrong = spellings_of_solutions([(a, d), (c, b)])
-    for reference in references:
-        for spelling in rng.sample(range(len(references)), 3):
+    # Two answers with indices are compared by their names, so no reference answer has any.
+    for reference in references[:-1]:
+        for spelling in rng.sample(range(len(references)), 4):
             assert accepts(reference, right[spelling])
             assert not accepts(reference, wrong[spelling])
 

@@ -6,7 +6,7 @@ It reads `\in` as an equals sign, and takes an open interval for the list of its
 import re
 from itertools import combinations
 
-from sympy import Basic, Eq, FiniteSet, Interval, S, Union
+from sympy import Basic, Eq, FiniteSet, Interval, S, Tuple, Union
 from sympy.core.relational import Relational
 from sympy.logic.boolalg import Boolean
 
@@ -23,7 +23,7 @@ def is_range(value: Basic, text: str) -> bool:
 
 def lists_values(value: Basic) -> bool:
     """Returns whether an answer is like `1, 2` or `x = 1, x = 2`."""
-    if not isinstance(value, FiniteSet):
+    if not isinstance(value, FiniteSet) or len(value) < 2:
         return False
     return all((x.rhs if isinstance(x, Eq) else x).is_number for x in value.args)
 
@@ -42,7 +42,8 @@ def _is_inequality(value: Basic) -> bool:
 
 
 def _is_named_interval(value: Basic) -> bool:
-    return isinstance(value, Eq) and isinstance(value.rhs, Interval | Union)
+    has_one_name = isinstance(value, Eq) and not isinstance(value.lhs, Tuple)
+    return has_one_name and isinstance(value.rhs, Interval | Union)
 
 
 def _without_variable(value: Basic, other: Basic) -> Basic:

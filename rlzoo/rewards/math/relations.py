@@ -6,7 +6,7 @@ same difference, so that `1+1=2` equals every true equation of numbers.
 """
 
 from math_verify.grader import sympy_compare_relational, sympy_expr_eq, sympy_solve_and_compare
-from sympy import Basic, Eq, Expr, FiniteSet, Ne, S, simplify, solve
+from sympy import Basic, Eq, Expr, FiniteSet, Float, Ne, S, simplify, solve
 from sympy.core.relational import Relational
 
 
@@ -19,7 +19,7 @@ def are_equal_relations(
     are tuples, sets, intervals and matrices.
     """
     precision = float_rounding, numeric_precision
-    has_same_name = isinstance(gold, Eq) and isinstance(pred, Eq) and gold.lhs == pred.lhs
+    has_same_name = type(gold) is type(pred) and isinstance(gold, Eq | Ne) and gold.lhs == pred.lhs
     if has_same_name and _are_values(gold.rhs, pred.rhs):
         return bool(sympy_expr_eq(gold.rhs, pred.rhs, *precision))
     if not _state_the_same(gold, pred, *precision):
@@ -68,8 +68,10 @@ def are_equivalent(
     # Solving can take seconds, and relations between different variables do not need it.
     if {x.name for x in gold.free_symbols} != {x.name for x in pred.free_symbols}:
         return False
-    # Two formulas for the same variable have already been compared by their difference.
-    if _is_solved(gold) and _is_solved(pred) and gold.lhs == pred.lhs:
+    # Two formulas for the same variable have already been compared by their difference. With
+    # decimals, that may be a rounding error, which solving removes.
+    is_exact = not gold.has(Float) and not pred.has(Float)
+    if is_exact and _is_solved(gold) and _is_solved(pred) and gold.lhs == pred.lhs:
         return False
     if not sympy_solve_and_compare(gold, pred, float_rounding, numeric_precision):
         return False

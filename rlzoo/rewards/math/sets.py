@@ -23,7 +23,10 @@ def have_equal_items(
     if _is_plain_tuple(pred) and _has_several_unknowns(gold):
         return any(have_equal_items(x, pred, *precision) for x in _possible_tuples(gold))
     if _is_plain_tuple(gold) and _has_several_unknowns(pred):
-        return any(have_equal_items(gold, x, *precision) for x in _possible_tuples(pred))
+        # A response may write y before x, but must not match two references by writing k and b.
+        written, alphabetical = _possible_tuples(pred)
+        tuples = [written, alphabetical] if _has_consecutive_letters(pred) else [written]
+        return any(have_equal_items(gold, x, *precision) for x in tuples)
     if isinstance(gold, Tuple) or isinstance(pred, Tuple):
         return bool(sympy_deep_compare_set_and_tuple(gold, pred, *precision))
     if len(gold) != len(pred):
@@ -43,15 +46,13 @@ def _is_plain_tuple(value: Basic) -> bool:
 
 
 def _possible_tuples(equations: FiniteSet) -> list[Tuple]:
-    """Returns the values of the unknowns as they are written.
-
-    Consecutive letters, such as y and x, may also be meant in alphabetical order.
-    """
-    orders = [written_arguments(equations)]
-    alphabetical = sorted(equations.args, key=_letter)
-    if "".join(_letter(x)[0] for x in alphabetical) in ascii_lowercase:
-        orders.append(alphabetical)
+    """Returns the values of the unknowns as they are written, and in alphabetical order."""
+    orders = written_arguments(equations), sorted(equations.args, key=_letter)
     return [Tuple(*(equation.rhs for equation in order)) for order in orders]
+
+
+def _has_consecutive_letters(equations: FiniteSet) -> bool:
+    return "".join(sorted(map(_letter, equations.args))) in ascii_lowercase
 
 
 def _has_several_unknowns(items: Basic) -> bool:
@@ -77,13 +78,19 @@ def as_solutions(wanted: Basic, answer: Basic) -> tuple[Basic, Basic]:
     One solution becomes a set such as `{x=1, y=2}`, and several become a set of such sets.
     """
     wanted_solutions, solutions = _solutions(wanted), _solutions(answer)
-    if len(wanted_solutions) > 1 and len(solutions) > 1:
+    # If both answers have indices, these may name things, as in v_A and v_B.
+    have_indices = _has_index(wanted) and _has_index(answer)
+    if len(wanted_solutions) > 1 and len(solutions) > 1 and not have_indices:
         return WrittenSet(*wanted_solutions), WrittenSet(*solutions)
     lists = _as_equations(wanted), _as_equations(answer)
     if not all(map(_has_several_unknowns, lists)):
         return wanted, answer
     wanted_names, names = ({str(equation.lhs) for equation in x.args} for x in lists)
     return lists if wanted_names == names else (wanted, answer)
+
+
+def _has_index(value: Basic) -> bool:
+    return any("_" in symbol.name for symbol in value.atoms(Symbol))
 
 
 def _solutions(value: Basic) -> Sequence[Basic]:
@@ -104,8 +111,12 @@ def _solutions(value: Basic) -> Sequence[Basic]:
 def _grouped(equations: Sequence[Eq]) -> Sequence[Basic]:
     """Splits `x_1=1, y_1=2, x_2=3, y_2=4` into `{x=1, y=2}` and `{x=3, y=4}`.
 
-    The result is () unless the same several letters come up again and again.
+    The result is () unless the same several letters come up again and again. It is also () for
+    lines such as `y=x, x=1`, where an unknown is on a right side.
     """
+    unknowns = [x.lhs for x in equations if x.lhs.is_Symbol]
+    if any(x.rhs.has(*unknowns) for x in equations):
+        return ()
     size = len({*map(_letter, equations)})
     renamed = [Eq(Symbol(_letter(x), real=True), x.rhs, evaluate=False) for x in equations]
     groups = [renamed[start : start + size] for start in range(0, len(renamed), size)]
