@@ -144,5 +144,4 @@ def _tuple_items(value: Basic) -> Sequence[Basic]:
 
 def written_arguments(value: Basic) -> Sequence[Basic]:
     """Returns the arguments of a parsed value. Those of a set are in the order of the text."""
-    is_set = isinstance(value, FiniteSet)
-    return [*(getattr(value, "_unsorted_args", value.args) if is_set else value.args)]
+    return [*(value._unsorted_args if isinstance(value, WrittenSet) else value.args)]
