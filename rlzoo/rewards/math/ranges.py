@@ -30,7 +30,8 @@ def lists_values(value: Basic) -> bool:
 
 def as_intervals(wanted: Basic, answer: Basic) -> tuple[Basic, Basic]:
     """Converts an inequality to intervals, if the other answer consists of intervals."""
-    wanted, answer = _without_variable(wanted, answer), _without_variable(answer, wanted)
+    wanted = _without_variable(wanted, answer)
+    answer = _without_variable(answer, wanted)
     if any(isinstance(x, Interval | Union) for x in (wanted, answer)):
         return _solution_set(wanted), _solution_set(answer)
     return wanted, answer

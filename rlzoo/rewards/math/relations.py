@@ -11,7 +11,7 @@ from sympy.core.relational import Relational
 
 
 def are_equal_relations(
-    gold: Basic, pred: Basic, float_rounding: int, numeric_precision: int
+    wanted: Basic, answer: Basic, float_rounding: int, numeric_precision: int
 ) -> bool:
     """Compares as math-verify does, but two relations between numbers also need equal sides.
 
@@ -19,33 +19,34 @@ def are_equal_relations(
     are tuples, sets, intervals and matrices.
     """
     precision = float_rounding, numeric_precision
-    has_same_name = type(gold) is type(pred) and isinstance(gold, Eq | Ne) and gold.lhs == pred.lhs
-    if has_same_name and _are_values(gold.rhs, pred.rhs):
-        return bool(sympy_expr_eq(gold.rhs, pred.rhs, *precision))
-    if not _state_the_same(gold, pred, *precision):
+    has_same_sign = isinstance(wanted, Eq | Ne) and type(wanted) is type(answer)
+    has_same_name = has_same_sign and wanted.lhs == answer.lhs
+    if has_same_name and _are_values(wanted.rhs, answer.rhs):
+        return bool(sympy_expr_eq(wanted.rhs, answer.rhs, *precision))
+    if not _state_the_same(wanted, answer, *precision):
         return False
-    if not (_relates_numbers(gold) and _relates_numbers(pred)):
+    if not (_relates_numbers(wanted) and _relates_numbers(answer)):
         return True
     return any(
-        sympy_expr_eq(gold.lhs, left, *precision) and sympy_expr_eq(gold.rhs, right, *precision)
-        for left, right in ((pred.lhs, pred.rhs), (pred.rhs, pred.lhs))
+        sympy_expr_eq(wanted.lhs, left, *precision) and sympy_expr_eq(wanted.rhs, right, *precision)
+        for left, right in ((answer.lhs, answer.rhs), (answer.rhs, answer.lhs))
     )
 
 
-def _state_the_same(gold: Basic, pred: Basic, *precision: int) -> bool:
+def _state_the_same(wanted: Basic, answer: Basic, *precision: int) -> bool:
     r"""Compares as math-verify does, and also swaps the sides of `\ne`."""
-    if not (isinstance(gold, Ne) and isinstance(pred, Ne)):
-        return bool(sympy_compare_relational(gold, pred, *precision))
-    differences = pred.lhs - pred.rhs, pred.rhs - pred.lhs
-    return any(sympy_expr_eq(gold.lhs - gold.rhs, x, *precision) for x in differences)
+    if not (isinstance(wanted, Ne) and isinstance(answer, Ne)):
+        return bool(sympy_compare_relational(wanted, answer, *precision))
+    differences = answer.lhs - answer.rhs, answer.rhs - answer.lhs
+    return any(sympy_expr_eq(wanted.lhs - wanted.rhs, x, *precision) for x in differences)
 
 
-def _are_values(gold: Basic, pred: Basic) -> bool:
+def _are_values(wanted: Basic, answer: Basic) -> bool:
     """Returns whether two right sides can be compared without solving their equations."""
     # math-verify would take the interval (1, 2) for the set of its two ends.
-    if isinstance(gold, FiniteSet) != isinstance(pred, FiniteSet):
+    if isinstance(wanted, FiniteSet) != isinstance(answer, FiniteSet):
         return False
-    return all(x.is_number or x.is_Matrix or not isinstance(x, Expr) for x in (gold, pred))
+    return all(x.is_number or x.is_Matrix or not isinstance(x, Expr) for x in (wanted, answer))
 
 
 def _relates_numbers(relation: Basic) -> bool:
@@ -59,27 +60,27 @@ def _is_solved(relation: Relational) -> bool:
 
 
 def are_equivalent(
-    gold: Relational, pred: Relational, float_rounding: int, numeric_precision: int
+    wanted: Relational, answer: Relational, float_rounding: int, numeric_precision: int
 ) -> bool:
     """Compares two relations by their solutions; the arguments are those of math-verify.
 
     If nothing or everything solves them, one must be a multiple of the other.
     """
     # Solving can take seconds, and relations between different variables do not need it.
-    if {x.name for x in gold.free_symbols} != {x.name for x in pred.free_symbols}:
+    if {x.name for x in wanted.free_symbols} != {x.name for x in answer.free_symbols}:
         return False
     # Two formulas for the same variable have already been compared by their difference. With
     # decimals, that may be a rounding error, which solving removes.
-    is_exact = not gold.has(Float) and not pred.has(Float)
-    if is_exact and _is_solved(gold) and _is_solved(pred) and gold.lhs == pred.lhs:
+    is_exact = not wanted.has(Float) and not answer.has(Float)
+    if is_exact and _is_solved(wanted) and _is_solved(answer) and wanted.lhs == answer.lhs:
         return False
-    if not sympy_solve_and_compare(gold, pred, float_rounding, numeric_precision):
+    if not sympy_solve_and_compare(wanted, answer, float_rounding, numeric_precision):
         return False
-    solutions = solve(gold, gold.free_symbols)
+    solutions = solve(wanted, wanted.free_symbols)
     if solutions not in ([], S.true, S.false):
         return True
-    if type(gold) is not type(pred) or _relates_numbers(gold):
+    if type(wanted) is not type(answer) or _relates_numbers(wanted):
         return False
-    factor = simplify((gold.lhs - gold.rhs) / (pred.lhs - pred.rhs))
-    is_allowed = factor.is_nonzero if isinstance(gold, Eq) else factor.is_positive
+    factor = simplify((wanted.lhs - wanted.rhs) / (answer.lhs - answer.rhs))
+    is_allowed = factor.is_nonzero if isinstance(wanted, Eq) else factor.is_positive
     return bool(factor.is_number and is_allowed)

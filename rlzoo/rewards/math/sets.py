@@ -13,27 +13,30 @@ from sympy import Basic, E, Eq, FiniteSet, I, Interval, Symbol, Tuple, ordered
 
 
 def have_equal_items(
-    gold: FiniteSet | Tuple, pred: FiniteSet | Tuple, float_rounding: int, numeric_precision: int
+    wanted: FiniteSet | Tuple,
+    answer: FiniteSet | Tuple,
+    float_rounding: int,
+    numeric_precision: int,
 ) -> bool:
     """Compares two sets or tuples item by item; the arguments are those of math-verify.
 
     In two sets, each item needs an equal item of its own in the other, at any position.
     """
     precision = float_rounding, numeric_precision
-    if _is_plain_tuple(pred) and _has_several_unknowns(gold):
-        return any(have_equal_items(x, pred, *precision) for x in _possible_tuples(gold))
-    if _is_plain_tuple(gold) and _has_several_unknowns(pred):
+    if _is_plain_tuple(answer) and _has_several_unknowns(wanted):
+        return any(have_equal_items(x, answer, *precision) for x in _possible_tuples(wanted))
+    if _is_plain_tuple(wanted) and _has_several_unknowns(answer):
         # A response may write y before x, but must not match two references by writing k and b.
-        written, alphabetical = _possible_tuples(pred)
-        tuples = [written, alphabetical] if _has_consecutive_letters(pred) else [written]
-        return any(have_equal_items(gold, x, *precision) for x in tuples)
-    if isinstance(gold, Tuple) or isinstance(pred, Tuple):
-        return bool(sympy_deep_compare_set_and_tuple(gold, pred, *precision))
-    if len(gold) != len(pred):
+        written, alphabetical = _possible_tuples(answer)
+        tuples = [written, alphabetical] if _has_consecutive_letters(answer) else [written]
+        return any(have_equal_items(wanted, x, *precision) for x in tuples)
+    if isinstance(wanted, Tuple) or isinstance(answer, Tuple):
+        return bool(sympy_deep_compare_set_and_tuple(wanted, answer, *precision))
+    if len(wanted) != len(answer):
         return False
     # Sorted items usually find their partner at the first try.
-    unpaired = [*ordered(pred.args, keys=sort_key, default=False)]
-    for item in ordered(gold.args, keys=sort_key, default=False):
+    unpaired = [*ordered(answer.args, keys=sort_key, default=False)]
+    for item in ordered(wanted.args, keys=sort_key, default=False):
         partner = next((x for x in unpaired if sympy_expr_eq(item, x, *precision)), None)
         if partner is None:
             return False
@@ -73,11 +76,12 @@ def _letter(equation: Eq) -> str:
 
 
 def as_solutions(wanted: Basic, answer: Basic) -> tuple[Basic, Basic]:
-    """Brings the solutions of a system into one form, if both answers state some.
+    """Brings the solutions of a system into one form, if both answers are such solutions.
 
     One solution becomes a set such as `{x=1, y=2}`, and several become a set of such sets.
     """
-    wanted_solutions, solutions = _solutions(wanted), _solutions(answer)
+    wanted_solutions = _solutions(wanted)
+    solutions = _solutions(answer)
     # If both answers have indices, these may name things, as in v_A and v_B.
     have_indices = _has_index(wanted) and _has_index(answer)
     if len(wanted_solutions) > 1 and len(solutions) > 1 and not have_indices:

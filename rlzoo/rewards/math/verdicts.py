@@ -296,7 +296,7 @@ def _compare_expressions(wanted: str, answer: str) -> Verdict:
 
 def _compare(wanted: Parsed, answer: Parsed) -> Verdict:
     if wanted and answer and isinstance(wanted[0], Basic) and isinstance(answer[0], Basic):
-        if _lists_ends(wanted, answer) or _lists_ends(answer, wanted):
+        if _lists_values_for_range(wanted, answer) or _lists_values_for_range(answer, wanted):
             return Verdict.WRONG
         wanted_value, value = as_intervals(*as_solutions(wanted[0], answer[0]))
         if _differ_in_value(wanted_value, value):
@@ -309,7 +309,7 @@ def _compare(wanted: Parsed, answer: Parsed) -> Verdict:
     return Verdict.WRONG if _is_parsed(wanted) else Verdict.UNVERIFIABLE
 
 
-def _lists_ends(parsed: Parsed, other: Parsed) -> bool:
+def _lists_values_for_range(parsed: Parsed, other: Parsed) -> bool:
     """Returns whether an answer lists single values where the other one states a range."""
     return lists_values(parsed[0]) and is_range(other[0], str(other[-1]))
 
