@@ -42,12 +42,12 @@ def add_old_names(folder: Path, config: PretrainedConfig) -> None:
     path = folder / "config.json"
     new = json.loads(path.read_text("utf-8"))
     kind = type(config)
-    expected = kind.from_dict(copy.deepcopy(new)).to_dict()
+    expected = settings_after_loading(kind, new)
     for section, additions in missing_keys(new, original_config(config)):
         merged = copy.deepcopy(new)
         (merged[section] if section else merged).update(additions)
         try:
-            result = kind.from_dict(copy.deepcopy(merged)).to_dict()
+            result = settings_after_loading(kind, merged)
         except Exception:
             # Some families, such as Gemma 4, refuse an old key. The class of the error varies.
             continue
@@ -57,6 +57,17 @@ def add_old_names(folder: Path, config: PretrainedConfig) -> None:
             new = merged
     write_json(path, new)
     add_old_tokenizer_names(folder)
+
+
+def settings_after_loading(kind: type[PretrainedConfig], content: Json) -> Json:
+    """Returns all values of the config that transformers makes of a config.json."""
+    settings: Json = kind.from_dict(json.loads(json.dumps(content), object_hook=decode)).to_dict()
+    return settings
+
+
+def decode(node: Json) -> Json | float:
+    """Restores a float that JSON lacks, which transformers writes as {"__float__": "Infinity"}."""
+    return float(node["__float__"]) if [*node] == ["__float__"] else node
 
 
 def add_old_tokenizer_names(folder: Path) -> None:
@@ -77,6 +88,9 @@ def missing_keys(
 
     Keys that only make sense together, such as those of RoPE, are yielded in one dictionary.
     """
+    if original.get("model_type") != new.get("model_type") and "text_config" in original:
+        # The saved model is only the language model of the original.
+        original = original["text_config"]
     missing = {k: v for k, v in original.items() if k not in new and k not in NOT_COPIED}
     rope = {key: missing.pop(key) for key in [*missing] if key.startswith(ROPE)}
     # The keys for RoPE are derived from `rope_parameters`, which a program may have changed. The
