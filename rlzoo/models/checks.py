@@ -21,7 +21,7 @@ from transformers.integrations import hub_kernels
 
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.attention import PACKED, SHARED_PROMPTS, use_flash_attention
-from rlzoo.models.gather import as_forward
+from rlzoo.models.gather import as_forward, trial_passes
 from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.loading import explain_errors, longest_sequence
 from rlzoo.models.logprobs import packed_hidden
@@ -328,7 +328,8 @@ def switch_to_packing(policy: PreTrainedModel) -> str | None:
     for attention, prompts in ((SHARED_PROMPTS, shared), (PACKED, None)):
         try:
             policy.set_attn_implementation(attention)
-            with changed_output(policy.get_input_embeddings(), with_nan_first):
+            embeddings = policy.get_input_embeddings()
+            with trial_passes(policy), changed_output(embeddings, with_nan_first):
                 hidden = packed_hidden(policy, rows, lengths, (row, position), prompts)
             packed = head_logprobs(policy, hidden)
         except Exception as error:

@@ -240,7 +240,6 @@ class Comparison:
             problem = find_problem()
         except Exception as error:  # A kernel may raise any exception.
             problem = f"{self.family} raised {type(error).__name__}: {one_line(error)[:200]}"
-            self.probe.recover()
         return next(filter(None, all_gather(problem)), None)
 
 

@@ -114,11 +114,10 @@ def gathered_in_place(
     return context
 
 
-def track_prefetches(module: nn.Module) -> None:
-    """Gives each ZeRO-3 parameter a reference to DeepSpeed's list of running prefetches."""
-    prefetches = module.ds_inflight_param_registry
-    for parameter in module.parameters():
-        vars(parameter)["prefetches"] = prefetches
+def track_gathering(offload: Any) -> None:
+    """Gives each ZeRO-3 parameter a reference to the DeepSpeed object that gathers it."""
+    for parameter in offload.module.parameters():
+        vars(parameter)["offload"] = offload
 
 
 def finish_prefetches(parameter: Tensor) -> None:
@@ -128,11 +127,53 @@ def finish_prefetches(parameter: Tensor) -> None:
     forward passes outside of its engine. After such a pass, it may be prefetching for a pass that
     never comes. It can then neither gather nor shard those parameters.
     """
-    # A parameter has no `prefetches` attribute until training is set up.
-    prefetches = vars(parameter).get("prefetches")
+    # A parameter has no `offload` attribute until training is set up.
+    offload = vars(parameter).get("offload")
+    prefetches = offload and offload.module.ds_inflight_param_registry
     while prefetches:
         _, handle = prefetches.popitem()
         handle.wait()
+
+
+@contextmanager
+def trial_passes(model: nn.Module) -> Iterator[None]:
+    """Makes the passes of a check leave a sharded model as they found it, even if they fail.
+
+    `torch.autograd.grad` fires no hook of a parameter, but it does fire the backward hooks of
+    modules, from which ZeRO-3 may queue gradients. They are off inside the context. DeepSpeed and
+    FSDP clean up only after a complete pass of training, so that is done here.
+    """
+    backward_hooks = {module: module._backward_hooks for module in model.modules()}
+    for module in backward_hooks:
+        module._backward_hooks = {}
+    try:
+        with releasing_partitions(model):
+            yield
+    except Exception:
+        if isinstance(model, FSDPModule):
+            model.reset_iter_state()
+        raise
+    finally:
+        for module, hooks in backward_hooks.items():
+            module._backward_hooks = hooks
+
+
+@contextmanager
+def releasing_partitions(model: nn.Module) -> Iterator[None]:
+    """Releases the weights that ZeRO-3 still holds for unfinished passes, when the context ends."""
+    offload = vars(next(model.parameters())).get("offload")
+    if offload is None:
+        yield
+        return
+    from deepspeed.runtime.zero.parameter_offload import FWD_MODULE_STACK
+
+    depth = len(FWD_MODULE_STACK)
+    try:
+        yield
+    finally:
+        del FWD_MODULE_STACK[depth:]
+        offload.release_backward_leftovers()
+        offload.partition_all_parameters()
 
 
 def collect_on_cpu(named: Iterable[tuple[str, Tensor]], keep: bool) -> dict[str, Tensor]:

@@ -2,8 +2,8 @@
 
 Gradients are taken for the input embeddings, to which every layer's backward pass contributes, for
 the output head, and for unsharded normalization layers that can be fused. They come from
-`torch.autograd.grad`, and the head is a detached copy. So no parameter gets a `.grad`, and no hook
-of DDP, ZeRO or FSDP reduces a gradient.
+`torch.autograd.grad` within `trial_passes`, and the head is a detached copy. So no parameter gets a
+`.grad`, and no hook of DDP, ZeRO or FSDP reduces a gradient.
 """
 
 import math
@@ -21,7 +21,7 @@ from transformers import GradientCheckpointingLayer, PreTrainedModel
 
 from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.checks import random_tokens, replaced_attribute, short_window
-from rlzoo.models.gather import gather_parameters, is_partitioned
+from rlzoo.models.gather import gather_parameters, is_partitioned, trial_passes
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import TokenScores, response_hidden, token_scores, use_tiles
 from rlzoo.models.rounding import changed_output, same_random_state, typical_error, uniform
@@ -95,6 +95,7 @@ class Probe:
         groups = [self.rows] if is_packed(self.model) else [[row] for row in self.rows]
         head = detached_head(self.model.get_output_embeddings())
         with (
+            trial_passes(self.model),
             same_random_state(self.device),
             torch.set_grad_enabled(self.gradient),
             short_window(self.model, WINDOW),
@@ -176,11 +177,6 @@ class Probe:
         if norms:
             gradients["gradients of the norms"] = torch.cat(others[len(weights) :])
         return gradients
-
-    def recover(self) -> None:
-        """Makes the model usable after an error in a pass."""
-        if isinstance(self.model, FSDPModule):
-            self.model.reset_iter_state()
 
     def differences(self, actual: Results, expected: Results) -> dict[str, float]:
         """Returns how far each quantity in `actual`, such as log-probs, is from `expected`.

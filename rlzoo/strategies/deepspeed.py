@@ -21,11 +21,13 @@ from torch.optim import Optimizer
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
 from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights, without_wildcards
-from rlzoo.models.gather import is_partitioned, track_prefetches
+from rlzoo.models.gather import is_partitioned
 from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
+from rlzoo.strategies.zero3_hooks import NO_LEAF_MODULES, adapt_hooks, allowing_no_leaf_modules
 from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.optional_packages import import_optional
+from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.private_names import changed_library, require_private
 from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import AtLeast0, Positive
@@ -72,12 +74,13 @@ class DeepSpeed(DeepSpeedStrategy):
         zero: dict[str, Any] = {"contiguous_gradients": True, "overlap_comm": False}
         if stage == 3:
             zero["stage3_param_persistence_threshold"] = persistence_threshold
+            zero["leaf_module"] = NO_LEAF_MODULES
         if offload:
             zero["offload_optimizer"] = {"device": "cpu"}
             if stage == 3:
                 zero["offload_param"] = {"device": "cpu"}
         config = {
-            "zero_optimization": zero | dict(options or {}) | {"stage": stage},
+            "zero_optimization": zero | plain_value(options or {}) | {"stage": stage},
             "zero_allow_untested_optimizer": True,
             # This allows any torch optimizer with offloading to host memory, not only DeepSpeed's
             # CPU Adam.
@@ -117,6 +120,10 @@ class DeepSpeed(DeepSpeedStrategy):
         reset_seed()
         self.set_world_ranks()
         self._init_deepspeed_distributed()
+
+    def init_deepspeed(self) -> None:
+        with allowing_no_leaf_modules((self.config or {})["zero_optimization"]):
+            super().init_deepspeed()
 
     def _setup_model_and_optimizer(
         self, model: nn.Module, optimizer: Optimizer | None, lr_scheduler: Any = None
@@ -165,7 +172,7 @@ class DeepSpeed(DeepSpeedStrategy):
             return
         import deepspeed
 
-        track_prefetches(model)
+        adapt_hooks(self.deepspeed_engine)
         config = dict(self.config or {})
         config.pop("gradient_accumulation_steps", None)
         zero = dict(config["zero_optimization"])
@@ -179,7 +186,7 @@ class DeepSpeed(DeepSpeedStrategy):
                 model=side_model,
                 dist_init_required=False,
             )[0]
-            track_prefetches(side_model)
+            adapt_hooks(engine)
             self._side_engines.append(engine.eval())
 
     def _initialize_deepspeed_inference(self, model: nn.Module) -> None:
@@ -195,7 +202,7 @@ class DeepSpeed(DeepSpeedStrategy):
         finally:
             self.parallel_devices = devices
         if self.zero_stage_3:
-            track_prefetches(model)
+            adapt_hooks(self.deepspeed_engine)
 
     def load_checkpoint(
         self, checkpoint_path: str | Path, weights_only: bool | None = None
