@@ -60,11 +60,10 @@ def documented(root: Path) -> dict[str, Any]:
         name = f"guide_{page.stem}" if page.parent.name == "guide" else page.stem
         programs |= {f"{name}_{i}.py".lower(): code for i, code in enumerate(blocks)}
     conf = {path.relative_to(root / "conf"): path for path in sorted(root.glob("conf/**/*.yaml"))}
-    code = [path.read_text() for path in root.glob("experiments/**/*.py")]
+    # A name that only the code of experiments/ imports is internal.
+    published = [*manual, *programs.values()]
     return {
-        "imports": sorted(
-            {line for text in [*manual, *programs.values(), *code] for line in imports(text)}
-        ),
+        "imports": sorted({line for text in published for line in imports(text)}),
         "commands": sorted({line for text in manual for line in commands(text)}),
         "options": options(root),
         "conf": {

@@ -303,7 +303,16 @@ def bundles(commit: str) -> Iterator[tuple[str, str]]:
     yield from ((name, shlex.join(given.values())) for name, given in found)
 
 
-BUNDLED = ("aa0b002", "d7a761c8", "93b21e86", "77276bc7", "2b4baf28", "4e2dcc30", "15cd2a8a")
+BUNDLED = (
+    "aa0b002",
+    "d7a761c8",
+    "93b21e86",
+    "77276bc7",
+    "2b4baf28",
+    "4e2dcc30",
+    "15cd2a8a",
+    "212bbc8d",
+)
 # Versions repeat most of their commands. These bundles have each KEY=VALUE of all of them.
 BUNDLES = [*with_new_words((x for commit in BUNDLED for x in bundles(commit)), r"\S+")]
 

@@ -25,6 +25,7 @@ COMMITS = (
     "2b4baf28",
     "4e2dcc30",
     "15cd2a8a",
+    "212bbc8d",
 )
 KINDS = ("full", "lora")
 CHECKPOINT = "checkpoints/epoch_0.ckpt"
