@@ -439,7 +439,6 @@ def save_model(
     """
     from rlzoo.models.loaded import write_merged
     from rlzoo.models.lora.from_peft import has_adapters
-    from rlzoo.models.model_files import copy_processor, declare_defaults
     from rlzoo.models.quantization import prepare_quantized, quantization_of
     from rlzoo.models.saving import save_policy, write_frozen, write_template
     from rlzoo.models.staging import staged
@@ -479,15 +478,11 @@ def save_model(
     with staged(path, [path]) as (new,):
         if has_adapters(model):
             write_merged(model, tokenizer, new)
-        elif quantization_of(model):
+        else:
             prepare_quantized(model)
             save_policy(model, tokenizer, new)
-        else:
-            declare_defaults(model.config)
-            model.save_pretrained(new)
-            tokenizer.save_pretrained(new)
-            copy_processor(model, new)
-            write_frozen(new, model)
+            if not quantization_of(model):
+                write_frozen(new, model)
         write_template(new, trained_template(model.name_or_path))
     return path
 

@@ -152,6 +152,8 @@ def described_model(path: str, trust_remote_code: bool, images: bool = False) ->
     config = load_config(path, trust_remote_code)
     disable_noise(config)
     model = empty_model(config, trust_remote_code, images)
+    # A nested language model is built from a part of the config, which has no name.
+    model.name_or_path = model.config.name_or_path = config.name_or_path
     with suppress(OSError):  # generation_config.json is optional.
         model.generation_config = GenerationConfig.from_pretrained(model_directory(path))
     return model

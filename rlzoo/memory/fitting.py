@@ -133,7 +133,7 @@ def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
         lora += "model.dtype=bfloat16 "
         frozen["bytes_per_weight"] = 2
         changes[lora] = frozen
-    if setting.device == "cuda" and not setting.quantized:
+    if setting.device == "cuda" and not setting.quantized and inputs.dequantized_from is None:
         if setting.sharding != "ddp":
             # Weights in 4 bits cannot be sharded.
             lora = f"strategy=ddp {lora}"

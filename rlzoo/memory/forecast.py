@@ -465,7 +465,13 @@ def average_note(inputs: MemoryInputs) -> str:
 
 
 def quantization_note(inputs: MemoryInputs) -> str:
-    """Returns a log note if the trainer's weights are 4-bit but the engine's are not, else ""."""
+    """Returns a log note if quantization saves less memory than a user may expect, else ""."""
+    if inputs.dequantized_from is not None:
+        size = inputs.setting.bytes_per_weight * inputs.shape.parameters
+        return (
+            f"The model's {inputs.dequantized_from} weights are dequantized, and counted so: each"
+            f" process first loads {gb(size)} GB into host memory."
+        )
     engine = inputs.engine
     is_whole = engine.parallel * engine.weights >= 2 * inputs.shape.parameters
     if not (inputs.setting.quantized and is_whole):

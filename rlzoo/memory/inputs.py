@@ -27,6 +27,7 @@ from rlzoo.memory.offload import (
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
 from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
+from rlzoo.models.dequantization import format_name, quantization_of_files
 from rlzoo.models.gpu_specs import Gpu
 from rlzoo.models.images import takes_images, tower_names
 from rlzoo.models.loading import load_config, longest_sequence, weights_beside_decoder
@@ -181,6 +182,8 @@ class MemoryInputs(NamedTuple):
     longest_validated: int = 0
     # Without gradient checkpointing, microbatches must leave this share of the memory free.
     free_share: float = 0
+    # The format, such as "MXFP4", from which the policy is dequantized; None for ordinary files.
+    dequantized_from: str | None = None
     parallel_sizes: tuple[int, ...] = ()  # The values that `tensor_parallel=auto` may take.
     # The responses that the algorithm's `extend_rollouts` adds; None if their number is unknown.
     added: AddedResponses | None = AddedResponses()
@@ -243,6 +246,8 @@ def memory_inputs(
         refused_shardings=workload.refused_shardings,
         can_recompute=model.supports_gradient_checkpointing,
     )
+    if stored := quantization_of_files(model.config):
+        inputs = inputs._replace(dequantized_from=format_name(stored))
     if workload.policy_options.get("images") is True and takes_images(model.config):
         parts = map(model.get_submodule, tower_names(model))
         size_of_tower = sum(weight.numel() for part in parts for weight in part.parameters())

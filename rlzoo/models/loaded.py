@@ -13,6 +13,7 @@ from transformers.initialization import no_init_weights
 from transformers.pytorch_utils import Conv1D
 
 from rlzoo.errors import UserError
+from rlzoo.models.base_files import find_base
 from rlzoo.models.gather import (
     HALF,
     full_shape,
@@ -33,6 +34,7 @@ from rlzoo.models.lora.from_peft import (
     unwrap,
 )
 from rlzoo.models.model_files import copy_processor, saved_config, write_generation_config
+from rlzoo.models.nesting import model_class
 from rlzoo.models.origin import trained_generation_config
 from rlzoo.models.quantization import prepare_quantized, quantization_of, replaces_conv1d
 from rlzoo.models.saving import Description, write_directory, write_template
@@ -58,8 +60,9 @@ def check_model(model: nn.Module) -> PreTrainedModel:
         )
     if getattr(model.config, "quantization_config", None) and quantization_of(model) is None:
         raise UserError(
-            f"The policy {name} has quantized weights that rlzoo cannot train. Load it without"
-            " quantization_config, or with BitsAndBytesConfig(load_in_4bit=True) for lora=."
+            f"The policy {name} has quantized weights that rlzoo cannot train. If its files are in"
+            " MXFP4 or FP8, pass their directory or hub name. Otherwise load an unquantized"
+            " release, for lora= also with BitsAndBytesConfig(load_in_4bit=True)."
         )
     devices = sorted({str(parameter.device) for parameter in model.parameters()})
     if len(devices) > 1 or devices == ["meta"]:
@@ -136,7 +139,7 @@ def write_merged(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, fol
     view = copy.copy(model)
     forget_loaded_adapter(view)
     generation = trained_generation_config(model, tokenizer, {})
-    description = Description(view, tokenizer, generation, template=None)
+    description = Description(view, tokenizer, generation, template=None, base=find_base(model))
     write_directory(description, weights.merged(dtype), dtype, folder)
 
 
@@ -194,12 +197,6 @@ def unshare_weights(model: PreTrainedModel) -> None:
             tensor.data = tensor.data.clone()
 
 
-def model_class(model: PreTrainedModel) -> type[PreTrainedModel]:
-    """Returns a model's original class, even if FSDP has replaced it with a subclass."""
-    classes = [x for x in type(model).__mro__ if issubclass(x, PreTrainedModel)]
-    return next(x for x in classes if not issubclass(x, FSDPModule))
-
-
 def weight_dtype(model: PreTrainedModel) -> torch.dtype:
     """Returns the dtype of a model's base weights. Adapters may have another dtype."""
     return next(model.get_input_embeddings().parameters()).dtype
@@ -251,7 +248,7 @@ def write_description(model: PreTrainedModel, folder: Path) -> None:
         if len(tokenizer) > len(tokenizer.all_special_ids):
             adopt_processor_template(tokenizer, origin, config)
             tokenizer.save_pretrained(folder)
-    copy_processor(model, folder)
+    copy_processor(config, folder, origin)
     write_template(folder, trained_template(origin))
 
 

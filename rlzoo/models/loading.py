@@ -1,8 +1,9 @@
 """Loads the configuration, weights and token limits of model directories and hub models."""
 
 import json
+import logging
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -20,6 +21,18 @@ from transformers import (
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 
 from rlzoo.errors import UnreadableCheckpoint, UserError, one_line
+from rlzoo.models.dequantization import (
+    check_format,
+    check_not_requantized,
+    convert_weights,
+    dequantizing_options,
+    forget_quantization,
+    format_name,
+    quantization_of_files,
+    read_quantization,
+    set_quantization_aside,
+    unreadable,
+)
 from rlzoo.models.gather import without_partitioning
 from rlzoo.models.images import (
     auto_class,
@@ -28,6 +41,7 @@ from rlzoo.models.images import (
     has_causal_class,
     tower_names,
 )
+from rlzoo.models.nesting import other_parts
 from rlzoo.models.paths import TINY as TINY
 from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
@@ -38,6 +52,8 @@ from rlzoo.models.quantization import (
     quantizing_options,
 )
 from rlzoo.types import Prompt
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -125,6 +141,8 @@ def load_config(
 ) -> PretrainedConfig:
     """Loads the configuration of a model directory or hub model.
 
+    For a quantized release, it describes the dequantized model.
+
     Raises:
         UserError: there is no configuration, or rlzoo cannot train this kind of model.
     """
@@ -143,11 +161,7 @@ def load_config(
             f"{source}: transformers 5.19 changes the embedding of this family's padding token at"
             " every loading, so an exported policy would differ. Choose another family."
         )
-    if any(getattr(c, "quantization_config", None) for c in (config, config.get_text_config())):
-        raise UserError(
-            f"{source} has quantized weights, which cannot be trained. Give the original model."
-            " model.quantization=nf4 with model.lora keeps it in 4 bits."
-        )
+    check_format(set_quantization_aside(config), source)
     return config
 
 
@@ -207,23 +221,23 @@ def load_model(
     if images:
         check_takes_images(config, source)
     disable_noise(config)
+    stored = quantization_of_files(config)
+    forget_quantization(config)
     if init_from is not None:
         directory = model_directory(init_from, "init_from")
         source = f"init_from={init_from} with {source}"
+        stored = explain_errors(source, lambda: read_quantization(directory))
     options: dict[str, Any] = {
         "config": config,
         "dtype": dtype,
         "attn_implementation": attention,
         "trust_remote_code": trust_remote_code,
     }
-    # transformers does not check weight shapes under ZeRO-3 or quantization. To check them, the
-    # model is first loaded onto the meta device.
-    if is_deepspeed_zero3_enabled() or quantization:
-        with without_partitioning():
-            empty = read_model(directory, source, images, device_map="meta", **options)
-    if quantization is not None:
-        options |= quantizing_options(quantization, unquantized_modules(empty, images))
-    policy = read_model(directory, source, images, **options)
+    if stored is not None:
+        check_not_requantized(stored, quantization, source)
+        policy = read_dequantized(directory, stored, source, images, **options)
+    else:
+        policy = read_unquantized(directory, quantization, source, images, **options)
     if images:
         expect_images(policy, source)
     if quantization_of(policy) != quantization:
@@ -235,6 +249,52 @@ def load_model(
     check_tied(policy, source)
     freeze_other_modalities(policy)
     return policy
+
+
+def read_unquantized(
+    directory: str, quantization: Quantization | None, source: str, images: bool, **options: Any
+) -> PreTrainedModel:
+    """Loads a model from ordinary files, and quantizes it if `quantization` is given."""
+    # transformers does not check weight shapes under ZeRO-3 or quantization. To check them, the
+    # model is first loaded onto the meta device.
+    if is_deepspeed_zero3_enabled() or quantization:
+        with without_partitioning():
+            empty = read_model(directory, source, images, device_map="meta", **options)
+    if quantization is not None:
+        options |= quantizing_options(quantization, unquantized_modules(empty, images))
+    return read_model(directory, source, images, **options)
+
+
+def read_dequantized(
+    directory: str,
+    stored: Mapping[str, Any],
+    source: str,
+    images: bool,
+    dtype: torch.dtype | str,
+    **options: Any,
+) -> PreTrainedModel:
+    """Loads a model from quantized files, with ordinary weights in `dtype`.
+
+    The weights are dequantized to the dtype of config.json first. So they have the same values
+    in each `dtype` that can hold them, and a LoRA checkpoint can leave them out.
+
+    Args:
+        stored: the quantization settings of the files.
+    """
+    check_format(stored, source)
+    options |= dequantizing_options(stored)
+    log.info(f"Dequantizing the {format_name(stored)} weights of {source}.")
+    # transformers takes a model for quantized already only if its config says so.
+    options["config"].quantization_config = dict(stored)
+    try:
+        # transformers cannot dequantize into the shards of ZeRO-3, so each rank loads all weights.
+        with without_partitioning():
+            model = read_model(directory, source, images, dtype="auto", **options)
+    except UserError as error:
+        raise unreadable(stored, source, f"transformers cannot dequantize them: {error}") from error
+    if isinstance(dtype, torch.dtype):
+        convert_weights(model, dtype)
+    return model
 
 
 def unquantized_modules(model: PreTrainedModel, images: bool) -> list[str] | None:
@@ -265,9 +325,11 @@ def read_model(
     family = type(model).__name__
     # Maps each mismatched weight's name to [shape in the file, shape in the model].
     mismatched = {name: shapes for name, *shapes in info["mismatched_keys"]}
+    unexpected = {name for name in info["unexpected_keys"] if not BUFFERS.search(name)}
+    unexpected -= other_parts(model, options.get("config", model.config), unexpected)
     problems = {
         "missing": set(info["missing_keys"]) - mismatched.keys(),
-        "unexpected": [n for n in info["unexpected_keys"] if not BUFFERS.search(n)],
+        "unexpected": unexpected,
         "of another shape": [f"{n} {tuple(a)} for {tuple(b)}" for n, (a, b) in mismatched.items()],
         "unreadable": info.get("error_msgs"),
     }

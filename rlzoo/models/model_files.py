@@ -4,26 +4,33 @@ import re
 import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 
 import torch
 from safetensors import safe_open
+from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
+from transformers.core_model_loading import revert_weight_conversion
 
 from rlzoo.errors import UserError, one_line
+from rlzoo.models.base_files import WEIGHTS, BaseFiles
 from rlzoo.models.defaults import DECLARED, defaults_of_config
+from rlzoo.models.dequantization import was_dequantized
+from rlzoo.models.draft_heads import remove_draft_head
 from rlzoo.models.gather import collect_on_cpu
 from rlzoo.models.images import takes_images
-from rlzoo.models.loading import model_directory, model_file
+from rlzoo.models.loading import has_remote_code, model_directory, model_file
 from rlzoo.models.quantization import plain_config
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.private_names import set_private
 
+NamedWeights = Iterable[tuple[str, Tensor]]
+
 # A new weight file is started after this many bytes. Host memory holds one file at a time.
 SHARD_BYTES = 4 * 10**9
-WEIGHTS = "model.safetensors"
 # The processor files of a vision-language model. Its chat template is saved with the tokenizer
 # instead.
 PROCESSOR_FILES = (
@@ -44,7 +51,8 @@ def plain_view(model: PreTrainedModel, dtype: torch.dtype) -> PreTrainedModel:
     vars(view).update(vars(model), config=saved_config(model))
     vars(view).pop("save_pretrained", None)
     vars(view).pop("hf_device_map", None)
-    if vars(view).pop("hf_quantizer", None) is not None:
+    if vars(view).pop("hf_quantizer", None) is not None or was_dequantized(model):
+        # Undoing the conversions of loading would quantize the weights, or lose them.
         set_private(view, "_weight_conversions", None, "transformers")
     # transformers writes the first parameter's dtype to the config, so a dummy parameter goes
     # first.
@@ -74,40 +82,95 @@ def declare_defaults(config: PretrainedConfig) -> None:
 
 
 def write_model(
-    model: PreTrainedModel, weights: Iterable[tuple[str, Tensor]], dtype: torch.dtype, folder: Path
-) -> None:
-    """Writes a model's config and the given weights to a new folder, one weight file at a time."""
+    model: PreTrainedModel,
+    weights: NamedWeights,
+    dtype: torch.dtype,
+    folder: Path,
+    base: BaseFiles | None = None,
+) -> PretrainedConfig:
+    """Writes a model's config and the given weights to a new folder, one weight file at a time.
+
+    Args:
+        base: the model's base. The folder gets its class, nesting and names of weights, and the
+            parts that the model lacks.
+
+    Returns:
+        The config that was written.
+    """
     view = plain_view(model, dtype)
+    config = write_config(view, folder, base)
+    convert = partial(revert_weight_conversion, view) if base is None else base.layout.convert
+    skipped = model._keys_to_ignore_on_save or ()
+    kept = ((name, weight) for name, weight in weights if name not in skipped)
+    # transformers joins or splits some weights of a layer, so whole layers are converted.
+    layers = groupby(kept, key=lambda pair: layer_name(pair[0]))
+    groups: Iterable[dict[str, Tensor]] = (
+        convert(collect_on_cpu(layer, keep=True)) for _, layer in layers
+    )
+    if base is not None:
+        groups = with_untrained_weights(groups, base)
+    write_weights(groups, folder)
+    return config
+
+
+def write_config(view: PreTrainedModel, folder: Path, base: BaseFiles | None) -> PretrainedConfig:
+    """Writes the config of a `plain_view` and any code of its own, and returns the config."""
     # transformers may refuse to save the model's own generation config; see `generation_fault`.
     view.generation_config = GenerationConfig()
+    view.save_pretrained(folder, state_dict={})
+    (folder / WEIGHTS).unlink(missing_ok=True)
+    config = view.config
+    if base is None:
+        remove_draft_head(config)
+    else:
+        config = base.saved_config(config)
+    if not has_remote_code(view):
+        # The base may bring code for a family that transformers has too. That code is not saved.
+        vars(config).pop("auto_map", None)
+    config.save_pretrained(folder)
+    return config
+
+
+def with_untrained_weights(
+    groups: Iterable[dict[str, Tensor]], base: BaseFiles
+) -> Iterator[dict[str, Tensor]]:
+    """Yields a policy's weights, and then the base's other ones unless the policy has none."""
+    has_weights = False
+    for group in groups:
+        has_weights = True
+        yield group
+    if has_weights:
+        yield from ({name: weight} for name, weight in base.untrained_weights())
+
+
+def write_weights(groups: Iterable[dict[str, Tensor]], folder: Path) -> None:
+    """Writes groups of weights to safetensors files of about `SHARD_BYTES` each."""
     files: list[Path] = []
     total_size = 0
-    for shard in shards(weights):
-        size = sum(weight.nbytes for weight in shard.values())
-        view.save_pretrained(folder, state_dict=shard, max_shard_size=2 * size + 1)
+    for shard in shards(groups):
+        files.append(folder / f"shard{len(files)}")
+        save_file(shard, files[-1], metadata={"format": "pt"})
+        total_size += sum(weight.nbytes for weight in shard.values())
         shard.clear()
-        if size:
-            files.append((folder / WEIGHTS).rename(folder / f"shard{len(files)}"))
-        total_size += size
     if len(files) == 1:
         files[0].rename(folder / WEIGHTS)
     elif files:
         write_index(folder, files, total_size)
 
 
-def shards(weights: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
-    """Groups the weights into one CPU state_dict for each weight file, and yields these.
-
-    The weights of a layer stay in one file, because transformers joins or splits some of them when
-    it saves.
-    """
+def shards(groups: Iterable[dict[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
+    """Collects groups of weights into one state_dict for each weight file, and yields these."""
     shard: dict[str, Tensor] = {}
-    for _, layer in groupby(weights, key=lambda pair: layer_name(pair[0])):
-        if sum(weight.nbytes for weight in shard.values()) >= SHARD_BYTES:
+    size = 0
+    for group in groups:
+        shard |= {name: weight.contiguous() for name, weight in group.items()}
+        size += sum(weight.nbytes for weight in group.values())
+        if size >= SHARD_BYTES:
             yield shard
             shard = {}
-        shard |= collect_on_cpu(layer, keep=True)
-    yield shard
+            size = 0
+    if shard:
+        yield shard
 
 
 def layer_name(name: str) -> str:
@@ -126,15 +189,16 @@ def write_index(folder: Path, files: list[Path], total_size: int) -> None:
     write_json(folder / f"{WEIGHTS}.index.json", index)
 
 
-def copy_processor(model: PreTrainedModel, folder: Path, origin: str | None = None) -> None:
-    """Copies a vision-language model's processor files from the directory it was loaded from.
+def copy_processor(config: PretrainedConfig, folder: Path, *origins: str | None) -> None:
+    """Copies a vision-language model's processor files, from the first origin that has any.
 
     Args:
-        origin: a directory or hub name that is tried first.
+        config: the config of the model in `folder`.
+        origins: directories or hub names.
     """
-    if not takes_images(model.config):
+    if not takes_images(config):
         return
-    for path in filter(None, (origin, model.name_or_path)):
+    for path in filter(None, origins):
         files = []
         for name in PROCESSOR_FILES:
             # The model may no longer be at this path, or the hub may be unreachable.

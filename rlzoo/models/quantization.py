@@ -19,6 +19,7 @@ from transformers import BitsAndBytesConfig, PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
 from rlzoo.errors import UserError
+from rlzoo.models.dequantization import forget_quantization
 from rlzoo.models.vocabulary import product_dtype
 from rlzoo.utils.optional_packages import import_optional
 
@@ -106,6 +107,7 @@ def plain_config(model: PreTrainedModel) -> PretrainedConfig:
     config: PretrainedConfig = copy.deepcopy(model.config)
     for key in ("quantization_config", "_is_quantized"):
         vars(config).pop(key, None)
+    forget_quantization(config)
     return config
 
 

@@ -4,13 +4,14 @@
 folders.
 
 The files work with transformers or peft alone. They give the policy's log-probs, end responses
-where the policy ended them, and include its tokenizer and templates.
+where the policy ended them, and include its tokenizer and templates. They have the class, the
+nesting and the names of the policy's base model; see `rlzoo.models.base_files`.
 """
 
 import logging
 import stat
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,22 +19,33 @@ from typing import Any, NamedTuple
 import torch
 import yaml
 from torch import Tensor
-from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
+from transformers import (
+    GenerationConfig,
+    PretrainedConfig,
+    PreTrainedModel,
+    PreTrainedTokenizerBase,
+)
 
-from rlzoo.errors import UserError, write_error
+from rlzoo.errors import UserError, one_line, write_error
+from rlzoo.models.base_files import BaseFiles, find_base
 from rlzoo.models.gather import collect_on_cpu, full_shape, not_finite
 from rlzoo.models.loading import FROZEN
 from rlzoo.models.lora.adapter_files import base_difference, write_adapter
 from rlzoo.models.lora.adapters import PolicyWeights
-from rlzoo.models.model_files import copy_processor, write_generation_config, write_model
+from rlzoo.models.model_files import (
+    NamedWeights,
+    copy_processor,
+    write_generation_config,
+    write_model,
+)
+from rlzoo.models.nesting import is_nested_in, model_class, whole_class
 from rlzoo.models.origin import Origin, trained_generation_config
 from rlzoo.models.paths import SETTINGS
+from rlzoo.models.saved_check import loading_fault
 from rlzoo.models.staging import staged
 from rlzoo.models.transformers4 import add_old_names, add_old_tokenizer_names
 
 log = logging.getLogger(__name__)
-
-NamedWeights = Iterable[tuple[str, Tensor]]
 
 
 class Description(NamedTuple):
@@ -43,6 +55,8 @@ class Description(NamedTuple):
     tokenizer: PreTrainedTokenizerBase
     generation: GenerationConfig
     template: Mapping[str, Any] | None
+    # The files from which the model was loaded, or None if there are none; see `find_base`.
+    base: BaseFiles | None
 
 
 def save_policy(
@@ -70,7 +84,8 @@ def save_policy(
         writes: whether this rank writes.
 
     Raises:
-        UserError: a weight is NaN or infinite, or a file would exceed the allowed size.
+        UserError: a weight is NaN or infinite, a file would exceed the allowed size, or
+            transformers could not load the result. The folders then stay as they were.
         OSError: the disk is full.
     """
     weights = weights or PolicyWeights.of(policy)
@@ -79,7 +94,8 @@ def save_policy(
     saved_base = adapter_folder / "base"
     folders = [folder, adapter_folder, saved_base]
     generation = trained_generation_config(policy, tokenizer, origin)
-    description = Description(policy, tokenizer, generation, origin.get("template"))
+    base_files = find_base(policy) if writes else None
+    description = Description(policy, tokenizer, generation, origin.get("template"), base_files)
     adapters = collect_on_cpu(weights.adapters(), keep=writes)
     # These iterators gather weights as they are consumed, so all ranks must consume all of them, in
     # this order.
@@ -97,7 +113,9 @@ def save_policy(
                 exhaust(compared)
                 if name is None:
                     write_directory(description, base, weights.dtype, new_base)
-                write_adapter(weights, adapters, name or str(saved_base.resolve()), new_adapter)
+                name = name or str(saved_base.resolve())
+                rename = base_files.module_renaming() if base_files else str
+                write_adapter(weights, adapters, name, new_adapter, rename)
                 describe_adapter(description, new_adapter)
     except Exception as error:
         exhaust(chain(merged, compared, base))
@@ -125,15 +143,51 @@ def finite(weights: NamedWeights, folder: Path) -> Iterator[tuple[str, Tensor]]:
 def write_directory(
     description: Description, weights: NamedWeights, dtype: torch.dtype, folder: Path
 ) -> None:
-    """Writes a complete model to a new folder."""
-    write_model(description.model, weights, dtype, folder)
+    """Writes a complete model to a new folder, and checks that transformers can load it.
+
+    Raises:
+        UserError: see `finish_config`.
+    """
+    model = description.model
+    config = write_model(model, weights, dtype, folder, description.base)
     write_generation_config(description.generation, folder)
     description.tokenizer.save_pretrained(folder)
     limits = getattr(description.tokenizer, "token_limits", None)
-    copy_processor(description.model, folder, limits and limits.path)
+    copy_processor(config, folder, limits and limits.path, model.name_or_path)
     write_template(folder, description.template)
-    add_old_names(folder, description.model.config)
+    finish_config(folder, config, saved_class(model, config))
     match_permissions(folder, "config.json")
+
+
+def finish_config(folder: Path, config: PretrainedConfig, kind: type[PreTrainedModel]) -> None:
+    """Checks a saved model, after adding the keys for transformers 4 if it loads with them.
+
+    Raises:
+        UserError: transformers could not load the model, even without these keys.
+    """
+    file = folder / "config.json"
+    without_old_names = file.read_bytes()
+    try:
+        add_old_names(folder, config)
+    except Exception as error:
+        # Nothing that only transformers 4 needs may cost a save.
+        fault: str | None = one_line(error)
+    else:
+        fault = loading_fault(folder, kind, type(config))
+    if fault is None:
+        return
+    file.write_bytes(without_old_names)
+    if remaining := loading_fault(folder, kind, type(config)):
+        raise UserError(
+            f"transformers could not load the saved {kind.__name__}, because {remaining}. If your"
+            " program has changed the model's layers, change its config to match."
+        )
+    log.warning(f"The saved config.json has no keys for transformers 4, because {fault}.")
+
+
+def saved_class(model: PreTrainedModel, config: PretrainedConfig) -> type[PreTrainedModel]:
+    """Returns the class that must be able to load a model that was saved with this config."""
+    return whole_class(config) if is_nested_in(model.config, config) else model_class(model)
 
 
 def stored_base(description: Description, weights: NamedWeights, folders: list[Path]) -> str | None:

@@ -312,12 +312,11 @@ def test_optional_files_come_from_the_cache_while_the_hub_is_down(tmp_path, monk
     monkeypatch.setattr(loading, "hf_hub_download", from_cache)
     monkeypatch.setattr(loading.constants, "HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr(loading.constants, "HF_HUB_OFFLINE", False)
-    model = SimpleNamespace(config=LlavaConfig(), name_or_path="someone/model")
-    copy_processor(model, tmp_path)
+    copy_processor(LlavaConfig(), tmp_path, "someone/model")
     assert (tmp_path / "preprocessor_config.json").is_file()
     assert loading.model_file("someone/model", "chat_template.json") is None
     with pytest.raises(FileNotFoundError):
-        copy_processor(model, tmp_path / "missing")
+        copy_processor(LlavaConfig(), tmp_path / "missing", "someone/model")
 
 
 def test_error_names_the_folder_that_is_missing():

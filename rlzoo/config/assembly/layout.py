@@ -259,11 +259,16 @@ def has_run(forecast: Forecast) -> bool:
 
 
 def fills_host(inputs: MemoryInputs, host_bytes: float) -> bool:
-    """Returns whether FSDP would exhaust host memory when every rank loads the whole model."""
+    """Returns whether the ranks of a machine would exhaust its memory by loading the whole model.
+
+    They do so under FSDP, and under ZeRO-3 if the model must be dequantized.
+    """
     setting = inputs.setting
     loaded = setting.models * setting.bytes_per_weight * inputs.shape.parameters
     devices = setting.ranks // setting.nodes
-    return setting.sharding == "fsdp" and devices * loaded > (1 - SLACK["cpu"]) * host_bytes
+    is_dequantized = inputs.dequantized_from is not None
+    loads_whole = setting.sharding == "fsdp" or (setting.sharding == "zero3" and is_dequantized)
+    return loads_whole and devices * loaded > (1 - SLACK["cpu"]) * host_bytes
 
 
 def needed_bytes(forecast: Forecast) -> float:

@@ -22,8 +22,9 @@ from rlzoo.engines.transformers.shared_weights import set_tensor
 from rlzoo.errors import UserError
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.images import TOWER, reads_images
-from rlzoo.models.loaded import model_class, weight_dtype
+from rlzoo.models.loaded import weight_dtype
 from rlzoo.models.lora.adapters import PolicyWeights, is_adapter
+from rlzoo.models.nesting import model_class
 from rlzoo.models.quantization import plain_config
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import ImageFile, Images

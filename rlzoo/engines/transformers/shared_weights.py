@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers import PreTrainedModel
 
-from rlzoo.models.loaded import model_class, weight_dtype
+from rlzoo.models.loaded import weight_dtype
 from rlzoo.models.lora.adapters import PolicyWeights, plain_name
+from rlzoo.models.nesting import model_class
 from rlzoo.models.quantization import (
     plain_config,
     quant_state,

@@ -30,9 +30,10 @@ from rlzoo.engines.base import (
 from rlzoo.engines.stop_strings import StopSearch, StopStrings
 from rlzoo.engines.vllm.hub_layout import to_hub_layout
 from rlzoo.engines.vllm.kernels import kernel_variables
-from rlzoo.engines.vllm.overrides import architectures, hf_overrides
+from rlzoo.engines.vllm.overrides import architectures, hf_overrides, without_quantization
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import restored_affinity
+from rlzoo.models.dequantization import quantization_of_files
 from rlzoo.models.gather import stored_weights
 from rlzoo.models.images import reads_images
 from rlzoo.models.loading import (
@@ -104,6 +105,8 @@ class VLLMBase(BaseEngine):
         self.shapes = {name: weight.shape for name, weight in stored_weights(model).items()}
         self.architectures = architectures(self.config, model)
         self.hf_overrides = hf_overrides(self.config, model)
+        if quantization_of_files(self.config):
+            self.hf_overrides = without_quantization(self.hf_overrides, self.config)
 
     def follow(self, policy: PreTrainedModel) -> None:
         """Tells the engine which policy model the weight syncs will come from.

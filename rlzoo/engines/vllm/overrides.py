@@ -60,16 +60,27 @@ def hf_overrides(config: PretrainedConfig, model: PreTrainedModel) -> Settings:
     return overrides
 
 
-def with_float32_head(overrides: Settings, config: PretrainedConfig) -> Settings:
-    """Extends `overrides` so that vLLM returns float32 logits.
+def without_quantization(overrides: Settings, config: PretrainedConfig) -> Settings:
+    """Extends `overrides` so that vLLM builds a quantized release with ordinary weights.
 
-    A model that also takes images builds its head from either its text config or its top-level
-    config, so both get the setting.
+    The trainer has dequantized the model, and its weight syncs send ordinary weights.
     """
-    head: Settings = {"head_dtype": "float32"}
+    return in_all_sections(overrides, {"quantization_config": None}, config)
+
+
+def with_float32_head(overrides: Settings, config: PretrainedConfig) -> Settings:
+    """Extends `overrides` so that vLLM returns float32 logits."""
+    return in_all_sections(overrides, {"head_dtype": "float32"}, config)
+
+
+def in_all_sections(overrides: Settings, settings: Settings, config: PretrainedConfig) -> Settings:
+    """Adds settings to `overrides`, both at the top level and for the text config.
+
+    A model that also takes images may read them from either place.
+    """
     if getattr(config, "text_config", None) is None:
-        return overrides | head
-    return overrides | head | {"text_config": overrides.get("text_config", {}) | head}
+        return overrides | settings
+    return overrides | settings | {"text_config": overrides.get("text_config", {}) | settings}
 
 
 def yarn_context(config: PretrainedConfig) -> Settings:

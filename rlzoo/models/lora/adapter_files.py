@@ -1,7 +1,7 @@
 """Saves LoRA adapters in peft's format, and checks whether the base model on disk matches them."""
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from rlzoo.errors import first_line
 from rlzoo.models.defaults import DECLARED
+from rlzoo.models.dequantization import dequantizing_options, read_quantization
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import disable_noise, has_remote_code
@@ -34,13 +35,22 @@ WITHOUT_EFFECT = (
 
 
 def write_adapter(
-    weights: PolicyWeights, adapters: Mapping[str, Tensor], base: str, folder: Path
+    weights: PolicyWeights,
+    adapters: Mapping[str, Tensor],
+    base: str,
+    folder: Path,
+    rename: Callable[[str], str] = str,
 ) -> None:
-    """Writes a folder that `AutoPeftModelForCausalLM.from_pretrained` can load.
+    """Writes a folder that peft and vLLM can apply to the base model.
+
+    If the policy is nested in its base, each adapter is stored under two names. vLLM and the base's
+    own class need the nested one. `AutoPeftModelForCausalLM` loads only the language model, and
+    needs the other. Each of them skips the name that it does not know.
 
     Args:
         adapters: `weights.adapters()` on the CPU.
         base: the directory or hub name of the adapters' base model.
+        rename: maps the name of a module in the policy to its name in the base model's class.
     """
     assert weights.lora is not None
     experts = [name for name in weights.frozen if adapter_of_experts(name)]
@@ -54,14 +64,24 @@ def write_adapter(
         "lora_dropout": weights.lora["dropout"],
         "bias": "none",
         "fan_in_fan_out": weights.is_transposed,
-        "target_modules": sorted(layers.difference(map(adapter_of_experts, experts))),
+        "target_modules": both_names(layers.difference(map(adapter_of_experts, experts)), rename),
     }
     if experts:
-        config["target_parameters"] = sorted(map(plain_name, experts))
+        config["target_parameters"] = both_names(map(plain_name, experts), rename)
     folder.mkdir(parents=True, exist_ok=True)
     write_json(folder / "adapter_config.json", config)
-    state = {f"base_model.model.{n.replace(f'.{ADAPTER}.', '.')}": x for n, x in adapters.items()}
+    # safetensors refuses tensors that share their memory, so a second name gets a copy.
+    copies = {rename(name): x.clone() for name, x in adapters.items() if rename(name) != name}
+    state = {
+        f"base_model.model.{name.replace(f'.{ADAPTER}.', '.')}": weight
+        for name, weight in {**adapters, **copies}.items()
+    }
     save_file(state, folder / "adapter_model.safetensors", metadata={"format": "pt"})
+
+
+def both_names(targets: Iterable[str], rename: Callable[[str], str]) -> list[str]:
+    """Lists the targets by their names in the policy and in the base model's class."""
+    return sorted({name for target in targets for name in (target, rename(target))})
 
 
 def base_difference(
@@ -90,6 +110,7 @@ def base_difference(
                 local_files_only=True,
                 trust_remote_code=has_remote_code(policy),
                 use_kernels=False,
+                **dequantizing_options(read_quantization(name, local_files_only=True)),
             )
     except Exception as error:
         # Any load error becomes a description instead of being raised, because the policy must

@@ -1,0 +1,183 @@
+"""The files of a policy's base model, which give a saved policy its nesting and its names.
+
+A base model may have parts that the policy does not load: the vision tower beside a language model
+that has a class of its own, or a draft head for multi-token prediction. A saved policy gets these
+from the files, so that it works wherever its base works.
+"""
+
+import copy
+import json
+import logging
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import try_to_load_from_cache
+from safetensors import safe_open
+from torch import Tensor
+from transformers import AutoConfig, PretrainedConfig, PreTrainedModel
+
+from rlzoo.errors import UserError
+from rlzoo.models.defaults import DECLARED
+from rlzoo.models.dequantization import (
+    ACTIVATION_SCALE,
+    SCALES,
+    dequantize_fp8,
+    remove_quantization,
+)
+from rlzoo.models.draft_heads import draft_settings
+from rlzoo.models.loading import BUFFERS, explain_errors, weight_files
+from rlzoo.models.nesting import is_nested_in, module_renaming, other_parts, whole_model
+from rlzoo.models.paths import local_folder, model_directory
+from rlzoo.models.weight_layout import WeightLayout, read_headers
+
+log = logging.getLogger(__name__)
+
+WEIGHTS = "model.safetensors"
+# A model's files are not its base if their config differs from the model's in one of these keys.
+STRUCTURE = ("model_type", "hidden_size", "num_hidden_layers")
+
+
+class BaseFiles:
+    """The config and the safetensors files of the model from which a policy was loaded.
+
+    Args:
+        policy: may be on the meta device. Its weights are not read.
+
+    Attributes:
+        config: the base's config, without its quantization settings.
+        is_nested: whether the policy is only the language model of the base.
+    """
+
+    def __init__(
+        self, policy: PreTrainedModel, config: PretrainedConfig, files: list[Path]
+    ) -> None:
+        self.policy = policy
+        self.config = config
+        self.is_nested = is_nested_in(policy.config, config)
+        self.tensors = read_headers(files)
+        self.layout = WeightLayout(policy, self.tensors)
+
+    def untrained_names(self) -> list[str]:
+        """Returns the names of the base's tensors that belong to parts which the policy lacks."""
+        unread = self.layout.unread
+        others = other_parts(self.policy, self.config, unread)
+        # A class declares the tensors that it skips without a report.
+        skipped = self.policy._keys_to_ignore_on_load_unexpected or ()
+        others.update(name for name in unread if any(re.search(x, unread[name]) for x in skipped))
+        weights = (name for name in others if not name.endswith((SCALES, ACTIVATION_SCALE)))
+        return sorted(name for name in weights if not BUFFERS.search(name))
+
+    def untrained_weights(self) -> Iterator[tuple[str, Tensor]]:
+        """Yields the tensors of `untrained_names` one at a time, dequantized if necessary."""
+        for name in self.untrained_names():
+            weight = self.read(name)
+            if name + SCALES in self.tensors:
+                weight = dequantize_fp8(weight, self.read(name + SCALES))
+            yield name, weight
+
+    def read(self, name: str) -> Tensor:
+        with safe_open(self.tensors[name].file, "pt") as stored:
+            tensor: Tensor = stored.get_tensor(name)
+        return tensor
+
+    def saved_config(self, config: PretrainedConfig) -> PretrainedConfig:
+        """Returns the policy's config with the class and the nesting of the base."""
+        if not self.is_nested:
+            config.architectures = self.config.architectures or config.architectures
+            return config
+        whole = copy.deepcopy(self.config)
+        whole.text_config = config
+        config.architectures = None
+        whole.dtype = config.dtype
+        # Programs read these keys at the top of a config.
+        for key in ("tie_word_embeddings", DECLARED):
+            if hasattr(config, key):
+                setattr(whole, key, getattr(config, key))
+        return whole
+
+    def module_renaming(self) -> Callable[[str], str]:
+        """Returns a function that maps the policy's names to those of the base's class."""
+        return module_renaming(self.policy, whole_model(self.config)) if self.is_nested else str
+
+
+def find_base(policy: PreTrainedModel) -> BaseFiles | None:
+    """Returns the files from which a policy was loaded.
+
+    The result is None if the policy was built from a config, if the files are gone or are not
+    safetensors, or if a program has changed the model's structure.
+    """
+    name = policy.name_or_path
+    if not name:
+        return None
+    try:
+        return explain_errors(name, lambda: open_base(policy))
+    except UserError as error:
+        if may_lack_parts(policy.config):
+            log.warning(
+                "The policy is saved without the parts that only its base has, such as a vision"
+                f" tower or a draft head: {error}"
+            )
+        return None
+
+
+def may_lack_parts(config: PretrainedConfig) -> bool:
+    """Returns whether a config announces a draft head, or is of a class that others nest."""
+    return bool(draft_settings(config)) or config.base_config_key == "text_config"
+
+
+def open_base(policy: PreTrainedModel) -> BaseFiles | None:
+    """Does the work of `find_base`, but raises an error if the files cannot be read."""
+    name = policy.name_or_path
+    folder = local_folder(name) or cached_folder(name)
+    if folder is None:
+        raise UserError(f"{name} is neither a folder nor in the cache of the Hugging Face hub.")
+    config = read_config(folder, policy)
+    sizes = [structure_of(x.get_text_config()) for x in (config, policy.config)]
+    if sizes[0] != sizes[1]:
+        return None
+    files = complete_files(folder)
+    has_other_parts = is_nested_in(policy.config, config) or draft_settings(config)
+    if not files and has_other_parts and not local_folder(name):
+        # A hub model's weights are downloaded only if the saved policy needs some of them.
+        files = [x for x in weight_files(model_directory(name)) if x.suffix == ".safetensors"]
+    if not files and has_other_parts:
+        raise UserError(f"{name} has no complete set of safetensors files.")
+    return BaseFiles(policy, config, files) if files else None
+
+
+def cached_folder(name: str) -> Path | None:
+    """Returns the folder of a hub model in the local cache, or None if it is not there."""
+    try:
+        file = try_to_load_from_cache(name, "config.json")
+    except ValueError:
+        # The name is a path, which no model on the hub can have.
+        return None
+    return Path(file).parent if isinstance(file, str) else None
+
+
+def read_config(folder: Path, policy: PreTrainedModel) -> PretrainedConfig:
+    """Loads the config of a policy's base as an unquantized one. No code of the base is run."""
+    settings, _ = PretrainedConfig.get_config_dict(folder)
+    config: PretrainedConfig
+    if settings.get("model_type") == policy.config.model_type:
+        config = type(policy.config).from_pretrained(folder)
+    else:
+        config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    remove_quantization(config)
+    return config
+
+
+def structure_of(config: PretrainedConfig) -> list[Any]:
+    return [getattr(config, key, None) for key in STRUCTURE]
+
+
+def complete_files(folder: Path) -> list[Path]:
+    """Returns the safetensors files of a model directory, or none if one of them is missing."""
+    files = [folder / WEIGHTS]
+    index = folder / f"{WEIGHTS}.index.json"
+    if not files[0].is_file() and index.is_file():
+        names = {*json.loads(index.read_bytes())["weight_map"].values()}
+        files = [folder / name for name in sorted(names)]
+    return files if all(file.is_file() for file in files) else []
