@@ -292,7 +292,10 @@ def exchange(shape: Shape, setting: Setting) -> float:
     element = setting.linear_bytes
     if setting.sharding == "fsdp":
         return element * (2 * shape.layer + 2 * shape.head) + 4 * shape.layer
-    gathered = 2 * BUCKET if setting.sharding == "zero3" else BUCKET
+    gathered = BUCKET
+    if setting.sharding == "zero3":
+        # The stacked experts of a layer are gathered as a whole, and so is their gradient.
+        gathered = 2 * max(BUCKET, shape.experts // shape.layers)
     bucket = setting.bucket or BUCKET
     if setting.device == "cpu":
         bucket = min(bucket, shape.parameters)

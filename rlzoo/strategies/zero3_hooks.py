@@ -8,13 +8,15 @@ and other modules take no part.
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import saved_tensors_hooks
 from transformers import PreTrainedModel
 
-from rlzoo.models.gather import track_gathering
+from rlzoo.models.gather import full_shape, is_partitioned, track_gathering
 from rlzoo.utils.private_names import require_private
 
 # DeepSpeed's default gathers the mixture blocks of three families as a whole, since their experts
@@ -29,9 +31,11 @@ def adapt_hooks(engine: Any) -> None:
     offload = getattr(engine.optimizer, "parameter_offload", engine.optimizer)
     track_gathering(offload)
     unhook_weightless_modules(offload)
-    for model in engine.module.modules():
-        if isinstance(model, PreTrainedModel):
-            ExternalWeights(model)
+    for module in engine.module.modules():
+        if isinstance(module, PreTrainedModel):
+            ExternalWeights(module)
+        if any(len(full_shape(weight)) == 3 for weight in module.parameters(recurse=False)):
+            SavedViews(module)
 
 
 def unhook_weightless_modules(offload: Any) -> None:
@@ -77,6 +81,52 @@ def watch_reads(model: nn.Module, is_on: bool) -> None:
         # A module that was added after the start has a plain dictionary, and no sharded weights.
         if type(module._parameters) is not dict:
             vars(module._parameters)["_in_forward"] = is_on
+
+
+class WeightView(NamedTuple):
+    """Describes a view of a weight, without holding the weight's gathered values."""
+
+    weight: Tensor
+    shape: torch.Size
+    stride: tuple[int, ...]
+    offset: int  # elements from the weight's first one
+
+
+class SavedViews:
+    """Lets ZeRO-3 free a module's stacked weights, such as experts, after its forward pass.
+
+    Such a module computes with slices or transposes of its weights, which autograd saves. Without
+    gradient checkpointing, these views would keep the experts of all layers in memory until the
+    backward pass. So autograd saves a description, and the backward pass takes the view anew.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.contexts = ExitStack()
+        module.register_forward_pre_hook(self.begin)
+        module.register_forward_hook(self.end, always_call=True)
+
+    def begin(self, *_: object) -> None:
+        # Gradient checkpointing has hooks of its own, which these would turn off.
+        if torch._C._autograd._top_saved_tensors_default_hooks(False) is None:
+            self.contexts.enter_context(saved_tensors_hooks(describe_view, restore_view))
+
+    def end(self, *_: object) -> None:
+        self.contexts.close()
+
+
+def describe_view(tensor: Tensor) -> Tensor | WeightView:
+    weight = tensor if tensor._base is None else tensor._base
+    if not is_partitioned(weight):
+        return tensor.detach()
+    offset = int(tensor.storage_offset() - weight.storage_offset())
+    return WeightView(weight, tensor.shape, tensor.stride(), offset)
+
+
+def restore_view(saved: Tensor | WeightView) -> Tensor:
+    if isinstance(saved, Tensor):
+        return saved
+    values = saved.weight.data
+    return values.as_strided(saved.shape, saved.stride, values.storage_offset() + saved.offset)
 
 
 @contextmanager

@@ -11,11 +11,13 @@ import sys
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import lightning
 import torch
 import torch.distributed as dist
+from omegaconf import OmegaConf
 from torch import Tensor
 from transformers import PreTrainedModel
 
@@ -57,8 +59,11 @@ class Case:
     clip: float | None = None
     poison: bool = False  # makes the first update's gradient not finite
     tied: bool = False
+    family: str | None = None  # a key of `FAMILIES`; None is the tiny policy's architecture
     lora: bool = False
+    targets: str = "all-linear"  # the layers that get adapters
     experts: bool = False  # of a mixture, with adapters
+    leaves: bool = False  # ZeRO-3 gets `LEAF_MODULES`
     updates: int = 1
     checkpointing: bool = False  # recomputes activations in the backward pass
     attention: str = "auto"
@@ -108,7 +113,47 @@ EPISODES = [  # some are in pieces, unless the loss reads whole responses
     Case("grpo", parts=8, episodes=True, changes=(("kl_coef", 0.2),)),
     *(Case(algo, parts=8, episodes=True) for algo in ("ppo", "opd", "gspo", "iterative_dpo")),
 ]
-EXPERTS = Case("grpo", parts=2, lora=True, experts=True, updates=2, checkpointing=True)
+EXPERTS = Case(
+    "grpo", parts=2, family="qwen3_moe", lora=True, experts=True, updates=2, checkpointing=True
+)
+SHARED_KEYS = {"layer_types": ["sliding_attention", "full_attention"] * 2, "num_hidden_layers": 4}
+SHARED_KEYS |= {"num_kv_shared_layers": 2}
+HYBRID = {"layer_types": ["linear_attention", "full_attention"], "linear_num_value_heads": 4}
+HYBRID |= {"linear_num_key_heads": 2, "linear_key_head_dim": 8, "linear_value_head_dim": 8}
+SHARED_EXPERT = {"shared_expert_intermediate_size": 16}
+NEMOTRON = {"layers_block_type": ["mamba", "moe", "attention"], "mamba_num_heads": 8, "n_groups": 1}
+NEMOTRON |= {"mamba_head_dim": 8, "ssm_state_size": 8, "moe_shared_expert_intermediate_size": 16}
+# Models that read the weights of child modules or route tokens, with the changes to their configs.
+# With 64 experts, the tokens of two ranks choose different ones.
+FAMILIES = {
+    "qwen3_5_moe_text": HYBRID | SHARED_EXPERT | {"num_experts": 64},
+    "qwen3_5_text": HYBRID,
+    "qwen3_next": HYBRID | SHARED_EXPERT,
+    "qwen3_moe": {},
+    "qwen2_moe": SHARED_EXPERT,
+    "mixtral": {"num_local_experts": 64},
+    "gpt_oss": {"num_local_experts": 64},
+    "gemma4_text": SHARED_KEYS | {"global_head_dim": 16},
+    "gemma3n_text": SHARED_KEYS | {"intermediate_size": [48] * 4},
+    "lfm2": {},
+    "lfm2_moe": {},
+    "nemotron_h": NEMOTRON | {"chunk_size": 8},
+    "granitemoehybrid": {"num_local_experts": 64, "shared_intermediate_size": 16},
+    "glm4_moe_lite": {},
+    "falcon_h1": {},
+    "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1, "use_mamba_kernels": False},
+}
+WITH_REFERENCE = Case("grpo", parts=2, updates=2, changes=(("kl_coef", 0.2),))
+FAMILY_CASES = [
+    dataclasses.replace(WITH_REFERENCE, family=family, lora=lora, checkpointing=(i + lora) % 2 == 0)
+    for i, family in enumerate(FAMILIES)
+    for lora in (False, True)
+]
+# Nothing trains below the first block of experts, so its input has no gradient.
+INSIDE_MIXTURE = Case("grpo", family="qwen2_moe", lora=True, targets="shared_expert_gate")
+# The user has DeepSpeed gather each mixture as a whole, which gives the mixture a backward hook.
+LEAVES = Case("grpo", family="qwen3_moe", leaves=True)
+LEAF_MODULES = OmegaConf.create({"leaf_module": {"name_suffixes": ["mlp"]}})
 # Where the optimizer lies is all that is other: parts, groups, adapters, a step that is skipped.
 OFFLOADED = [case for case in CASES if case.parts == 4 or case.clip or case.lora or case.poison]
 # A rank without data, and parameters without a gradient, take another path in each strategy.
@@ -125,13 +170,16 @@ def cases_of(strategy: str) -> list[Case]:
         "zero2": [*IDLE, *OTHERS[1::2], *EPISODES, EXPERTS],
         "zero3": [*IDLE, *OTHERS[::2], *DISTILLED[1::2], EPISODES[0]],
     }
+    further["fsdp"] += FAMILY_CASES[::4] + FAMILY_CASES[3::4]
+    further["zero2"] += FAMILY_CASES[1::4] + FAMILY_CASES[2::4]
+    further["zero3"] += [*FAMILY_CASES, INSIDE_MIXTURE, LEAVES]
     return OFFLOADED + further.get(strategy, [])
 
 
 # 31 / 600 of the gradient are in microbatches that bfloat16 loses one by one.
 HALF = Case("grpo", changes=(("kl_coef", 0.2),), precision="bf16-mixed", lopsided=True)
 FACTOR = 1 / 600
-ALL_CASES = [*CASES, *DISTILLED, HALF, *EPISODES, EXPERTS]
+ALL_CASES = [*CASES, *DISTILLED, HALF, *EPISODES, EXPERTS, *FAMILY_CASES, INSIDE_MIXTURE, LEAVES]
 
 
 class OneStep(lightning.LightningDataModule):
@@ -189,22 +237,32 @@ def policy_folder(folder: Path, tied: bool, seed: int = 0) -> Path:
     return path
 
 
-def make_mixture() -> PreTrainedModel:
-    return tiny_model("qwen3_moe", vocab_size=VOCABULARY, max_position_embeddings=256)
+def make_family(family: str) -> PreTrainedModel:
+    sizes = {"vocab_size": VOCABULARY, "max_position_embeddings": 256}
+    return tiny_model(family, **sizes, **FAMILIES[family])
+
+
+def load_with_expert_loop(path: str, **options: Any) -> PreTrainedModel:
+    """Loads a policy that calls its experts one by one if it has many, and others at once."""
+    policy = load_policy(path, **options)
+    if 64 in FAMILIES.get(Path(path).name, {}).values():
+        policy.set_experts_implementation("eager")
+    return policy
 
 
 def made(case: Case, folder: Path) -> PolicyAlgorithm:
-    path = str(folder / "mixture" if case.experts else policy_folder(folder, case.tied))
+    path = str(folder / case.family if case.family else policy_folder(folder, case.tied))
     changes = {"updates": case.updates} | dict(case.changes)
     if case.algo == "opd" or "teacher_coef" in changes:
         changes["teacher"] = functools.partial(load_frozen, str(policy_folder(folder, False, 1)))
     if "teacher_column" in changes:
         other = functools.partial(load_frozen, str(policy_folder(folder, True)))
         changes["teacher"] = {"common": changes["teacher"], "rare": other}
+    lora = {"r": 4, "experts": case.experts, "target_modules": case.targets}
     policy = functools.partial(
-        load_policy,
+        load_with_expert_loop if case.family else load_policy,
         path,
-        lora={"r": 4, "experts": case.experts} if case.lora else None,
+        lora=lora if case.lora else None,
         gradient_checkpointing=case.checkpointing,
         attention=case.attention,
     )
@@ -281,7 +339,10 @@ def main(folder: Path, tried: Sequence[str]) -> None:
         name, _, index = text.partition(":")
         case = ALL_CASES[int(index)]
         results = found.setdefault(name, {})
-        results[case.name] = one_step(case, STRATEGIES[name](), world_size, folder)
+        strategy = STRATEGIES[name]()
+        if case.leaves:
+            strategy = DeepSpeed(stage=3, persistence_threshold=0, options=LEAF_MODULES)
+        results[case.name] = one_step(case, strategy, world_size, folder)
     if rank == 0:
         for name, results in found.items():
             torch.save(results, folder / f"{name}.pt")

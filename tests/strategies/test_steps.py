@@ -1,7 +1,7 @@
 """Every strategy on two gloo ranks makes the very update that one process without one makes."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,22 +14,25 @@ from tests.strategies.steps import (
     ALL_CASES,
     CASES,
     FACTOR,
+    FAMILY_CASES,
     HALF,
+    LEAVES,
     STRATEGIES,
     Case,
     cases_of,
-    make_mixture,
+    make_family,
     one_step,
     policy_folder,
 )
 from tests.strategies.weight_changes import moved
 
 
-def run_ranks(folder: Path, tried: Iterable[tuple[str, Case]]) -> None:
+def run_ranks(folder: Path, tried: Collection[tuple[str, Case]]) -> None:
     """Has two ranks leave in the folder what each strategy makes of each case."""
     for tied, seed in ((False, 0), (True, 0), (False, 1)):
         policy_folder(folder, tied, seed)
-    make_mixture().save_pretrained(folder / "mixture")
+    for family in {case.family for _, case in tried if case.family}:
+        make_family(family).save_pretrained(folder / family)
     arguments = [f"{strategy}:{ALL_CASES.index(case)}" for strategy, case in tried]
     variables = os.environ | {"DS_ACCELERATOR": "cpu"}
     command = ("tests.strategies.steps", [str(folder), *arguments], folder / "said.txt")
@@ -60,7 +63,13 @@ def alone(folder: Path, tried) -> dict[str, dict[str, Tensor]]:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("ddp-algo=grpo,parts=4", "fsdp-algo=grpo,parts=4", "zero3-algo=grpo,parts=4")
+@pytest.mark.sweep(
+    "ddp-algo=grpo,parts=4",
+    "fsdp-algo=grpo,parts=4",
+    "zero3-algo=grpo,parts=4",
+    f"zero3-{FAMILY_CASES[0].name}",
+    f"zero3-{LEAVES.name}",
+)
 @pytest.mark.deepspeed
 @pytest.mark.parametrize(
     "strategy, case",
@@ -76,10 +85,12 @@ def test_two_ranks_make_the_update_of_one_process(case, strategy, folder, alone)
         return
     warming_up = "critic_warmup" in dict(case.changes)
     assert bool(theirs.any()) != warming_up
-    assert (ours - theirs).norm() <= 1e-5 * theirs.norm()
+    # In recurrent layers and Gemma's norms, the second update amplifies the first one's rounding.
+    rtol = 1e-4 if case in FAMILY_CASES else 1e-5
+    assert (ours - theirs).norm() <= rtol * theirs.norm()
     for name in (name for name in expected if name.startswith("critic.")):
         torch.testing.assert_close(found[name], expected[name], rtol=1e-4, atol=1e-6)
-    torch.testing.assert_close(found["grad_norms"], expected["grad_norms"], rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(found["grad_norms"], expected["grad_norms"], rtol=rtol, atol=1e-6)
     if case.episodes:
         torch.testing.assert_close(found["head_norms"], expected["head_norms"], rtol=1e-4, atol=0)
 
