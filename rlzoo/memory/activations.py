@@ -23,7 +23,6 @@ from transformers import LlamaConfig, PretrainedConfig, PreTrainedModel
 
 from rlzoo.errors import one_line
 from rlzoo.memory.distinct_layers import DistinctLayers
-from rlzoo.memory.empty_tensors import ByteCounter, EmptyTensor, TooManyOperations
 from rlzoo.memory.formulas import Activations, Setting, Shape
 from rlzoo.memory.gpu_kernels import as_on_gpu
 from rlzoo.models.attention import PACKED, use_block_attention
@@ -40,6 +39,7 @@ from rlzoo.models.loading import (
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.lora.adapters import add_lora, lora_layers, lora_settings, target_names
 from rlzoo.types import BatchRow, collate
+from rlzoo.utils.empty_tensors import ByteCounter, TooManyOperations, remove_values
 
 log = logging.getLogger(__name__)
 
@@ -230,16 +230,6 @@ def add_adapters(model: PreTrainedModel, lora: Mapping[str, Any], setting: Setti
             # Deleting the instance attribute restores peft's own `forward`.
             del layer.forward
             layer.cast_input_dtype_enabled = setting.compute_dtype != "autocast"
-
-
-def remove_values(model: nn.Module) -> None:
-    """Replaces the weights and buffers of a model on the meta device by `EmptyTensor`s."""
-    for module in model.modules():
-        for name, weight in list(module.named_parameters(recurse=False)):
-            empty = EmptyTensor(weight.detach().to("meta"))
-            setattr(module, name, nn.Parameter(empty, weight.requires_grad))
-        for name, buffer in list(module.named_buffers(recurse=False)):
-            setattr(module, name, EmptyTensor(buffer.to("meta")))
 
 
 def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from torch import nn
 from transformers import PreTrainedModel
 
-from rlzoo.memory.empty_tensors import ByteCounter
+from rlzoo.utils.empty_tensors import ByteCounter
 
 
 class DistinctLayers:

@@ -1,23 +1,38 @@
-"""Reads from a checkpoint in which release its run began."""
+"""Reads from a checkpoint in which release its run began, and which adapters it has."""
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 from rlzoo.compatibility.checkpoints import recorded_first_release
 from rlzoo.models.checkpoints import read_state
+from rlzoo.models.lora.default_layers import LORA_LAYERS, keeping_adapters
 from rlzoo.utils.first_release import begun_in
 from rlzoo.utils.paths import user_path
 
 
-def release_of(checkpoint: str | Path | None) -> AbstractContextManager[None]:
-    """Returns a context in which `first_release` is that of the checkpoint's run."""
+@contextmanager
+def release_of(checkpoint: str | Path | None) -> Iterator[None]:
+    """Makes `first_release` and the default adapters those of the checkpoint's run."""
+    with ExitStack() as stack:
+        state = readable_state(checkpoint)
+        if state.get("lora"):
+            record = {LORA_LAYERS: state[LORA_LAYERS]} if LORA_LAYERS in state else {}
+            stack.enter_context(keeping_adapters(record))
+        # A file of `save_weights_only` has no state of callbacks.
+        if "Loop" in state.get("callbacks", {}):
+            stack.enter_context(begun_in(recorded_first_release(state["callbacks"]["Loop"])))
+        # The state must not keep the checkpoint's file mapped during the run.
+        del state
+        yield
+
+
+def readable_state(checkpoint: str | Path | None) -> dict[str, Any]:
     if checkpoint is None:
-        return nullcontext()
+        return {}
     try:
-        state = read_state(user_path(checkpoint))
+        return read_state(user_path(checkpoint))
     except (ValueError, OSError):
         # The resume itself says what is wrong with the checkpoint.
-        return nullcontext()
-    # A file of `save_weights_only` has no state of callbacks.
-    run = state.get("callbacks", {}).get("Loop")
-    return nullcontext() if run is None else begun_in(recorded_first_release(run))
+        return {}

@@ -90,7 +90,7 @@ class SaveLogprobs(LastLogprobs):
         torch.save(self.logprobs, Path(trainer.default_root_dir) / f"{trainer.global_rank}.pt")
 
 
-def fit(algo, folder, data=None, callbacks=(), **options):
+def fit(algo, folder, data=None, callbacks=(), ckpt_path=None, **options):
     trainer = Trainer(
         accelerator="cpu",
         max_epochs=1,
@@ -105,5 +105,6 @@ def fit(algo, folder, data=None, callbacks=(), **options):
     )
     with warm.process_kept():
         seed_everything(0, verbose=False)
-        trainer.fit(algo, datamodule=data or RolloutDataModule("arithmetic", **FEW, **SIZES))
+        data = data or RolloutDataModule("arithmetic", **FEW, **SIZES)
+        trainer.fit(algo, datamodule=data, ckpt_path=ckpt_path)
     return trainer

@@ -12,7 +12,6 @@ import gc
 import io
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -28,7 +27,6 @@ from rlzoo.memory.formulas import ComputeDtype, Setting, shape_of
 from rlzoo.models.fused import fuse_layers, unfuse_layers
 from rlzoo.models.loading import load_config
 from rlzoo.models.logprobs import response_hidden
-from rlzoo.models.lora.adapters import add_lora, target_names
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import product_dtype
 from rlzoo.types import BatchRow, collate
@@ -156,24 +154,11 @@ def ratio(folder: Path, case: Case) -> float:
     return counted_bytes(folder, case) / forecast_bytes(folder, case)
 
 
-def safe_targets(folder: Path) -> list[str]:
-    """Layers for the adapters of a family that does not take "all-linear"; else none."""
-    model = empty_model(load_config(str(folder)))
-    names = {name.rpartition(".")[2] for name in target_names(model, "all-linear")}
-    with suppress(UserError, ValueError), torch.device("meta"):
-        add_lora(model, {})
-        return []
-    return sorted(names & {"q_proj", "v_proj", "o_proj", "in_proj"})
-
-
 def table_row(family: str, cases: list[str], folder: Path) -> Iterator[str]:
     """The ratio of each case, and the reason why some have none."""
     notes = {}
     for name in cases:
         case = CASES[name]
-        if case.lora is not None and (targets := safe_targets(folder)):
-            case = case._replace(lora=case.lora | {"target_modules": targets})
-            notes[f"adapters on {' '.join(targets)}"] = None
         try:
             yield f"{ratio(folder, case):.3f}"
         except Exception as error:  # a family's code may raise anything

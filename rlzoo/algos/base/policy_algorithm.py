@@ -50,7 +50,8 @@ from rlzoo.models.fast_paths import choose_fast_paths
 from rlzoo.models.frozen import checkpoint_key
 from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.lora.adapters import check_same_lora, lora_of
+from rlzoo.models.lora.adapters import adapted_names, check_same_lora, lora_of
+from rlzoo.models.lora.default_layers import LORA_LAYERS
 from rlzoo.models.quantization import Quantization
 from rlzoo.models.source import Policy
 from rlzoo.rewards.parts import soft_overlong_penalty
@@ -646,6 +647,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         checkpoint["splits_groups"] = self.splits_groups
         if (lora := lora_of(self.policy)) is not None:
             checkpoint["lora"] = lora
+            checkpoint[LORA_LAYERS] = adapted_names(self.policy)
         for name in self.frozen.averages:
             checkpoint[checkpoint_key(name)] = self.frozen.moved_state(name)
 

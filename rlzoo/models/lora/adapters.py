@@ -33,6 +33,7 @@ from rlzoo.models.gather import (
 )
 from rlzoo.models.images import has_causal_class, reads_images, takes_images, tower_names
 from rlzoo.models.lora.adapted_linear import adapted_forward, linear_plus, rounds_once
+from rlzoo.models.lora.default_layers import accepted_layers, effective_layers
 from rlzoo.models.lora.experts import (
     WEIGHTS,
     adapter_of_experts,
@@ -86,22 +87,14 @@ def lora_settings(lora: object) -> dict[str, Any]:
     return settings
 
 
-def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None) -> list[str]:
-    """Returns the full names of the linear layers that get an adapter.
+def linear_layers(policy: PreTrainedModel) -> list[str]:
+    """Returns the full names of the linear layers that can have an adapter.
 
-    A target such as q_proj or self_attn.q_proj selects all layers whose full name ends in it.
-    "all-linear" selects every linear layer except the output head. The head never gets an adapter,
-    because log-probs and gradient norms read its weight directly. If a model has `Conv1D` layers,
-    as GPT-2 does, only those count as linear. None selects peft's default layers for the model's
-    family. The router of a mixture of experts can get an adapter only if it is a plain linear
-    layer, as in Jamba. The vision tower gets none if the run has images or `AutoModelForCausalLM`
-    cannot load the model.
-
-    Raises:
-        UserError: a target matches no layer that can have an adapter.
+    The output head cannot, because log-probs and gradient norms read its weight directly. If a
+    model has `Conv1D` layers, as GPT-2 does, only those count as linear. The router of a mixture of
+    experts counts only if it is a plain linear layer, as in Jamba. The vision tower does not if the
+    run has images or `AutoModelForCausalLM` cannot load the model.
     """
-    if target_modules is None:
-        target_modules = default_targets(policy)
     head = policy.get_output_embeddings()
     kind = Conv1D if has_transposed_weights(dict(policy.named_parameters())) else nn.Linear
     modules = [
@@ -115,6 +108,24 @@ def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None
     ):
         tower = tuple(f"{name}." for name in tower_names(policy))
         layers = [name for name in layers if not name.startswith(tower)]
+    return layers
+
+
+def target_names(policy: PreTrainedModel, target_modules: str | list[str] | None) -> list[str]:
+    """Returns the full names of the linear layers that get an adapter.
+
+    A target such as q_proj or self_attn.q_proj selects all of `linear_layers` whose full name ends
+    in it. "all-linear" selects all that peft accepts, of which `add_lora` leaves out those without
+    effect. None selects the layers that peft names for the model's family.
+
+    Raises:
+        UserError: a target matches no layer that can have an adapter.
+    """
+    if target_modules is None:
+        target_modules = default_targets(policy)
+    layers = linear_layers(policy)
+    if target_modules == "all-linear":
+        layers = accepted_layers(policy, layers)
     endings = [""] if target_modules == "all-linear" else [f".{name}" for name in target_modules]
     for ending in endings:
         if not any(f".{name}".endswith(ending) for name in layers):
@@ -237,6 +248,9 @@ def add_lora(policy: PreTrainedModel, lora: object) -> None:
     import peft
 
     names = target_names(policy, settings["target_modules"])
+    if settings["target_modules"] == "all-linear":
+        # The list is empty if a checkpoint is of another model, which the resume then reports.
+        names = effective_layers(policy, names) or names
     experts = expert_names(policy) if settings.get("experts") else []
     config = peft.LoraConfig(
         r=int(settings["r"]),

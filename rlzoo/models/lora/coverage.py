@@ -9,6 +9,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.gather import full_shape
 from rlzoo.models.lora.adapters import adapted_names
 from rlzoo.models.lora.experts import expert_names
+from rlzoo.models.lora.idle_layers import idle_layers
 from rlzoo.models.paths import model_directory
 from rlzoo.models.tokenizer import read_tokenizer
 
@@ -22,7 +23,13 @@ NEAR_MEAN = 0.1
 
 
 def warn_of_frozen_parts(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> None:
-    """Warns if LoRA leaves a policy's experts, or the embeddings of newly added tokens, frozen."""
+    """Warns of idle adapters, frozen experts, and frozen embeddings of newly added tokens."""
+    if idle := idle_layers(policy).intersection(adapted_names(policy)):
+        log.warning(
+            f"{len(idle)} adapters may have no effect, such as that of {min(idle)}:"
+            f" {type(policy).__name__} bypasses these layers, or passes no gradient through them."
+            " In a new run, model.lora.target_modules=all-linear leaves them out."
+        )
     if share := frozen_expert_share(policy):
         fix = "set model.lora.experts=true, or train" if expert_names(policy) else "train"
         log.warning(

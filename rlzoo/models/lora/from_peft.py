@@ -18,11 +18,11 @@ from rlzoo.models.lora.adapters import (
     ADAPTER,
     adapted_names,
     keep_initial_adapters,
+    linear_layers,
     lora_layers,
     lora_of,
     lora_settings,
     prepare_adapters,
-    target_names,
 )
 from rlzoo.models.lora.experts import is_expert_adapter
 
@@ -63,7 +63,8 @@ def unsupported_fields(config: Any, supported: set[str]) -> str:
     """
     defaults = type(config)()
     names = [field.name for field in dataclasses.fields(config) if field.name not in supported]
-    changed = [name for name in names if getattr(config, name) not in (getattr(defaults, name), [])]
+    # For some mixtures, peft turns an unset `target_parameters` into an empty set.
+    changed = [x for x in names if getattr(config, x) not in (getattr(defaults, x), [], set())]
     return ", ".join(f"{name}={getattr(config, name)!r}" for name in changed)
 
 
@@ -162,7 +163,7 @@ def check_adapters(policy: PreTrainedModel) -> None:
             " unmerge_adapter() or enable_adapter_layers() of the peft model first."
         )
     head = policy.get_output_embeddings()
-    linear = {name.removesuffix(".base_layer") for name in target_names(policy, "all-linear")}
+    linear = {name.removesuffix(".base_layer") for name in linear_layers(policy)}
     linear -= {name for name, layer in policy.named_modules() if layer is head}
     if others := [name for name in adapted_names(policy) if name not in linear]:
         raise UserError(

@@ -102,10 +102,7 @@ def test_partial_rollout_goes_on_as_without_the_cut():
 @pytest.mark.parametrize("family", ["qwen3_5_text", "qwen3_next", "lfm2"])
 def test_adapters_are_decoded_with_the_cache(family, quantization, tmp_path):
     make_policy(family, hidden_size=64, intermediate_size=64).save_pretrained(tmp_path)
-    lora = {"r": 2}
-    if family == "qwen3_next":  # its experts take no adapters
-        lora["target_modules"] = ["in_proj_qkvz", "in_proj_ba", "out_proj", "q_proj", "v_proj"]
-    source = PolicySource(str(tmp_path), lora, quantization)
+    source = PolicySource(str(tmp_path), {"r": 2}, quantization)
     policy = source.build().eval()
     torch.manual_seed(0)
     for name, parameter in policy.named_parameters():

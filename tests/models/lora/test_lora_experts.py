@@ -55,7 +55,7 @@ def test_merged_weights_compute_the_policy(family, experts):
         ("gpt_oss", EXPERTS, "GptOssForCausalLM has no experts with the weights"),
         ("qwen3_moe", EXPERTS | {"dropout": 0.1}, "Set model.lora.dropout=0"),
         ("qwen3_moe", {"target_modules": ["up_proj"]}, "For the experts, set model.lora.experts"),
-        ("glm4_moe", EXPERTS, r"Set target_modules to \['k_proj', 'o_proj', 'q_proj', 'v_proj'\]"),
+        ("glm4_moe", {"target_modules": ["o_proj", "down_proj"]}, r"modules to \['o_proj'\]"),
     ],
 )
 @pytest.mark.quick("qwen3_moe")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Self
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 aten = torch.ops.aten
@@ -53,6 +53,16 @@ class EmptyTensor(Tensor):
 
     def data_ptr(self) -> int:
         raise RuntimeError("a kernel outside of PyTorch needs a tensor with values")
+
+
+def remove_values(model: nn.Module) -> None:
+    """Replaces the weights and buffers of a model on the meta device by `EmptyTensor`s."""
+    for module in model.modules():
+        for name, weight in list(module.named_parameters(recurse=False)):
+            empty = EmptyTensor(weight.detach().to("meta"))
+            setattr(module, name, nn.Parameter(empty, weight.requires_grad))
+        for name, buffer in list(module.named_buffers(recurse=False)):
+            setattr(module, name, EmptyTensor(buffer.to("meta")))
 
 
 class ByteCounter(TorchDispatchMode):

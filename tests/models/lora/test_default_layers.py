@@ -1,0 +1,88 @@
+"""The default adapters take effect in any family, and a resumed run keeps those that it has."""
+
+import pytest
+import torch
+from peft import PeftModel
+
+from rlzoo import GRPO, RolloutDataModule
+from rlzoo.models.lora.adapter_files import write_adapter
+from rlzoo.models.lora.adapters import (
+    PolicyWeights,
+    adapted_names,
+    add_lora,
+    linear_layers,
+    merged_weights,
+)
+from rlzoo.models.lora.coverage import warn_of_frozen_parts
+from rlzoo.models.lora.default_layers import LORA_LAYERS
+from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo_bench.families._tiny_models import tiny_model
+from tests.models.saved_policies import FEW, LORA, SMALL_STEP, directory, fit, random_model
+from tests.simulated_gpu.short_runs import by_parity
+from tests.strategies.steps import FAMILIES
+
+TOKENS = torch.arange(16)[None] % 12 + 3
+MLP = {"gate_proj", "up_proj", "down_proj"}
+# The last names of the linear layers that a family's default adapters leave out.
+LEFT_OUT = {
+    "granitemoehybrid": {"out_proj"},  # only the kernels of mamba-ssm bypass it
+    "glm4_moe_lite": MLP | {"kv_b_proj"},
+    "nemotron_h": {"out_proj"},
+    "falcon_h1": {"out_proj"},
+    "jamba": {"dt_proj"},
+    "mamba": {"dt_proj", "x_proj", "out_proj"},
+    "qwen3_next": MLP,
+    "gemma3n_text": {"correction_coefs", "prediction_coefs"},
+    "deepseek_v32": MLP | {"kv_b_proj", "weights_proj", "wk", "wq_b"},
+    "fuyu": {"vision_embed_tokens"},
+    "bloom": set(),  # it reads the weights of its layers only with `slow_but_exact`
+    **{name: set() for name in ("qwen3_5_moe_text", "gemma4_text", "gpt_oss", "lfm2", "mixtral")},
+}
+
+
+@pytest.mark.quick("granitemoehybrid", "glm4_moe_lite")
+@pytest.mark.sweep("nemotron_h", "deepseek_v32")
+@pytest.mark.parametrize("family", LEFT_OUT)
+def test_default_adapters_train_and_load_in_peft(family, tmp_path):
+    policy, base, merged = (tiny_model(family, **FAMILIES.get(family, {})) for _ in range(3))
+    layers = linear_layers(policy)
+    add_lora(policy, LORA)
+    left_out = set(layers).difference(adapted_names(policy))
+    assert {name.rpartition(".")[2] for name in left_out} == LEFT_OUT[family]
+    adapters = {name: x for name, x in policy.named_parameters() if x.requires_grad}
+    for weight in adapters.values():
+        weight.data.normal_(std=0.02, generator=torch.Generator().manual_seed(0))
+    logits = policy(input_ids=TOKENS, use_cache=False).logits
+    logits.square().sum().backward()
+    assert not [name for name, weight in adapters.items() if weight.grad is None]
+    weights = PolicyWeights.of(policy)
+    write_adapter(weights, dict(weights.adapters()), "base", tmp_path)
+    merged.load_state_dict(dict(merged_weights(policy)), strict=False)
+    for model in (PeftModel.from_pretrained(base, tmp_path), merged):
+        actual = model(input_ids=TOKENS, use_cache=False).logits
+        torch.testing.assert_close(actual, logits, atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow
+def test_resume_keeps_idle_adapters_of_older_run(tmp_path, caplog):
+    sizes = {"attn_layer_period": 2, "attn_layer_offset": 1, "num_hidden_layers": 2}
+    model = random_model(0, "jamba", num_experts=1, use_mamba_kernels=False, **sizes)
+    path = directory(model, tmp_path / "model")
+    # Releases up to 0.9 adapted every linear layer, and did not list them in the checkpoint.
+    old = GRPO(path, lora=LORA | {"target_modules": linear_layers(model)})
+    settings = FEW | SMALL_STEP | {"max_response_tokens": 2, "reward": by_parity}
+    file = tmp_path / "last.ckpt"
+    fit(old, tmp_path, RolloutDataModule("arithmetic", **settings))
+    old.trainer.save_checkpoint(file)
+    state = torch.load(file, weights_only=False)
+    state["lora"]["target_modules"] = "all-linear"
+    state["callbacks"]["Loop"]["record"]["settings"]["algo"]["lora"] = LORA
+    del state[LORA_LAYERS]
+    torch.save(state, file)
+    for _ in range(2):
+        algo = GRPO(path, lora=LORA)
+        fit(algo, tmp_path, RolloutDataModule("arithmetic", **settings), ckpt_path=file)
+        assert adapted_names(algo.policy) == adapted_names(old.policy)
+        algo.trainer.save_checkpoint(file)
+    warn_of_frozen_parts(algo.policy, load_tokenizer(path))
+    assert "1 adapters may have no effect, such as that of model.layers.0.mamba.dt" in caplog.text
