@@ -124,4 +124,7 @@ class KVCache(Cache):
         self.length = width
         self.capacity = width + spare
         for i, layer in enumerate(self.kv_layers):
-            layer.join([(cache.kv_layers[i], rows) for cache, rows in parts], width, spare)
+            sources = [(cache.kv_layers[i], rows) for cache, rows in parts]
+            # A model layer that reads the keys and values of an earlier one stores none itself.
+            if sources[0][0].is_initialized:
+                layer.join(sources, width, spare)
