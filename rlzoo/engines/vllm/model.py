@@ -47,12 +47,23 @@ def register_loader() -> None:
             return model
 
         def load_weights(self, model: nn.Module, model_config: Any) -> None:
+            drop_null_quantization(model_config)
             with unchanged_buffers(model):
                 super().load_weights(model, model_config)
             name_weight_loaders(model)
             setattr(model, DUMMY_SAMPLES, sample_values(model))
 
     register_model_loader("dummy")(Loader)
+
+
+def drop_null_quantization(model_config: Any) -> None:
+    """Deletes a `quantization_config` that `hf_overrides` has set to None.
+
+    An override cannot delete a key, and some of vLLM's models only ask whether the key exists.
+    """
+    for config in (model_config.hf_config, model_config.hf_text_config):
+        if vars(config).get("quantization_config") is None:
+            vars(config).pop("quantization_config", None)
 
 
 @contextmanager
