@@ -10,7 +10,7 @@ from pathlib import Path
 from rlzoo.errors import UserError
 from rlzoo_bench._arguments import check_arguments
 
-FOR_USERS = ("gpu_check", "architectures", "vllm_families", "selection", "objective")
+FOR_USERS = ("gpu_check", "published", "architectures", "vllm_families", "selection", "objective")
 
 
 def files() -> dict[str, Path]:

@@ -1,0 +1,145 @@
+"""`rlzoo bench published` with two configurations of our own, and without vLLM."""
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from rlzoo.errors import UserError
+from rlzoo_bench.families import published
+from rlzoo_bench.families._published import cells, judges, table
+from rlzoo_bench.families._published.processes import Failure, call_in_child
+from rlzoo_bench.families._published.release import Release, name_patterns, weight_shapes
+from rlzoo_bench.families._published.results import Results, Row
+from rlzoo_bench.families._published.runs import Training
+from rlzoo_bench.families._published.sizes import shrink_config
+from rlzoo_bench.families._published.small_model import build_small_model
+from tests.helpers import warm
+
+RELEASES = Path(__file__).parent / "published"
+
+
+def trained(name, cell, folder):
+    """The checks of a model after one step of a run, which trains in this process."""
+    checks = cells.ModelChecks(Release(RELEASES / name), folder)
+    with pytest.MonkeyPatch.context() as patch, warm.process_kept():
+        patch.setattr(cells, "call_in_child", lambda function, num_ranks: function())
+        checks.build()
+        checks.train(cell, Training(lora=cell == "lora", num_steps=1))
+    return checks
+
+
+@pytest.fixture(scope="module")
+def hybrid(tmp_path_factory):
+    return trained("nested_hybrid", "lora", tmp_path_factory.mktemp("hybrid"))
+
+
+def edit_weights(file, edit):
+    save_file(edit(load_file(file)), file, {"format": "pt"})
+
+
+def test_nested_hybrid_is_saved_like_its_base(hybrid):
+    names = weight_shapes(hybrid.model.base)
+    assert {"mtp.fc.weight", "model.visual.pos_embed.weight"} <= names.keys()
+    hybrid.check_saved(hybrid.run_dir("lora") / "policy", "lora")
+    hybrid.peft()
+
+
+def test_quantized_mixture_is_saved_dequantized(tmp_path):
+    mixture = trained("mixture", "full", tmp_path)
+    weights = load_file(mixture.model.base / "model.safetensors")
+    assert weights["model.layers.1.mlp.experts.3.up_proj.weight"].dtype == torch.float8_e4m3fn
+    assert weights["model.layers.1.mlp.gate.weight"].dtype == torch.bfloat16
+    mixture.check_saved(mixture.run_dir("full") / "policy", "full")
+
+
+def test_untrained_weights_fail(hybrid):
+    with pytest.raises(Failure, match="log-probs of base/ differ"):
+        hybrid.check_saved(hybrid.model.base, "lora")
+
+
+def test_lost_draft_head_fails(hybrid, tmp_path):
+    copy = shutil.copytree(hybrid.model.base, tmp_path / "policy")
+    edit_weights(copy / "model.safetensors", lambda x: {k: x[k] for k in x if "mtp.fc" not in k})
+    with pytest.raises(Failure, match="lacks 1 weights: mtp.fc.weight"):
+        judges.check_names(copy, hybrid.model.base)
+
+
+def test_downloaded_model_gives_its_layout(tmp_path):
+    """Its experts are stacked, unlike those that transformers writes by default."""
+    config = Release(RELEASES / "mixture").config
+    del config["quantization_config"]
+    download = tmp_path / "download"
+    download.mkdir()
+    (download / "config.json").write_text(json.dumps(config))
+    default = build_small_model(Release(download), tmp_path / "default")
+    names = [*judges.load_in_transformers(default.model_class, default.base).state_dict()]
+    names.append("mtp.layers.0.norm.weight")
+    index = {"weight_map": dict.fromkeys(names, "model-00001-of-00002.safetensors")}
+    (download / "model.safetensors.index.json").write_text(json.dumps(index))
+    small = build_small_model(Release(download), tmp_path / "small")
+    assert name_patterns(weight_shapes(small.base)) == name_patterns(names)
+    assert not name_patterns(weight_shapes(default.base)) <= name_patterns(names)
+
+
+def test_one_layer_of_each_kind_stays():
+    config = {"num_hidden_layers": 9, "layer_types": ["local", "local", "global"] * 3}
+    config |= {"first_k_dense_replace": 1, "num_kv_shared_layers": 3, "full_attention_interval": 3}
+    assert shrink_config(config) == {
+        "num_hidden_layers": 5,
+        "layer_types": ["local", "local", "global", "local", "global"],
+        "first_k_dense_replace": 1,
+        "num_kv_shared_layers": 2,
+        "full_attention_interval": 3,
+    }
+
+
+@pytest.mark.parametrize(("base_gap", "result"), [(0.0, "fails"), (1.0, "limit")])
+def test_limit_needs_a_failure_of_the_untrained_model(base_gap, result, hybrid, monkeypatch):
+    """The engine here scores the trained policy wrongly, and the base with the given error."""
+    monkeypatch.setitem(hybrid.trained, "full", hybrid.trained["lora"])
+    monkeypatch.setattr(hybrid, "call", lambda *_, **__: [x + base_gap for x in hybrid.untrained])
+    assert table.try_cell(hybrid, "vllm_policy")[0] == result
+
+
+def test_error_or_death_of_one_rank_is_a_failure():
+    def fail_on_rank_1():
+        if os.environ["RANK"] == "1":
+            raise ValueError("rank 1 fails")
+
+    with pytest.raises(Failure, match="ValueError: rank 1 fails"):
+        call_in_child(fail_on_rank_1, num_ranks=2)
+    with pytest.raises(Failure, match="has died"):
+        call_in_child(lambda: os._exit(1))
+
+
+def test_rerun_takes_failed_cells_and_what_they_need(tmp_path):
+    results = Results(tmp_path / "results.csv")
+    for cell in published.CELLS:
+        result = {"peft": "fails", "vllm_policy": "limit"}.get(cell, "ok")
+        results.add(Row("mixture", "qwen3_moe", cell, result, "a, b", "1.0", ""))
+    failed = published.open_cells(Release(RELEASES / "mixture"), Results(results.file))
+    assert [*published.with_needed(failed)] == ["build", "lora", "peft"]
+
+
+@pytest.mark.parametrize(
+    ("config", "options", "message"),
+    [
+        (None, [], "has no config.json"),
+        ("{", [], "config.json is not valid JSON"),
+        ("{}", [], "has no model_type"),
+        ('{"model_type": "llama"}', ["--keep", "."], "would write into"),
+        ('{"model_type": "llama"}', ["--write", "model/config.json"], "no table of this benchmark"),
+    ],
+)
+def test_bad_input_is_refused(config, options, message, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("model").mkdir()
+    if config is not None:
+        Path("model/config.json").write_text(config)
+    with pytest.raises(UserError, match=message):
+        published.main(["model", *options])
