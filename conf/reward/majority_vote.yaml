@@ -11,6 +11,7 @@ parts:
     weight: 1.0            # weight of this part in the sum
     wrong: 0.0             # reward of any other answer
     rounded_references: false  # true: an answer may round to a decimal reference answer; the vote stays exact
+    reads_opened_thought: false  # true: a thought that the prompt opens and that never ends may vote
     num_workers: auto      # worker processes of the verifier on each rank, as in math.yaml
     seconds_per_answer: 2.0  # processor time limit of a comparison
     memory_mb: 1024        # MiB by which a worker may grow

@@ -17,6 +17,7 @@ parts:
     weight: 1.0            # weight of this part in the sum
     wrong: 0.0             # reward of a wrong answer; -1.0 gives rewards of 1 and -1
     rounded_references: false  # true: an answer may round to a decimal reference answer, as 0.1919 to 0.192
+    reads_opened_thought: false  # true: a thought that the prompt opens and that never ends may hold the answer
     num_workers: auto      # worker processes of each rank; auto: available cores / processes, 1 to 16.
                            # An answer takes about 2 ms
     seconds_per_answer: 2.0  # processor time limit; up to four times as long in wall time on a busy machine

@@ -90,7 +90,7 @@ GRADER = "grader"
 # This column holds, as JSON, further fields of the prompt that rewards read under `rescore=`. It is
 # written only if some prompt has one of them.
 DETAILS = "prompt_details"
-DETAIL_FIELDS = ("turns", "is_text", "opens_think", "ground_truth", "observation")
+DETAIL_FIELDS = ("turns", "is_text", "opens_think", "thought_end", "ground_truth", "observation")
 # Only evaluations add these fields to the details, so that a training's files stay small.
 RESCORE_FIELDS = ("solution", "completion", "template_arguments", "row_hash")
 # Under this key, an evaluation's details repeat the cells whose types the column `row` loses.

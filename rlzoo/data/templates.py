@@ -50,6 +50,7 @@ from rlzoo.data.messages import (
     text_arguments,
     with_functions,
 )
+from rlzoo.data.thoughts import ThoughtFormat, measure_thoughts
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
@@ -267,17 +268,27 @@ class PromptTemplate:
         leading = [leading_tokens(text, tokenizer, max_prompt_tokens) for text in texts]
         whole = ["" if ids else text for text, ids in zip(texts, leading, strict=True)]
         to_ids = tokenize_plain if options.get("chat_template") == PLAIN_TEXT else tokenize
+        # Rows may have their own arguments for the chat template, such as a switch for thinking.
+        formats: dict[str, ThoughtFormat] = {}
         for prompt, text, first_ids, ids in zip(
             prompts, texts, leading, to_ids(whole, tokenizer), strict=True
         ):
             if first_ids:
                 yield dataclasses.replace(prompt, token_ids=first_ids)
                 continue
-            opens_think = text.rstrip().endswith("<think>")
+            key = repr({k: x for k, x in prompt.template_arguments.items() if k != "tools"})
+            if key not in formats:
+                formats[key] = measure_thoughts(
+                    tokenizer, self.options_for(prompt, tokenizer, options)
+                )
             image_prompt = self.image_prompt(prompt, tokenizer, options)
             images = image_prompt and image_prompt.encoded(text, len(ids))
             yield dataclasses.replace(
-                prompt, token_ids=tuple(ids), opens_think=opens_think, images=images
+                prompt,
+                token_ids=tuple(ids),
+                opens_think=formats[key].is_open_after(text),
+                thought_end=formats[key].own_closing or None,
+                images=images,
             )
 
     def image_prompt(

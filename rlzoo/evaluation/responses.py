@@ -40,6 +40,7 @@ from rlzoo.data.rollout_files import (
     write_rollouts,
 )
 from rlzoo.data.tasks.grading import ENTRY, TaskPool
+from rlzoo.data.thoughts import ends_in_thought
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS as CONDITIONS
@@ -60,7 +61,7 @@ from rlzoo.rewards.checks import find_sparse_columns, warn_of_guess
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
-from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt
+from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt, Rollouts
 from rlzoo.types.images import IMAGE
 from rlzoo.types.prompts import to_bytes
 from rlzoo.utils import parquet
@@ -424,7 +425,7 @@ def rescore(
                 " With untrusted=true they are not graded again. Evaluate the model yourself."
             )
         failed = failed_episodes(rollouts)
-        table = ScoreTable([rollouts.prompts[group] for group in rollouts.group_ids.tolist()])
+        table = ScoreTable(answer_prompts(rollouts, tokenizer))
         table.texts = texts
         table.truncated = rollouts.truncated.tolist()
         table.token_ids = rollouts.responses
@@ -632,3 +633,18 @@ def on_first_rank(function: Callable[[], T]) -> T:
     if isinstance(result, UserError):
         raise result
     return result
+
+
+def answer_prompts(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> list[Prompt]:
+    """Returns the prompt of each response, with the `opens_think` of the response's last turn."""
+    prompts = []
+    rows = zip(rollouts.group_ids.tolist(), rollouts.responses, rollouts.masks, strict=True)
+    for group, response, mask in rows:
+        prompt = rollouts.prompts[group]
+        start, _ = (answer_spans(mask) or [(0, 0)])[-1]
+        # The files do not have an unusual opening marker, so its first turn stands for the others.
+        if start > 0 and prompt.thought_end is None:
+            before = str(tokenizer.decode(response[:start]))
+            prompt = replace(prompt, opens_think=ends_in_thought(before))
+        prompts.append(prompt)
+    return prompts

@@ -110,7 +110,7 @@ Columns of rollout files:
       with [reasoning-gym](tasks.md#reasoning-gym): the name of the class that scores the answers
     prompt_details: >-
       for `rescore=`, as JSON: the messages of a chat, an answer that is an object, an environment's
-      observation, and whether the prompt ends in `<think>`. Evaluations add the solution and the
+      observation, and whether the prompt opens a thought. Evaluations add the solution and the
       types of cells
     media_hash: >-
       with [images](vision.md): a hash that distinguishes prompts with equal tokens but other images

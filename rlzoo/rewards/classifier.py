@@ -19,6 +19,7 @@ from rlzoo.models.gather import without_partitioning
 from rlzoo.models.loading import PREFILL_TOKENS, explain_errors, longest_sequence, prefill_batches
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.concurrency import raise_if_abandoned
+from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1, PathText, Text
@@ -208,7 +209,7 @@ class Classifier:
 
     def encode(self, prompt: Prompt, text: str) -> list[int]:
         """Tokenizes a prompt with its response, truncated to `max_tokens`."""
-        text = without_special_tokens(self.tokenizer, text)
+        text = without_special_tokens(self.tokenizer, with_opening_tag(prompt, text))
         is_chat = bool(self.tokenizer.chat_template)
         if is_chat:
             turns = list(prompt.turns or [{"role": "user", "content": prompt.full_question}])

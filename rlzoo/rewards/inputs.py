@@ -1,7 +1,7 @@
 """Prepares the inputs of reward functions: removes stop strings, and copies the data."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,6 +12,33 @@ from rlzoo.types.images import vision
 CLOSING = re.compile(r"""</(?!s>)|\[/|<\|?end_|\\end\{|[\\"']?[)\]}]""")
 # These delimiters open and close with the same characters.
 PAIRED = ("```", "$$", "$", "**")
+# The last message of an episode has this key if the policy began that message inside a thought.
+# Reward functions do not see the key, but `Prompt.opens_think`.
+OPENS_THINK = "opens_think"
+
+
+def with_opening_tag(prompt: Prompt, text: str) -> str:
+    """Returns a response as if it had opened the thought that its prompt opens.
+
+    A grader that skips thinking reads this text, so that it does not matter who wrote the tag.
+    """
+    if not prompt.opens_think:
+        return text
+    if prompt.thought_end:
+        text = text.replace(prompt.thought_end, "</think>")
+    return f"<think>{text}"
+
+
+def prompt_of_answer(prompt: Prompt, messages: Sequence[Mapping[str, Any]] | None) -> Prompt:
+    """Returns the prompt with the `opens_think` of an episode's last message, if there is one."""
+    return replace(prompt, opens_think=OPENS_THINK in messages[-1]) if messages else prompt
+
+
+def copy_messages(messages: Sequence[Mapping[str, Any]] | None) -> list[dict[str, Any]] | None:
+    """Copies the messages of an episode for a reward function."""
+    if messages is None:
+        return None
+    return [{k: copy_containers(x) for k, x in m.items() if k != OPENS_THINK} for m in messages]
 
 
 def without_stop(text: str, stop_strings: Sequence[str]) -> str:

@@ -44,7 +44,13 @@ def made_up_table(
 
 
 def set_text(table: ScoreTable, i: int, text: str) -> None:
-    """Stores `text` as response i of a `ScoreTable`, with one dummy token per character."""
+    """Stores `text` as response i of a `ScoreTable`, with one dummy token per character.
+
+    The text stands for an answer, so its prompt opens no thought.
+    """
+    prompts = [*table.prompts]
+    prompts[i] = replace(prompts[i], opens_think=False)
+    table.prompts = prompts
     table.texts[i] = text
     table.token_ids[i] = torch.zeros(max(1, len(text)), dtype=torch.long)
     if table.messages[i] is not None:

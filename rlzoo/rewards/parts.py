@@ -17,6 +17,7 @@ from torch import Tensor
 
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Scores, Verdict
+from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.math.extraction import ENDS_ON_LINE, closed_boxes
 from rlzoo.rewards.math.languages import split_words
 from rlzoo.rewards.threads import wait_for
@@ -229,7 +230,7 @@ def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores
 @by_response
 def leading_number(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
     """Gives 1 if a response's leading digits equal the reference answer, else 0."""
-    matches = [re.match(r"\s*([0-9]+)", text) for text in texts]
+    matches = [re.match(r"\s*([0-9]+)", text) for text in map(with_opening_tag, prompts, texts)]
     answers = [match[1] if match else None for match in matches]
     correct = torch.tensor([a in p.accepted_answers for a, p in zip(answers, prompts, strict=True)])
     return Scores(correct.float(), correct.char(), answers)

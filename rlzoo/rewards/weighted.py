@@ -21,7 +21,13 @@ from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
 from rlzoo.rewards.deciding import deciding_parts
 from rlzoo.rewards.declaration import declared, is_verifier
 from rlzoo.rewards.failures import counted_scores, failure_column
-from rlzoo.rewards.inputs import copy_containers, copy_prompt, group_indices, number_groups
+from rlzoo.rewards.inputs import (
+    copy_messages,
+    copy_prompt,
+    group_indices,
+    number_groups,
+    prompt_of_answer,
+)
 from rlzoo.rewards.inspection import accepted, is_reward_function
 from rlzoo.rewards.records import load_scores, to_records
 from rlzoo.rewards.threads import Alarm, replacements
@@ -278,7 +284,7 @@ class WeightedReward:
         part = self.parts[name]
         started = time.monotonic()
         arguments = (
-            [copy_prompt(table.prompts[i]) for i in indices],
+            [copy_prompt(prompt_of_answer(table.prompts[i], table.messages[i])) for i in indices],
             [table.texts[i] for i in indices],
             [table.truncated[i] for i in indices],
         )
@@ -289,7 +295,7 @@ class WeightedReward:
             "is_training": table.is_training,
             "trainer_state": TrainerState(table.step, self.run_length),
             "on_progress": on_progress,
-            "messages": [copy_containers(table.messages[i]) for i in indices],
+            "messages": [copy_messages(table.messages[i]) for i in indices],
             "transcripts": [self.transcript(table, i) for i in indices],
             "environments": [table.environments[i] for i in indices],
         }

@@ -460,6 +460,7 @@ class TrainKwargs(TypedDict, total=False):
     quantization: Any
     question_column: Any
     rank_watch: Any
+    reads_opened_thought: Any
     recycle_after: Any
     refresh_every: Any
     rejected: Any

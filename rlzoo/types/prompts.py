@@ -114,8 +114,9 @@ class Prompt:
             tables. A nested column is a dict. An image that the data embeds is a short reference
             here, and is itself in the copy that a reward gets.
         token_ids: the rendered prompt; empty until a template has encoded it.
-        opens_think: whether the rendered prompt ends in `<think>`, so that the response starts
-            inside the reasoning and has no opening tag.
+        opens_think: whether the rendered prompt opens a thought, as with `<think>`, so that the
+            response starts inside it and has no opening tag. For the reward of an episode, it says
+            so of the last message.
         turns: the full chat as messages with role and content, if the data has one. `question` is
             then the chat's text, and no prompt template is applied.
         is_text: whether the data has the chat as plain text, so that reward functions get strings
@@ -136,6 +137,8 @@ class Prompt:
             pixels behind an image's placeholders; empty for text.
         images: the prompt's images, if any; `rlzoo.data.vision.with_images` sets them and
             `media_hash`.
+        thought_end: the marker that ends the opened thought, if the chat template has an unusual
+            one.
     """
 
     id: str
@@ -156,6 +159,7 @@ class Prompt:
     template_arguments: Mapping[str, Any] = field(default_factory=dict)
     media_hash: str = ""
     images: Images | None = None
+    thought_end: str | None = None
 
     @property
     def input_key(self) -> InputKey:

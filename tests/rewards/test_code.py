@@ -655,3 +655,10 @@ def test_future_import_of_a_later_block_comes_first():
     names = {}
     exec(last_program("".join(f"```python\n{x}\n```\n" for x in steps), {"f"}), names)
     assert names["f"]() == 1
+
+
+def test_a_program_in_an_opened_thought_is_no_answer(reward):
+    row = {"tests": {"inputs": [""], "outputs": ["3"]}}
+    prompts = [Prompt("p", "?", "", row=row, opens_think=True)] * 2
+    program = "```python\nprint(3)\n```"
+    assert reward(prompts, [program, f"</think>{program}"], [False] * 2).rewards.tolist() == [0, 1]

@@ -21,6 +21,7 @@ from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.programs import called_names, last_program, read_tests, setup_code
 from rlzoo.rewards.code.sandbox import MAX_RUNS, Test
 from rlzoo.rewards.concurrency import OfLastCall
+from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.pool import WorkerPool, workers_for
 from rlzoo.types import Prompt, get_cell
 from rlzoo.utils.introspection import checked
@@ -136,7 +137,9 @@ class CodeReward:
                     self.unparsed_references.append(prompt.id)
             names = {prompt_id: called_names(each) for prompt_id, each in tests.items()}
             programs = [
-                last_program(text, names[prompt.id]) if tests.get(prompt.id) else None
+                last_program(with_opening_tag(prompt, text), names[prompt.id])
+                if tests.get(prompt.id)
+                else None
                 for prompt, text in zip(prompts, texts, strict=True)
             ]
         rewards = torch.zeros(len(prompts), dtype=torch.float32)

@@ -27,6 +27,7 @@ from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, one_line
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.concurrency import POLL_SECONDS, is_abandoned, raise_if_abandoned
+from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.judges import placeholders
 from rlzoo.rewards.math.extraction import without_thoughts
 from rlzoo.rewards.threads import in_background
@@ -203,7 +204,7 @@ class Judge:
 
     def request(self, prompt: Prompt, text: str) -> str:
         """Returns the judge's prompt for one response."""
-        return self.fill(self.template, prompt, "instructions", response=visible_text(text))
+        return self.fill(self.template, prompt, "instructions", response=visible_text(prompt, text))
 
     def check_row(self, prompt: Prompt) -> None:
         """Raises a UserError if a data row lacks a column that the judge's prompt needs."""
@@ -416,9 +417,9 @@ def check_template(template: str, fields: Sequence[str], setting: str) -> None:
             raise UserError(f"reward.parts.judge.{setting} must contain {{{field}}}.")
 
 
-def visible_text(response: str) -> str:
+def visible_text(prompt: Prompt, response: str) -> str:
     """Returns the text that a judge sees: the response without its thinking."""
-    return without_thoughts(response).strip()
+    return without_thoughts(with_opening_tag(prompt, response)).strip()
 
 
 def as_scores(rewards: torch.Tensor, tokens: torch.Tensor) -> Scores:

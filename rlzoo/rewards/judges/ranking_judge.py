@@ -99,7 +99,7 @@ class RankingJudge(Judge):
         """Ranks each group with the judge; see `rlzoo.rewards.base.Reward`."""
         if not is_training:
             return super().__call__(prompts, texts, truncated, on_progress)
-        texts = [visible_text(text) for text in texts]
+        texts = [*map(visible_text, prompts, texts)]
         # Holds (response indices, texts) for each group with at least two distinct texts. The texts
         # are in the order in which the judge sees them.
         contested = []
@@ -121,7 +121,7 @@ class RankingJudge(Judge):
 
     def request(self, prompt: Prompt, text: str) -> str:
         setting = "val_instructions" if self.val_instructions else "instructions"
-        return self.fill(self.val_template, prompt, setting, response=visible_text(text))
+        return self.fill(self.val_template, prompt, setting, response=visible_text(prompt, text))
 
     def check_row(self, prompt: Prompt) -> None:
         super().check_row(prompt)

@@ -79,7 +79,7 @@ class RubricJudge(Judge):
         if not isinstance(rubric, str):
             ending = ASK_CRITERIA.format(count=len(rubric))
             rubric = "\n".join(f"{i}. {x.text}" for i, x in enumerate(rubric, 1))
-        fields = {"response": visible_text(text), "rubric": rubric}
+        fields = {"response": visible_text(prompt, text), "rubric": rubric}
         return self.fill(self.template, prompt, "instructions", **fields) + ending
 
     def score(self, prompt: Prompt, reply: str) -> float:

@@ -6,8 +6,7 @@ another answer. Without a box, it is the text after the last "the answer is", "a
 or a JSON field "answer". Failing that, it is the last line, or the last number or formula near the
 end of the response.
 
-If the prompt ends with the opening tag of the thinking, this module does not see that tag. Thinking
-that is cut off is then read as ordinary text (see `reward.truncated`).
+If the prompt opens the thinking, `rlzoo.rewards.inputs.with_opening_tag` first adds that tag.
 
 With `legacy=True`, a function reads nested boxes, percent signs, escapes and line ends as rlzoo 0.8
 did. Data with a `parser_version` below 4 needs this to keep its reference answers.
@@ -153,13 +152,13 @@ def without_thoughts(text: str, legacy: bool = False) -> str:
     # still starts that way, the thinking never ended.
     if text.startswith("analysis") and text[8:9].isalpha():
         return ""
-    unclosed = next(filter(_begins_thoughts, BEGIN.finditer(text)), None)
+    unclosed = next(filter(begins_thoughts, BEGIN.finditer(text)), None)
     text = text[: unclosed.start()] if unclosed else text
     has_marks = text.lstrip().startswith("<") or text.rstrip().endswith(">")
     return _MARKS.sub("", text) if has_marks else text
 
 
-def _begins_thoughts(tag: re.Match[str]) -> bool:
+def begins_thoughts(tag: re.Match[str]) -> bool:
     """Returns whether a tag opens thinking, and is not a mention like "I used <think> tags"."""
     before = tag.string[max(0, tag.start() - 2) : tag.start()].rstrip(" ")
     return not before or before[-1] in "\n.!?。！？>" or "|" in tag[0]

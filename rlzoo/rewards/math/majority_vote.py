@@ -96,6 +96,7 @@ class MajorityVote(MathReward):
         on_progress: Callable[[int], None] | None,
     ) -> list[str | None]:
         """Returns each response's final answer, by grading it against a dummy reference answer."""
+        texts = self.graded_texts(prompts, texts)
         questions = [*map(choice_question, prompts)]
         dummies = ["A" if question else "0" for question in questions]
         self.verify(dummies, texts, on_progress, questions=questions)

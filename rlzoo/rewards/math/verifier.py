@@ -10,6 +10,7 @@ from annotated_types import Ge
 from rlzoo.declarations import Effect
 from rlzoo.rewards.base import Scores, Verdict, is_correct
 from rlzoo.rewards.concurrency import OfLastCall
+from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.math.extraction import boxed_answer, encode_answer, final_answers, shorten
 from rlzoo.rewards.math.written import as_written
 from rlzoo.rewards.pool import WorkerPool, workers_for
@@ -145,6 +146,8 @@ class MathReward(VerifierPool):
         wrong: the reward of a wrong answer; -1 gives rewards of 1 and -1.
         rounded_references: whether an answer is correct if it rounds to a decimal reference answer
             with at least two significant digits, as 0.1919 does to 0.192.
+        reads_opened_thought: whether a thought that the prompt opens and the response never ends is
+            searched for the answer, as the code of open-rs does.
         pool: the arguments of `VerifierPool`.
 
     Attributes:
@@ -162,11 +165,13 @@ class MathReward(VerifierPool):
         *,
         wrong: Annotated[float, Effect.REWARDS] = 0.0,
         rounded_references: bool = False,
+        reads_opened_thought: bool = False,
         **pool: Any,
     ) -> None:
         super().__init__(**pool)
         self.wrong = wrong
         self.rounded_references = rounded_references
+        self.reads_opened_thought = reads_opened_thought
         # Caches one instance of each grader class. A procedurally generated task names its grader
         # class in `Prompt.grader`.
         self.graders: dict[type[Any], Any] = {}
@@ -183,6 +188,7 @@ class MathReward(VerifierPool):
         # torch.
         import torch
 
+        texts = self.graded_texts(prompts, texts)
         scores: list[float] = [math.nan] * len(prompts)
         answers: list[str | None] = [None] * len(prompts)
         self.unparsed_references = []
@@ -205,6 +211,10 @@ class MathReward(VerifierPool):
         verdicts[values.isnan()] = int(Verdict.UNVERIFIABLE)
         rewards = self.wrong + (1 - self.wrong) * values
         return Scores(rewards.nan_to_num(0.0), verdicts, answers)
+
+    def graded_texts(self, prompts: Sequence[Prompt], texts: Sequence[str]) -> Sequence[str]:
+        """Returns the responses with the opening tags that their prompts have."""
+        return texts if self.reads_opened_thought else [*map(with_opening_tag, prompts, texts)]
 
     def _start(self, grader: type[Any]) -> Any:
         """Returns the cached instance of a grader class, created with this reward's limits."""
