@@ -99,6 +99,19 @@ def without_spaces(text: str) -> str:
     return "".join(text.split())
 
 
+def with_named_ids(renamed: Message, original: Message) -> Message:
+    """Renames the tools in the ids of a message's calls too, since a template may write only those.
+
+    Such an id looks like `functions.NAME:0`.
+    """
+    calls = []
+    names = zip(called_functions(original), called_functions(renamed), strict=True)
+    for call, (old, new) in zip(renamed.get("tool_calls") or (), names, strict=True):
+        call_id = str(call.get("id")).replace(f".{old.get('name')}:", f".{new['name']}:")
+        calls.append(call | {"id": call_id} if call.get("id") else call)
+    return renamed | {"tool_calls": calls} if calls else renamed
+
+
 def missing_part(messages: Sequence[Message], text: str, render: Render) -> str | None:
     """Checks that the chat template renders all of a chat; returns what is missing, or None.
 
@@ -148,6 +161,6 @@ def missing_part(messages: Sequence[Message], text: str, render: Render) -> str 
         if thoughts and role == "assistant" and number == len(messages):
             markers |= dict.fromkeys(thoughts, mark(thoughts[0]))
         functions = [f | {"name": mark("tool_calls")} for f in called_functions(message)]
-        marked.append(with_functions(message | markers, functions))
+        marked.append(with_named_ids(with_functions(message | markers, functions), message))
     written = {*re.findall(rf"{MARKER}_\d+_", render(marked))} if names else set()
     return next((name for marker, name in names.items() if marker not in written), None)

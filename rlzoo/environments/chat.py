@@ -7,43 +7,37 @@ template puts between one answer and the next is encoded.
 
 import copy
 import json
+import logging
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from os.path import commonprefix
-from typing import Any, NamedTuple
+from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.data.chat_templates import TEMPLATE_ERRORS, template_variables, tokenize, tokenizer_name
-from rlzoo.environments.xml_values import is_text_for_flag, read_value, takes_text, unquote
+from rlzoo.data.chat_templates import TEMPLATE_ERRORS, tokenize, tokenizer_name
+from rlzoo.data.thoughts import measure_thoughts
+from rlzoo.environments.calls.detection import TemplateCalls, detect_calls
+from rlzoo.environments.calls.json_calls import JsonCalls
+from rlzoo.environments.calls.syntax import Call, CallSyntax
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
-from rlzoo.rewards.math.extraction import THOUGHTS
 from rlzoo.utils.first_release import began_before
+from rlzoo.utils.ranks import world
+from rlzoo.utils.warn_once import WarnOnce
 
-# A dummy tool call uses this string as its name and its argument. Rendering that call shows how the
-# chat template formats tool calls.
+__all__ = ["Call", "ToolFormat"]
+
+log = logging.getLogger(__name__)
+
+# A dummy tool call uses this string as its name and its argument. Rendering that call shows what
+# the chat template writes after an answer.
 PROBE = "rlzoo_probe"
 RESULT = "rlzoo_result"
 USER = {"role": "user", "content": "?"}
-# Matches a tag that opens a tool call, such as <tool_call> or [TOOL_CALLS], at the end of a text.
-TAG = re.compile(r"(<[^<>\s]+>|\[[A-Z_]+\])\s*$")
-# A regex template that matches the last closing XML tag before the next opening tag. Earlier
-# closing tags may be part of an argument's value, since chat templates do not escape values.
-CLOSING = r"(?:(</{0}>)(?!(?:(?!<{0}=).)*?</{0}>)|\Z)"
-# An element that is never closed matches the rest of the text, and its last group is empty. If it
-# did not match, each further opening tag would search the whole rest again.
-XML_CALL = re.compile(r"<function=([^>\n]{1,200})>(.*?)" + CLOSING.format("function"), re.DOTALL)
-XML_ARGUMENT = re.compile(
-    r"<parameter=([^>\n]{1,200})>\n?(.*?)\n?" + CLOSING.format("parameter"), re.DOTALL
-)
-# Replaces the closing tag of tool calls if the format has none. No answer contains this character,
-# so it never matches.
-NEVER = "\0"
-PYTHON_TAG = "<|python_tag|>"  # Llama 3.1 may begin a tool call with this token.
-# Parsing JSON raises these errors, also for huge numbers and for deeply nested brackets.
-INVALID = (ValueError, RecursionError)
+# The (name, text) of each tool result that follows an answer.
+Results = Sequence[tuple[str, str]]
 INSTRUCTIONS = (
     "You can call these functions:\n{schemas}\nTo call one, write"
     ' <tool_call>{{"name": NAME, "arguments": {{...}}}}</tool_call> and end your message. You then'
@@ -77,48 +71,13 @@ def encodable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
-def json_at(text: str, start: int) -> tuple[Any, int]:
-    """Returns the JSON value at `start` and its end, or (None, `start`) if none is there."""
-    try:
-        return json.JSONDecoder().raw_decode(text, start)
-    except INVALID:
-        return None, start
-
-
-def json_objects(text: str) -> Iterator[tuple[int, int, Any]]:
-    """Yields (start, end, value) for each JSON object in a text.
-
-    The value is None for an opening brace that does not start a valid object.
-    """
-    start = text.find("{")
-    while start >= 0:
-        value, end = json_at(text, start)
-        yield start, end, value
-        start = text.find("{", max(end, start + 1))
-
-
-class Call(NamedTuple):
-    """A tool call that was parsed from an answer, or the reason why it is invalid."""
-
-    name: str = ""
-    arguments: Mapping[str, Any] = {}
-    error: str | None = None
-
-
-def wrong_type(key: str, text: str, schema: Mapping[str, Any]) -> Call:
-    """Returns a `Call` whose error says that an argument has the wrong type."""
-    expected = json.dumps(
-        {k: x for k, x in schema.items() if k != "description"}, ensure_ascii=False
-    )
-    return Call(error=f"the argument {key} must be {expected}, got {text!r:.80}")
-
-
 @dataclass(eq=False)
 class ToolFormat:
     """Parses tool calls from answers, and writes tool results as the chat template does.
 
-    If the template does not support tools, rlzoo uses its own format: the prompt describes the
-    tools, calls are enclosed in <tool_call> tags, and results are user messages.
+    If the template does not support tools, or its calls cannot be read back, rlzoo uses its own
+    format: the prompt describes the tools, calls are enclosed in <tool_call> tags, and results are
+    user messages. `problem` then says why.
 
     Raises:
         UserError: the template changes earlier messages when others follow, so that no answer can
@@ -130,6 +89,8 @@ class ToolFormat:
     options: dict[str, Any]  # further arguments of the chat template
     stop_ids: Sequence[int]  # the ids of the tokens that end an answer
     describe: bool = True  # whether prompts describe the tools
+    # The result of `detect_calls`, if the caller has it already.
+    template_calls: TemplateCalls | None = None
 
     def __post_init__(self) -> None:
         self.options = dict(self.options)
@@ -138,14 +99,16 @@ class ToolFormat:
             for schema in self.schemas
         }
         self.stops = [str(self.tokenizer.decode([index])) for index in self.stop_ids]
-        template = self.options.get("chat_template")
-        source = self.tokenizer.get_chat_template(template, tools=self.schemas)
-        self.open = "<tool_call>"
-        self.close = "</tool_call>"
-        self.is_xml = False
+        self.calls = self.template_calls or detect_calls(self.tokenizer, self.options)
         # Some templates render tool calls only if they are also given `tools`.
         self.options["tools"] = self.schemas
-        self.native = "tools" in template_variables(source) and self._detect_format()
+        # Whether the template's own format is used. It is tried first, to find its problem.
+        self.native = True
+        self.problem = self.calls.problem or self._results_problem()
+        self.native = self.problem is None
+        # A model may write the calls of its template even if the prompt asks for rlzoo's.
+        self.syntaxes: list[CallSyntax] = [] if self.native else [JsonCalls()]
+        self.syntaxes += [self.calls.syntax] if self.calls.syntax else []
         self.instructions = ""
         if not self.native:
             del self.options["tools"]
@@ -155,6 +118,9 @@ class ToolFormat:
         # The tool schemas to pass to the chat template, which lists them in the prompt. The list is
         # empty if the template does not support tools, or if `describe` is False.
         self.described = self.schemas if self.describe and self.native else []
+        self.thoughts = measure_thoughts(self.tokenizer, self.options)
+        # Whether the template numbers the results of a chat, so that they depend on earlier calls.
+        self.numbers_results = False
         self.check()
 
     def with_arguments(self, arguments: Mapping[str, Any]) -> "ToolFormat":
@@ -163,31 +129,43 @@ class ToolFormat:
         format_.options = self.options | {k: x for k, x in arguments.items() if k != "tools"}
         return format_
 
-    def _detect_format(self) -> bool:
-        """Detects how the template writes a tool call; returns False if the format is unknown."""
-        call = {"name": PROBE, "arguments": {PROBE: "1"}}
-        message = {"role": "assistant", "content": "", "tool_calls": [{"function": call}]}
-        message["tool_calls"][0]["type"] = "function"  # type: ignore[index]
+    def _results_problem(self) -> str | None:
+        """Returns why the template's own calls cannot be offered and answered, or None."""
+        if not self.calls.lists_tools:
+            return "does not list tools in the prompt"
         try:
-            text = self._render([USER, message], False)
-            prompt = self._render([USER], True)
-        except TEMPLATE_ERRORS:
-            return False
-        if f"<function={PROBE}>" in text:
-            self.is_xml = True
-            return True
-        calls = [
-            (i, j) for i, j, value in json_objects(text) if value and value.get("name") == PROBE
-        ]
-        if not calls:
-            return False
-        ((start, end),) = calls
-        opening = TAG.search(text[:start])
-        closing = re.match(r"\s*(<[^<>\s]+>)", text[end:])
-        in_header = opening is not None and prompt.rstrip().endswith(opening[1])
-        self.open = "" if opening is None or in_header else opening[1]
-        self.close = "" if closing is None or closing[1] in self.stops else closing[1]
-        return True
+            text = self._conversation([[(PROBE, RESULT)]])
+        except TEMPLATE_ERRORS as error:
+            return f"fails for the result of a tool ({error})"
+        if RESULT not in text:
+            return "leaves out the results of tools"
+        return self._ending_problem(text)
+
+    def _ending_problem(self, text: str) -> str | None:
+        """Returns why generation would not stop after the call of a dummy conversation, or None."""
+        if RESULT in after_answer(text, 0, self.stops):
+            return None
+        ending = text.rpartition(f"{PROBE}0")[2].partition(RESULT)[0]
+        return (
+            f"has none of the model's end tokens {self.stops} between a call and its result, in"
+            f" {ending!r:.200} (see eos_token_id in generation_config.json)"
+        )
+
+    def report(self, warn_once: WarnOnce) -> None:
+        """Logs that rlzoo's own format replaces the template's, if it does."""
+        if self.native or world()[0] > 0:
+            return
+        message = (
+            f"The chat template of {tokenizer_name(self.tokenizer)} {self.problem}. Tools are"
+            " therefore offered in rlzoo's own format, with JSON in <tool_call> tags."
+        )
+        if self.calls.lists_tools or self.calls.writes_calls:
+            warn_once(
+                f"{message} The model may not follow it: teach it with algo=sft, or set tokenizer="
+                " to a copy with another template."
+            )
+        else:
+            log.info(message)
 
     def _render(self, messages: Sequence[Mapping[str, Any]], opens_answer: bool) -> str:
         options = {"add_generation_prompt": opens_answer, "tokenize": False} | self.options
@@ -199,111 +177,49 @@ class ToolFormat:
         Args:
             text: the answer, decoded with its special tokens.
         """
+        return self.split(text)[1]
+
+    def split(self, text: str) -> tuple[str, list[Call]]:
+        """Returns the text before an answer's first tool call, and its calls."""
         for stop in self.stops:
             text = text.removesuffix(stop)
-        if self.is_xml:
-            # Calls stay intact while thoughts are removed, since arguments may contain think tags.
-            pattern = f"({XML_CALL.pattern})|{THOUGHTS}"
-            text = re.sub(pattern, lambda m: m[1] or "", text, flags=re.DOTALL)
-            calls = [self._parse_xml(name, body) for name, body in closed_elements(XML_CALL, text)]
-            incomplete = not calls and "<function=" in text
-            return calls or [Call(error="the call is incomplete")] * incomplete
-        calls = [call for _, call in self.json_calls(text)]
-        if calls or self.open:
-            return calls
-        _, tag, code = re.sub(THOUGHTS, "", text, flags=re.DOTALL).partition(PYTHON_TAG)
-        return [self._parse_json(code)] if tag else []
+        readings = []
+        for syntax in self.syntaxes:
+            if located := [*syntax.find(text, self.parameters, self.thoughts)]:
+                before = text[: located[0][0]].rstrip().removesuffix(syntax.lead)
+                readings.append((before, [self._checked(call) for _, call in located]))
+        valid = (x for x in readings if all(call.error is None for call in x[1]))
+        return next(valid, readings[0] if readings else (text, []))
 
-    def json_calls(self, text: str) -> Iterator[tuple[int, Call]]:
-        """Yields (start, call) for each call in JSON outside of thoughts.
-
-        A tag inside valid JSON is part of an argument, and neither opens nor closes anything.
-        """
-        opening = re.compile(rf"({re.escape(self.open or '{')}\s*)|{THOUGHTS}", re.DOTALL)
-        position = 0
-        while match := opening.search(text, position):
-            position = match.end()
-            if match[1] and self.open:
-                _, end = json_at(text, position)
-                rest = text[end:].partition(self.open)[0].partition(self.close or NEVER)[0]
-                position = end + len(rest)
-                body = text[match.start() + len(self.open) : position]
-                yield match.start(), self._parse_json(body)
-            elif match[1]:
-                value, end = json_at(text, match.start())
-                position = max(position, end)
-                if call := self._parse_alone(value, text[match.start() :]):
-                    yield match.start(), call
-
-    def _parse_alone(self, value: Any, text: str) -> Call | None:
-        """Parses a call without an opening tag, or returns None for an object that is no call.
-
-        Args:
-            value: the JSON object with which `text` begins; None if it is invalid.
-        """
-        if value is None:
-            return self._parse_json(text) if re.match(r'{\s*"name"\s*:', text) else None
-        name = value.get("name")
-        has_arguments = "arguments" in value or "parameters" in value
-        is_call = isinstance(name, str) and (name in self.parameters or has_arguments)
-        return self._read(value) if is_call else None
-
-    def _parse_json(self, text: str) -> Call:
-        try:
-            return self._read(json.loads(text))
-        except INVALID as error:
-            return Call(error=f"the call is not valid JSON: {error}")
-
-    def _read(self, call: Any) -> Call:
-        if not isinstance(call, dict) or not isinstance(call.get("name"), str):
-            return Call(error='a call needs a "name" and "arguments"')
-        name = call["name"]
-        arguments: Any = call.get("arguments", call.get("parameters", {}))
-        for key in arguments if isinstance(arguments, dict) else ():
-            schema = self.parameters.get(name, {}).get(key, {})
-            arguments[key] = unquote(arguments[key], schema)
-            if is_text_for_flag(arguments[key], schema):
-                return wrong_type(key, arguments[key], schema)
-        return self._checked(name, arguments)
-
-    def _parse_xml(self, name: str, body: str) -> Call:
-        schemas = self.parameters.get(name, {})
-        arguments = {}
-        for key, text in closed_elements(XML_ARGUMENT, body):
-            schema = schemas.get(key, {})
-            value = read_value(text, schema)
-            if not isinstance(value, str) or takes_text(schema, text):
-                arguments[key] = value
-            elif text.strip():
-                # Text of the wrong type is an error. A blank value is not: it omits the argument.
-                return wrong_type(key, text, schema)
-        return self._checked(name, arguments)
-
-    def _checked(self, name: str, arguments: Any) -> Call:
-        if name not in self.parameters:
+    def _checked(self, call: Call) -> Call:
+        if call.error is None and call.name not in self.parameters:
             names = ", ".join(self.parameters)
-            return Call(error=f"there is no tool {name}. Tools: {names}")
-        if not isinstance(arguments, dict):
-            return Call(error=f"the arguments of {name} must be an object")
-        return Call(name, arguments)
+            return Call(error=f"there is no tool {call.name}. Tools: {names}")
+        return call
 
-    def messages(self, results: Sequence[tuple[str, str]]) -> list[dict[str, str]]:
-        """Converts tool results, each (name, text), to chat messages."""
+    def messages(self, results: Results) -> list[dict[str, str]]:
+        """Converts tool results to chat messages."""
         if self.native:
-            return [{"role": "tool", "name": name, "content": text} for name, text in results]
+            call_id = self.calls.style.call_id
+            return [
+                {"role": "tool", "name": name, "tool_call_id": call_id(name, i), "content": text}
+                for i, (name, text) in enumerate(results)
+            ]
         content = "\n".join(f"<tool_response>\n{text}\n</tool_response>" for _, text in results)
         return [{"role": "user", "content": content}]
 
-    def continuation(self, results: Sequence[tuple[str, str]]) -> list[int]:
+    def continuation(self, results: Results, num_earlier: int = 0) -> list[int]:
         """Returns the tokens between the end of an answer and the start of the next answer.
 
         Args:
             results: (name, text) for each tool that the answer called. Special tokens in a text are
                 removed, since they could end the message.
+            num_earlier: the number of tool calls in the episode's earlier answers.
         """
         results = [(name, without_special_tokens(self.tokenizer, text)) for name, text in results]
-        chat = self._conversation([results])
-        text = after_answer(chat, 0, self.stops)
+        earlier = [[(PROBE, "")]] * num_earlier if self.numbers_results else []
+        chat = self._conversation([*earlier, results])
+        text = after_answer(chat, len(earlier), self.stops)
         end = next(filter(chat.removesuffix(text).endswith, self.stops), "")
         return tokenize_after(end, text, self.tokenizer)
 
@@ -314,7 +230,7 @@ class ToolFormat:
         pairs = zip(self.stop_ids, self.stops, strict=True)
         return next(token for token, stop in pairs if answer.endswith(stop))
 
-    def _conversation(self, turns: Sequence[Sequence[tuple[str, str]]]) -> str:
+    def _conversation(self, turns: Sequence[Results]) -> str:
         """Renders a dummy tool conversation, up to the start of the next answer.
 
         Args:
@@ -324,15 +240,17 @@ class ToolFormat:
         for i, results in enumerate(turns):
             answer: dict[str, Any] = {"role": "assistant", "content": f"{PROBE}{i}"}
             if self.native:
-                call = {"name": PROBE, "arguments": {PROBE: f"{PROBE}{i}"}}
-                answer |= {"content": "", "tool_calls": [{"type": "function", "function": call}]}
+                # A template may take a result's name from its call.
+                calls = [Call(name, {PROBE: f"{PROBE}{i}"}) for name, _ in results]
+                answer = self.calls.style.message(calls if self.calls.takes_several else calls[:1])
             messages += [answer, *self.messages(results)]
         return self._render(messages, True)
 
     def check(self) -> None:
         """Raises a UserError if the chat template changes earlier messages as a chat grows.
 
-        It continues a dummy conversation twice, which must add the same text both times.
+        It continues a dummy conversation twice, which must add the same text both times, apart
+        from numbers.
         """
         results = [(PROBE, RESULT)]
         name = tokenizer_name(self.tokenizer)
@@ -348,15 +266,13 @@ class ToolFormat:
                 f" {error}. Choose a model whose template supports them."
             ) from error
         added = after_answer(once, 0, self.stops)
+        again = after_answer(twice, 1, self.stops)
+        self.numbers_results = again != added
+        is_repeated = re.sub(r"\d", "", again) == re.sub(r"\d", "", added)
         is_appended = once.startswith(prompt) and twice.startswith(prompt)
-        if RESULT not in added or not is_appended or after_answer(twice, 1, self.stops) != added:
+        if RESULT not in added or not is_appended or not is_repeated:
             raise UserError(
                 f"environment: the chat template of {name} changes earlier messages when others"
                 " follow, so that an answer cannot be continued after a tool. Choose a model whose"
                 " template only appends."
             )
-
-
-def closed_elements(pattern: re.Pattern[str], text: str) -> list[tuple[str, str]]:
-    """Returns the name and content of each complete `XML_CALL` or `XML_ARGUMENT` in a text."""
-    return [(name, content) for name, content, closing in pattern.findall(text) if closing]

@@ -11,7 +11,7 @@ from rlzoo.environments.record import EpisodeRecord, PolicyCall, as_ids, turn_se
 from rlzoo.environments.tools import EnvironmentFailure, Tool, ToolResult, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import response_text
-from rlzoo.rewards.inputs import without_stop
+from rlzoo.rewards.inputs import OPENS_THINK, without_stop
 from rlzoo.utils.rng import derive_seed
 
 
@@ -59,8 +59,9 @@ class Conversation:
     def _results(self, response: Response) -> list[ToolResult]:
         """Runs the tools that an answer calls; returns an empty list if the episode ends."""
         text = self.format.tokenizer.decode(response.token_ids, clean_up_tokenization_spaces=False)
-        text = f"<think>{text}" if self.opens_think else str(text)
-        calls = [] if response.truncated else self.format.parse(text)
+        if self.opens_think:
+            _, text = self.format.thoughts.split(str(text), is_open=True)
+        calls = [] if response.truncated else self.format.parse(str(text))
         self._receive(response, calls)
         if self._is_last_turn():
             self.record.count(skipped_calls=len(calls))
@@ -84,6 +85,8 @@ class Conversation:
             if call.error is None
         ]
         message: dict[str, Any] = {"role": "assistant", "content": text}
+        if self.opens_think:
+            message[OPENS_THINK] = True
         self.record.messages.append(message | ({"tool_calls": functions} if functions else {}))
         if len(self.record.calls) == 1:
             self._start()
@@ -133,7 +136,9 @@ class Conversation:
         self.record.messages += map(self._message, results)
         token_ids = (*known, *added)
         self.context = as_ids(token_ids)
-        self.opens_think = str(self.format.tokenizer.decode(added)).rstrip().endswith("<think>")
+        self.opens_think = self.format.thoughts.is_open_after(
+            str(self.format.tokenizer.decode(added))
+        )
         return Request(
             token_ids,
             (turn_seed(self.request.seeds[self.index], len(self.record.calls) + 1),),
@@ -146,7 +151,8 @@ class Conversation:
         return result.message()
 
     def _continuation(self, results: Sequence[ToolResult], last_token: int) -> list[int]:
-        token_ids = self.format.continuation([(result.name, result.text) for result in results])
+        pairs = [(result.name, result.text) for result in results]
+        token_ids = self.format.continuation(pairs, self.record.episode.calls - len(results))
         # The answer ended with a stop string, so the template's end token must be added.
         if last_token not in self.format.stop_ids:
             token_ids.insert(0, self.format.end_token())

@@ -87,6 +87,7 @@ class Environment(ToolRunner):
             format_: ToolFormat = GameFormat(tokenizer, [], options, stop_ids, describe=False)
         else:
             format_ = ToolFormat(tokenizer, self.schemas, options, stop_ids, self.describe)
+            format_.report(self.warn_once)
         observe = None if self.target is None else self.observe
         template.add_tools(format_.described, format_.instructions, observe)
         return format_

@@ -109,8 +109,8 @@ def create_instance(target: Callable[[], Any]) -> Any:
 class GameFormat(ToolFormat):
     """The chat format of games, which writes each observation as a user message."""
 
-    def _detect_format(self) -> bool:
-        return False
+    def _results_problem(self) -> str:
+        return "is not asked for tools, since a game has none"
 
     def messages(self, results: Sequence[tuple[str, str]]) -> list[dict[str, str]]:
         return [{"role": "user", "content": text} for _, text in results]

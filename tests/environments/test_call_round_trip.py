@@ -6,27 +6,25 @@ from typing import Any, Literal
 
 import pytest
 
+from rlzoo.environments import Environment
+from rlzoo.environments.calls.detection import detect_calls
 from rlzoo.environments.chat import USER, Call, ToolFormat
+from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema
-from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rewards.parts import by_response
+from tests.data.shared_data import needs_data
+from tests.environments.agents.scripted import ScriptedEngine, ask, num_sequences, play
+from tests.environments.call_templates import PUBLISHED, TEMPLATES, pairs, template, tokenizer_with
 
-TEMPLATE = (
-    "{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}"
-    "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}{% for c in m.tool_calls or [] %}CALL"
-    "{% endfor %}<|end|>{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"
-)
-XML = (
-    "<function={{ c.function.name }}>{% for k, v in c.function.arguments | items %}"
-    "<parameter={{ k }}>\n{{ VALUE }}\n</parameter>{% endfor %}</function>"
-)
-CALLS = {
-    "json in tags": "<call>{{ c.function | tojson }}</call>",
-    "json alone": "{{ c.function | tojson }}",
-    "xml, python": XML.replace("VALUE", "v"),
-    "xml, json": XML.replace("VALUE", "v if v is string else v | tojson"),
-}
+NAMES = [
+    *TEMPLATES,
+    "channels",
+    *(pytest.param(x, marks=[pytest.mark.slow, needs_data]) for x in PUBLISHED),
+]
+ANALYSIS = "<|channel|>analysis<|message|>Perhaps {:.25} {{}}<|end|><|start|>assistant"
 TEXTS = ["", "a b", " x\n", "\n", "12", "1.50", "False", "true", '"q"', "it's", "[1]", "é\\n", "{"]
 TEXTS += ["a</parameter>", "</parameter>\n</function>b", "a</call>", "<call>", "<think>"]
+TEXTS += ["f('a')", 'f("a"), b', "a}", "</think>", "def f():\n    return [1,\n2]\n"]
 
 
 def tool(
@@ -53,7 +51,8 @@ def arguments(rng: random.Random) -> dict[str, Any]:
     """Without texts that XML writes exactly as another value that the parameter allows."""
     scalars = [True, False, None, rng.randint(-99, 99), rng.uniform(-1, 1) * 1e-7]
     items = rng.sample([*scalars, *TEXTS], rng.randrange(4))
-    table = {rng.choice(TEXTS): rng.choice([*scalars, items]) for _ in range(rng.randrange(3))}
+    keys = rng.sample(["a", "b c", "12", "name", "é"], rng.randrange(3))
+    table = {key: rng.choice([*scalars, items, {"inner": items}]) for key in keys}
     choices = {
         "text": [*TEXTS, "None", "null"],
         "flag": scalars[:2],
@@ -68,27 +67,29 @@ def arguments(rng: random.Random) -> dict[str, Any]:
         "choice": ["1", "None", 2],
         "anything": [*scalars, items, table, "a b", '"q"', "1, 2"],
     }
-    return {name: rng.choice(values) for name, values in choices.items()}
-
-
-def changed_values(format_: ToolFormat, num_calls: int = 50) -> list[tuple[str, Any, Any]]:
-    """(parameter, written, read) of the values that differ, in type too."""
-    rng = random.Random(0)
-    changed = []
-    for _ in range(num_calls):
-        written = arguments(rng)
-        calls = [{"type": "function", "function": {"name": "tool", "arguments": written}}]
-        answer = {"role": "assistant", "content": "", "tool_calls": calls}
-        call = format_.parse(format_._render([USER, answer], False))[-1]
-        read = {name: call.arguments.get(name, call.error) for name in written}
-        changed += [(k, x, read[k]) for k, x in written.items() if repr(x) != repr(read[k])]
-    return changed
+    names = rng.sample([*choices], rng.randrange(len(choices)))
+    return {name: rng.choice(choices[name]) for name in names}
 
 
 def make_format(name: str) -> ToolFormat:
-    tokenizer = load_tokenizer("tiny")
-    tokenizer.chat_template = TEMPLATE.replace("CALL", CALLS[name])
-    return ToolFormat(tokenizer, [make_schema(tool)], {}, [tokenizer.eos_token_id])
+    tokenizer, stop_ids = tokenizer_with(name)
+    return ToolFormat(tokenizer, [make_schema(tool), make_schema(calculator)], {}, stop_ids)
+
+
+def written_answer(format_: ToolFormat, message: dict[str, Any], thought: str = "") -> str:
+    """Returns a message as the policy would write it after the prompt, without its end token."""
+    prompt = format_._render([USER], True)
+    if thought and format_.thoughts.key:
+        message = message | {format_.thoughts.key: thought}
+    text = format_._render([USER, message], False)
+    header = format_._render([USER, {"role": "assistant", "content": "@"}], False).split("@")[0]
+    text = text.removeprefix(prompt if text.startswith(prompt) else header)
+    return min([text.partition(stop)[0] for stop in format_.stops], key=len)
+
+
+def spelled(calls: list[Call]) -> str:
+    """Returns calls as a text in which types differ, and the order of keys does not."""
+    return json.dumps(calls, sort_keys=True)
 
 
 def test_text_reaches_no_parameter_that_takes_none():
@@ -120,8 +121,125 @@ def test_quoted_value_in_json_gets_the_type_of_its_parameter():
     assert read({"flag": "no"}).error.startswith("the argument flag must be ")
 
 
-@pytest.mark.parametrize("name", CALLS)
-def test_no_argument_changes(name):
+def check_round_trips(format_: ToolFormat, num_answers: int) -> None:
+    rng = random.Random(0)
+    thought = ANALYSIS if format_.thoughts.needs_parts else "<think>{}</think>"
+    for _ in range(num_answers):
+        count = rng.randint(1, 3) if format_.calls.takes_several else 1
+        calls = [Call("tool", arguments(rng)) for _ in range(count)]
+        text = written_answer(format_, format_.calls.style.message(calls))
+        prefix = rng.choice(["", "I call it.\n", thought.format(text.replace("think", ""))])
+        assert spelled(format_.parse(prefix + text)) == spelled(calls), prefix + text
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_rendered_calls_are_read_back(name):
     format_ = make_format(name)
     assert format_.native
-    assert changed_values(format_) == []
+    check_round_trips(format_, 40)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_call_that_is_cut_off_does_not_run(name):
+    format_ = make_format(name)
+    call = Call("tool", {"count": 120, "text": "abc", "items": [1, "a"]})
+    text = written_answer(format_, format_.calls.style.message([call]))
+    for end in range(len(text)):
+        assert all(x == call or x.error for x in format_.parse(text[:end])), text[:end]
+
+
+def with_calculator(client, prompt):
+    while (message := ask(client, prompt, tools=TOOLS).choices[0].message).tool_calls:
+        prompt.append(message)
+        for call in message.tool_calls:
+            result = calculator(**json.loads(call.function.arguments))
+            prompt.append({"role": "tool", "tool_call_id": call.id, "content": result})
+    return message.content
+
+
+TOOLS = [make_schema(calculator)]
+
+
+@by_response
+def says_done(prompts, texts, truncated):
+    return [float(text.strip().endswith("Done.")) for text in texts]
+
+
+@pytest.mark.parametrize("name", NAMES[-len(PUBLISHED) - 3 :] + ["name in id, json as text"])
+def test_tools_and_agents_play_the_same_episode(name):
+    format_ = make_format(name)
+    answers = [
+        format_.calls.style.message([Call("calculator", {"expression": "557+583"})]),
+        format_.calls.style.message([Call("calculator", {"expression": "1140*7"})]),
+        {"role": "assistant", "content": "Done."},
+    ]
+    texts = [written_answer(format_, message, "Hm.") for message in answers]
+    engines = []
+    for environment in (Environment(tools=[calculator]), with_calculator):
+        turns = iter(texts)
+        engines.append(ScriptedEngine(lambda *_, turns=turns: next(turns), format_.tokenizer))
+        settings = {"reward": says_done, "limit": 2000, "stop_ids": format_.stop_ids}
+        rollouts = play(environment, engines[-1], count=1, **settings)
+        assert rollouts.rewards.tolist() == [1] and num_sequences(rollouts) == [1]
+    assert [x[:2] for x in engines[0].calls] == [x[:2] for x in engines[1].calls]
+    assert "7980" in format_.tokenizer.decode(engines[0].calls[-1][0])
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        " to=functions.calculator<|channel|>commentary json",
+        "<|channel|>commentary to=functions.calculator <|constrain|>json",
+        "<|channel|>analysis to=functions.calculator code",
+    ],
+)
+def test_a_recipient_may_follow_its_channel(header):
+    format_ = make_format("channels")
+    call = header + '<|message|>{"expression": "1"}'
+    thought = "<|channel|>analysis<|message|>Or to=functions.tool {}?<|end|><|start|>assistant"
+    assert format_.parse(thought + call) == [Call("calculator", {"expression": "1"})]
+    text = format_.tokenizer.decode(format_.continuation([("calculator", "1")]))
+    assert text == "<|start|>calculator<|message|>1<|end|><|start|>assistant"
+
+
+UNREADABLE = {
+    "name last": template("<do>{{ f.arguments | tojson }} for {{ f.name }}</do>"),
+    "lossy": template("<do>{{ f.name }}(" + pairs("{{ k }}=<{{ v | string | lower }}>") + ")</do>"),
+}
+
+
+@pytest.mark.parametrize("source", UNREADABLE.values(), ids=UNREADABLE)
+@pytest.mark.parametrize("is_agent", [False, True])
+def test_the_start_names_an_unreadable_format(source, is_agent, caplog):
+    tokenizer, _ = tokenizer_with("json alone")
+    tokenizer.chat_template = source
+    environment = with_calculator if is_agent else Environment(tools=[calculator])
+    engine = ScriptedEngine(lambda *_: "Done.", tokenizer)
+    play(environment, engine, count=1)
+    assert "cannot read back, such as '<do>" in caplog.text
+    assert "<tool_call>" in tokenizer.decode(engine.calls[0][0])
+
+
+def test_transformers_reads_a_format_that_the_tokenizer_declares():
+    tokenizer, stop_ids = tokenizer_with("json alone")
+    tokenizer.chat_template = template(
+        "<do>{{ {'input': f.arguments, 'tool': {'name': f.name}} | tojson }}</do>"
+    )
+    assert detect_calls(tokenizer).problem
+    function = {"name": "{content.tool.name}", "arguments": "{content.input}"}
+    field = {"open": "<do>", "close": "</do>", "content": "json", "repeats": True}
+    field["transform"] = {"type": "function", "function": function}
+    tokenizer.response_template = {"start_anchor": "<|assistant|>", "fields": {"tool_calls": field}}
+    format_ = ToolFormat(tokenizer, TOOLS, {}, stop_ids)
+    text = '<do>{"input": {"expression": "1"}, "tool": {"name": "calculator"}}</do>'
+    assert format_.parse(text) == [Call("calculator", {"expression": "1"})]
+    assert format_.parse("<do>{</do>")[0].error
+
+
+def test_numbered_results_count_the_earlier_calls():
+    tokenizer, stop_ids = tokenizer_with("json in tags")
+    number = "{{ m.content }}{{ loop.index if m.role == 'tool' }}"
+    tokenizer.chat_template = tokenizer.chat_template.replace("{{ m.content }}", number)
+    format_ = ToolFormat(tokenizer, TOOLS, {}, stop_ids)
+    added = format_.continuation([("calculator", "x")], num_earlier=2)
+    assert tokenizer.decode(added) == "<|tool|>x7<|end|><|assistant|>"

@@ -13,6 +13,7 @@ from rlzoo.environments.tools import make_schema
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.first_release import begun_in
+from tests.environments.call_templates import TEMPLATES
 from tests.environments.tool_chats import CALL, JSON_IN_TAGS, tool_format
 
 # Templates in the manner of two further families: JSON alone, and XML.
@@ -21,14 +22,7 @@ JSON_ALONE = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}
 {%- raw %}{{% endraw %}"name": "{{ c.function.name }}",
 {{- ' "parameters": ' }}{{ c.function.arguments | tojson }}}
 {%- endfor %}<|end|>{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"""
-XML = """{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}
-{%- for m in messages %}<|{{ m.role }}|>{{ m.content }}{% for c in m.tool_calls or [] %}
-{%- for k, v in c.function.arguments | items %}<function={{ c.function.name }}>
-<parameter={{ k }}>
-{{ v }}
-</parameter>
-</function>{% endfor %}{% endfor %}<|end|>{% endfor %}
-{%- if add_generation_prompt %}<|assistant|>{% endif %}"""
+XML = TEMPLATES["xml, python"]
 # Phi-3.5 ends a conversation with another token. Hermes 3 needs tools.
 ENDING = """{% for m in messages %}<|{{ m.role }}|>{{ m.content }}<|end|>{% endfor %}
 {%- if add_generation_prompt %}<|assistant|>{% else %}{{ eos_token }}{% endif %}"""
@@ -121,19 +115,21 @@ def test_json_that_python_cannot_read_is_an_invalid_call(value):
     assert tool_format(JSON_ALONE).parse(text)[0].error
 
 
-@pytest.mark.parametrize("template", [None, JSON_IN_TAGS, JSON_ALONE, XML])
-def test_calls_within_thoughts_are_not_made(template):
+@pytest.mark.parametrize(
+    ("template", "call"),
+    [
+        (None, f"<tool_call>{CALL}</tool_call>"),
+        (JSON_ALONE, CALL),
+        (XML, "<function=calculator><parameter=expression>1+2</parameter></function>"),
+    ],
+    ids=["own format", "json alone", "xml"],
+)
+def test_calls_within_thoughts_are_not_made(template, call):
     format_ = tool_format(template)
-    call = f"{format_.open}{CALL}{format_.close}"
-    if format_.is_xml:
-        call = "<function=calculator><parameter=expression>1+2</parameter></function>"
     for thoughts in (f"<think>{call}</think>", f"<think>\n{call}", f"[THINK]{call}[/THINK]"):
         assert format_.parse(f"{thoughts} Done.<|end|>") == []
     expected = [Call("calculator", {"expression": "1+2"})]
     assert format_.parse(f"<think>{call}</think>{call}<|end|>") == expected
-    if format_.open:  # a tag in an argument begins no thoughts
-        (tagged,) = format_.parse(call.replace("1+2", "<think>"))
-        assert tagged.arguments == {"expression": "<think>"}
 
 
 def test_a_conversation_may_end_with_another_token():

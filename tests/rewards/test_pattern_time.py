@@ -5,15 +5,19 @@ a pattern down are tried on the function that reads whole responses.
 """
 
 from importlib import import_module
+from itertools import pairwise
 
 import pytest
 
-from rlzoo.environments.chat import XML_ARGUMENT, XML_CALL
+from rlzoo.environments.calls.syntax import TOKEN
+from rlzoo.environments.chat import USER, Call
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.code.programs import last_program
 from rlzoo.rewards.judges.judge import SCORE
 from rlzoo.rewards.math.extraction import shorten
 from rlzoo.rewards.math.grading import copies_question, correctness
+from tests.environments.call_templates import TEMPLATES
+from tests.environments.tool_chats import tool_format
 from tests.rewards.slow_texts import patterns_of, repeated, seconds, slow_loops
 
 MODULES = (
@@ -68,10 +72,22 @@ def test_no_pattern_slows_the_search_for_a_program():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pattern", [XML_CALL, XML_ARGUMENT, SCORE], ids=range(3))
-def test_tool_calls_and_scores_are_found_in_linear_time(pattern):
-    texts = [repeated(*loop, 30_000) for loop in slow_loops(pattern)]
-    assert [text[:30] for text in texts if seconds(pattern.findall, text) > 0.2] == []
+def test_scores_are_found_in_linear_time():
+    texts = [repeated(*loop, 30_000) for loop in slow_loops(SCORE)]
+    assert [text[:30] for text in texts if seconds(SCORE.findall, text) > 0.2] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["name, then json", "xml, json", "own quotes", "python"])
+def test_tool_calls_are_found_in_linear_time(name):
+    format_ = tool_format(TEMPLATES[name])
+    call = Call("calculator", {"expression": "a", "more": [{"b": "c"}]})
+    chat = format_._render([USER, format_.calls.style.message([call])], False)
+    text = chat.rpartition("<|assistant|>")[2]
+    ends = [token.end() for token in TOKEN.finditer(text)]
+    loops = [("", text[:end]) for end in ends] + [(text[:end], " ") for end in ends]
+    loops += [(text[:start], text[start:end]) for start, end in pairwise(ends)]
+    assert [loop for loop in loops if is_superlinear(format_.parse, *loop)] == []
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,8 @@ Each template of a folder, by default TRL's (`make trl`), gets plain, thinking, 
 multi-turn chats from a file. A result is `equal` if the trained sequence is the template's up to
 the end of the last turn, and its target has every part of that turn and nothing of earlier ones.
 Otherwise it is `refused`, `warned` (different, with a warning) or `different`.
+
+The tool calls that a template renders are also `read back`, `unread` or `not written`.
 """
 
 import argparse
@@ -22,6 +24,7 @@ from transformers import AutoTokenizer
 
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import DEFAULT_DATE
+from rlzoo.environments.calls.detection import detect_calls
 from rlzoo.errors import UserError
 from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.models.loading import TokenLimits, model_directory
@@ -137,6 +140,14 @@ def compare(tokenizer: Any, end_ids: list[int], row: dict[str, Any], file: Path)
     return "warned" if any("chat template" in text for text in messages) else "different"
 
 
+def read_calls(tokenizer: Any) -> str:
+    """Returns whether the tool calls that the template renders are read back."""
+    calls = detect_calls(tokenizer)
+    if calls.problem is None:
+        return "read back"
+    return "unread" if calls.writes_calls else "not written"
+
+
 def main(argv: list[str]) -> None:
     parser = argparse.ArgumentParser("rlzoo bench chat_templates", description=__doc__)
     default = next(TRL.glob("lib/*/site-packages/trl/chat_templates"), TRL)
@@ -147,15 +158,21 @@ def main(argv: list[str]) -> None:
     if not templates:
         raise UserError(f"{args.folder} has no *.jinja. Run `make trl`, or name another folder.")
     counts = {kind: Counter[str]() for kind in ROWS}
+    calls = Counter[str]()
     for template in templates:
         with tempfile.TemporaryDirectory() as folder:
             tokenizer, end_ids = make_tokenizer(template, args.tokenizer, Path(folder))
             if QUESTION["content"] not in tokenizer.decode(template_ids(tokenizer, ROWS["plain"])):
                 print(f"{template.stem}: not for text")
                 continue
+            reading = read_calls(tokenizer)
+            calls[reading] += 1
+            if reading == "unread":
+                print(f"{template.stem}: its tool calls are not read back")
             for kind, row in ROWS.items():
                 result = compare(tokenizer, end_ids, row, Path(folder) / f"{kind}.jsonl")
                 counts[kind][result.split()[0]] += 1
                 if result != "equal":
                     print(f"{template.stem}, {kind}: {result}")
+    print(f"Tool calls: {json.dumps(calls)}")
     print(json.dumps(counts))

@@ -123,6 +123,7 @@ class Agent:
         # prompts.
         template.add_tools([])
         renderer = Renderer(template, tokenizer, stop_ids, self.describe, self.describe_format)
+        renderer.tool_format("[]").report(self._warn_once)
         self.renderers.append(renderer)
 
     def begin(

@@ -22,6 +22,7 @@ from rlzoo.environments.agents.chat_api import (
 from rlzoo.environments.agents.endpoint import Received
 from rlzoo.environments.agents.rendering import Answer, Chat, Renderer, digest
 from rlzoo.environments.record import EpisodeRecord, PolicyCall, as_ids, turn_seed
+from rlzoo.rewards.inputs import OPENS_THINK
 from rlzoo.utils.rng import derive_seed
 
 
@@ -406,7 +407,9 @@ class AgentEpisode:
             record.messages += completion.new_messages
             for choice, call in sorted(completion.calls.items()):
                 record.calls.append(call)
-                record.messages.append(completion.answers[choice].choice.message)
+                answer = completion.answers[choice]
+                marks = {OPENS_THINK: True} if answer.opens_think else {}
+                record.messages.append(answer.choice.message | marks)
         if completions and record.calls[-1].response.truncated:
             last = completions[-1]
             # The agent may set `max_tokens` in its own request. Hitting that limit does not mark

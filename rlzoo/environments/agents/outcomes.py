@@ -13,6 +13,7 @@ from rlzoo.environments.chat import encodable
 from rlzoo.environments.record import EpisodeRecord
 from rlzoo.errors import one_line
 from rlzoo.rewards.agent_outcomes import AgentOutcome
+from rlzoo.rewards.inputs import OPENS_THINK
 from rlzoo.utils.outages import causes, is_outage
 
 LIBRARY_FOLDERS = (
@@ -96,8 +97,12 @@ def why_no_call(limit: str | None, refusal: str) -> str:
 
 def add_final_answer(record: EpisodeRecord, text: str) -> None:
     """Makes `text` the episode's last message, which is the one that rewards score."""
-    if not record.messages or record.messages[-1]["content"] != text:
-        record.messages.append({"role": "assistant", "content": text})
+    last = record.messages[-1] if record.messages else {}
+    if last.get("content") != text:
+        # An agent that returns the policy's text without its spaces still returns its thinking.
+        is_same = OPENS_THINK in last and (last["content"] or "").strip() == text.strip()
+        marks = {OPENS_THINK: True} if is_same else {}
+        record.messages.append({"role": "assistant", "content": text, **marks})
 
 
 def with_checked_value(ending: Ending) -> Ending:

@@ -18,6 +18,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.data.chat_templates import PLAIN_TEXT, template_variables, tokenize, tokenize_plain
 from rlzoo.data.messages import THOUGHT_KEYS, Message, called_functions, with_functions
 from rlzoo.data.templates import ANY_LENGTH, RESERVED, PromptTemplate
+from rlzoo.data.thoughts import OPENING, ThoughtFormat, measure_thoughts
 from rlzoo.engines.base import Response
 from rlzoo.environments.agents.chat_api import (
     UNREADABLE_ARGUMENTS,
@@ -28,16 +29,19 @@ from rlzoo.environments.agents.chat_api import (
     are_readable,
 )
 from rlzoo.environments.agents.reply_format import reply_instructions
-from rlzoo.environments.chat import PROBE, PYTHON_TAG, Call, ToolFormat, tokenize_after
+from rlzoo.environments.calls.detection import detect_calls
+from rlzoo.environments.calls.samples import CallStyle
+from rlzoo.environments.chat import PROBE, Call, ToolFormat, tokenize_after
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop
+from rlzoo.rewards.math.extraction import END
 from rlzoo.types import Prompt
 from rlzoo.utils.first_release import began_before
 
 # Matches whitespace and think tags, which are ignored when rendered prompts are compared. Chat
 # templates may write them differently once an answer is part of the chat history.
-LAYOUT = re.compile(r"\s+|</?think>")
+LAYOUT = re.compile(rf"\s+|(?=[<\[◁])(?:{OPENING.pattern}|{END.pattern})")
 END_OF_THOUGHTS = "</think>"
 # The cache of tool formats holds at most this many different sets of tools.
 MAX_FORMATS = 256
@@ -50,12 +54,15 @@ class AgentToolFormat(ToolFormat):
         If a template changes earlier messages, the agent's next call just starts a new sequence.
         """
 
-    def _checked(self, name: str, arguments: Any) -> Call:
+    def _ending_problem(self, text: str) -> None:
+        """Accepts a call without an end token, after which the agent starts a new sequence."""
+
+    def _checked(self, call: Call) -> Call:
         # A tool call with unreadable arguments counts as invalid, since the agent could not send it
         # back in its next request.
-        if not are_readable(json.dumps(arguments)):
+        if not are_readable(json.dumps(call.arguments)):
             return Call(error=UNREADABLE_ARGUMENTS)
-        return super()._checked(name, arguments)
+        return super()._checked(call)
 
 
 class Chat(NamedTuple):
@@ -77,12 +84,11 @@ class Chat(NamedTuple):
         """The start of the answer, if the agent has written it for the policy to continue."""
         return str(self.messages[-1]["content"]) if self.has_prefill else ""
 
-    @property
-    def opens_think(self) -> bool:
-        """Whether the policy's text starts inside an open <think> block."""
-        before = self.text.rstrip().removesuffix(self.prefill.strip()).rstrip()
-        is_opened = before.endswith("<think>") or "<think>" in self.prefill
-        return is_opened and END_OF_THOUGHTS not in self.prefill
+    def opens_think(self, thoughts: ThoughtFormat) -> bool:
+        """Returns whether the policy's text starts inside a thought."""
+        before = self.text.rstrip().removesuffix(self.prefill.strip())
+        is_opened = thoughts.is_open_after(before) or OPENING.search(self.prefill) is not None
+        return is_opened and thoughts.find_end(self.prefill, 0)[0] == len(self.prefill)
 
 
 class Answer(NamedTuple):
@@ -96,6 +102,8 @@ class Answer(NamedTuple):
     history: bytes
     history_length: int
     invalid_calls: int
+    # Whether the message's content begins inside a thought that the prompt has opened.
+    opens_think: bool
 
 
 def message_digest(before: bytes, message: Mapping[str, Any]) -> bytes:
@@ -143,6 +151,8 @@ class Renderer:
         choice = self.options.get("chat_template")
         variables = template_variables(self.tokenizer.get_chat_template(choice))
         self.template_arguments = variables - RESERVED - set(self.tokenizer.special_tokens_map)
+        self.thoughts = measure_thoughts(self.tokenizer, self.options)
+        self.template_calls = detect_calls(self.tokenizer, self.options)
         self.sources: dict[str | None, Renderer] = {}
 
     def of_source(self, source: str | None) -> "Renderer":
@@ -174,7 +184,7 @@ class Renderer:
         for message in messages:
             digests.append(message_digest(digests[-1], message))
         has_tools = request.tools or any(message["role"] == "tool" for message in messages)
-        tool_format = self._tool_format(tools) if has_tools else None
+        tool_format = self.tool_format(tools) if has_tools else None
         requested = request.chat_template_kwargs or {}
         if arguments := {k: x for k, x in requested.items() if k in self.template_arguments}:
             prompt = replace(prompt, template_arguments={**prompt.template_arguments, **arguments})
@@ -207,8 +217,10 @@ class Renderer:
         # answer has tool calls, the marker goes into the last call, since some templates drop the
         # text next to a call.
         if functions:
-            functions[-1] = functions[-1] | {"arguments": {"end": PROBE}}
-            marked = with_functions(before[-1], functions)
+            arguments = self.template_calls.style.arguments({"end": PROBE})
+            functions[-1] = functions[-1] | {"arguments": arguments}
+            # The policy's tokens have the text already, and a template may write it after the call.
+            marked = with_functions(before[-1], functions) | {"content": ""}
         else:
             marked = before[-1] | {"content": before[-1]["content"] + PROBE}
         messages[len(before) - 1] = marked
@@ -239,33 +251,64 @@ class Renderer:
         """
         whole = without_stop(response_text(self.tokenizer, response.token_ids, self.stop_ids), stop)
         text = min([whole, *(whole.partition(string)[0] for string in request.stop)], key=len)
+        opens_think = chat.opens_think(self.thoughts)
+        before_calls = text
         calls: list[Call] = []
         takes_calls = request.tools and request.tool_choice != "none" and not response.truncated
         if chat.tool_format is not None and takes_calls:
-            calls = chat.tool_format.parse("<think>" * chat.opens_think + text)
+            start = self.thoughts.find_end(text, 0)[1] if opens_think else 0
+            before_calls, calls = chat.tool_format.split(text[start:])
+            before_calls = text[:start] + before_calls
         invalid = sum(call.error is not None for call in calls)
         size = len(response.token_ids)
-        if chat.tool_format is not None and calls and not invalid:
-            message = calling_message(text_before_calls(text, chat.tool_format), calls, name)
+        if calls and not invalid:
+            message = self._message(before_calls, opens_think)
+            # Such a template writes no content beside a thought and a call.
+            content = "" if self.thoughts.needs_parts else message["content"].strip()
+            message["content"] = content or None
+            message["tool_calls"] = openai_calls(calls, name, self.template_calls.style)
             choice = Choice(message, "tool_calls", size)
             own = ChatMessage(**message).for_template()
         else:
             reason: Literal["length", "stop"] = "length" if response.truncated else "stop"
-            choice = Choice({"role": "assistant", "content": text}, reason, size)
-            own = {"role": "assistant", "content": through_stop(whole, text, request.stop)}
+            choice = Choice(self._message(text, opens_think), reason, size)
+            own = self._message(through_stop(whole, text, request.stop), opens_think)
         own["content"] = chat.prefill + own["content"]
-        history = LAYOUT.sub("", chat.text + text.rpartition(END_OF_THOUGHTS)[0])
+        thought, _ = self.thoughts.split(before_calls)
+        history = LAYOUT.sub("", chat.text + thought)
         conversation = message_digest(chat.digests[-2 if chat.has_prefill else -1], own)
-        return Answer(choice, own["content"], conversation, digest(history), len(history), invalid)
+        opens_think &= not self.thoughts.needs_parts
+        return Answer(
+            choice,
+            own["content"],
+            conversation,
+            digest(history),
+            len(history),
+            invalid,
+            opens_think,
+        )
 
-    def _tool_format(self, tools: str) -> ToolFormat:
+    def _message(self, text: str, opens_think: bool) -> Message:
+        """Converts the text of an answer to a message that the agent can send back.
+
+        The thinking stays in the content, unless the chat template would refuse that.
+        """
+        if not self.thoughts.needs_parts:
+            return {"role": "assistant", "content": text}
+        thought, rest = self.thoughts.split(text, opens_think)
+        content = OPENING.split(END.split(rest)[-1])[0]
+        reasoning = {"reasoning_content": OPENING.sub("", thought)} if thought.strip() else {}
+        return {"role": "assistant", "content": content, **reasoning}
+
+    def tool_format(self, tools: str) -> ToolFormat:
+        """Returns the format for a request's tools, which are given as JSON."""
         if tools not in self.formats:
             if len(self.formats) >= MAX_FORMATS:
                 self.formats.clear()
             schemas = json.loads(tools)
             describe = self.describe and bool(schemas)
             self.formats[tools] = AgentToolFormat(
-                self.tokenizer, schemas, self.options, self.stop_ids, describe
+                self.tokenizer, schemas, self.options, self.stop_ids, describe, self.template_calls
             )
         return self.formats[tools]
 
@@ -274,6 +317,7 @@ class Renderer:
 
         Tool calls and results are written as `environment=` would write them for this template.
         """
+        messages = [with_thought_key(message, self.thoughts) for message in messages]
         tool_format = chat.tool_format
         if tool_format is None:
             return with_instructions([*messages], chat.instructions)
@@ -284,7 +328,8 @@ class Renderer:
         for message in messages:
             if message["role"] != "tool":
                 results = []
-                written.append(message if tool_format.native else calls_as_text(message))
+                styled = with_style(message, self.template_calls.style)
+                written.append(styled if tool_format.native else calls_as_text(message))
                 continue
             name = next(names)
             text = without_special_tokens(self.tokenizer, message["content"])
@@ -334,6 +379,28 @@ def with_instructions(messages: list[Message], instructions: str) -> list[Messag
     return [*messages[:first], described, *messages[first + 1 :]]
 
 
+def with_thought_key(message: Message, thoughts: ThoughtFormat) -> Message:
+    """Moves an answer's thinking to the key from which the chat template reads it.
+
+    Templates find the thinking in the content themselves only if it ends with </think>.
+    """
+    if message["role"] != "assistant" or not thoughts.key or thoughts.key in message:
+        return message
+    content = message["content"]
+    thought = next((message[key] for key in THOUGHT_KEYS if key in message), "")
+    if not thought and thoughts.closing != END_OF_THOUGHTS and thoughts.closing in content:
+        thought, content = thoughts.split(content)
+    others = {key: value for key, value in message.items() if key not in THOUGHT_KEYS}
+    return others | {"content": content} | ({thoughts.key: thought} if thought else {})
+
+
+def with_style(message: Message, style: CallStyle) -> Message:
+    """Returns a message with the arguments of its tool calls as the chat template needs them."""
+    functions = called_functions(message)
+    styled = [x | {"arguments": style.arguments(x.get("arguments", {}))} for x in functions]
+    return with_functions(message, styled)
+
+
 def calls_as_text(message: Message) -> Message:
     """Moves a message's tool calls into its text, for a template that does not support tools."""
     calls = (json.dumps(function, ensure_ascii=False) for function in called_functions(message))
@@ -341,14 +408,11 @@ def calls_as_text(message: Message) -> Message:
     return {key: value for key, value in message.items() if key != "tool_calls"} | {"content": text}
 
 
-def calling_message(text: str, calls: Sequence[Call], name: str) -> Message:
-    """Builds an assistant message with tool calls, in OpenAI's format.
-
-    The ids of the calls have nine characters, which Mistral's chat template requires.
-    """
-    tool_calls = [
+def openai_calls(calls: Sequence[Call], name: str, style: CallStyle) -> list[dict[str, Any]]:
+    """Converts tool calls to OpenAI's format, with ids that are derived from the unique `name`."""
+    return [
         {
-            "id": digest(f"{name} {i}").hex()[:9],
+            "id": style.call_id(call.name, i, digest(f"{name} {i}").hex()[:9]),
             "type": "function",
             "function": {
                 "name": call.name,
@@ -357,21 +421,6 @@ def calling_message(text: str, calls: Sequence[Call], name: str) -> Message:
         }
         for i, call in enumerate(calls)
     ]
-    return {"role": "assistant", "content": text.strip() or None, "tool_calls": tool_calls}
-
-
-def text_before_calls(text: str, tool_format: ToolFormat) -> str:
-    """Returns an answer's reasoning and the text before its first tool call."""
-    thoughts, tag, rest = text.partition(END_OF_THOUGHTS)
-    # If no tool call follows the </think> tag, the tag is inside a call's arguments and does not
-    # mark the end of the reasoning.
-    if not tag or not tool_format.parse(rest):
-        thoughts = tag = ""
-        rest = text
-    if tool_format.is_xml:
-        return thoughts + tag + rest.partition(tool_format.open)[0].partition("<function=")[0]
-    start = next((start for start, _ in tool_format.json_calls(rest)), 0)
-    return thoughts + tag + rest[:start].removesuffix(PYTHON_TAG)
 
 
 def through_stop(whole: str, text: str, stop: Sequence[str]) -> str:

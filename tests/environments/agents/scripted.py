@@ -54,6 +54,7 @@ class ScriptedEngine:
 def play(agent, answer=RIGHT, count=2, questions=1, reward=None, limit=512, row=None, **settings):
     """The rollouts of an agent, or of an environment. `answer`: a text, a function, an engine."""
     reward = reward or is_right
+    stop_ids = settings.pop("stop_ids", None)
     stream = settings.pop("stream", "train")
     template = settings.pop("template", PromptTemplate())
     fields = {"row": row or {}, "source": settings.pop("source", None)}
@@ -63,10 +64,10 @@ def play(agent, answer=RIGHT, count=2, questions=1, reward=None, limit=512, row=
     tokenizer = getattr(engine, "tokenizer", TOKENIZER)
     environment = agent if hasattr(agent, "prepare") else Agent(agent, **settings)
     environment.max_context_tokens = 2000 + limit
-    environment.prepare(template, tokenizer, [tokenizer.eos_token_id])
+    environment.prepare(template, tokenizer, stop_ids or [tokenizer.eos_token_id])
     texts = [f"What is {557 + i} + {583 - i}?" for i in range(questions)]
     prompts = [Prompt(f"p{i}", text, "1140", **fields) for i, text in enumerate(texts)]
-    prompts = template.encode(prompts, tokenizer, 2000)
+    prompts = template.encode(prompts, tokenizer, 4000)
     params = SamplingParams(1.0, limit)
     bars = ProgressBars(enabled=False)
     generator = RolloutGenerator(engine, reward, tokenizer, params, Ledger(), bars, 0, environment)

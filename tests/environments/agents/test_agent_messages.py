@@ -17,12 +17,12 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.environments import Environment
 from rlzoo.environments.agents import Agent, set_reward
 from rlzoo.environments.agents.outcomes import describe_error
-from rlzoo.environments.agents.rendering import text_before_calls
 from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Episode, Prompt
 from tests.environments.agents.scripted import RIGHT, TOKENIZER, ScriptedEngine, ask, play, say
+from tests.environments.call_templates import TEMPLATES
 from tests.environments.tool_chats import CALL, JSON_IN_TAGS, tool_format
 
 
@@ -207,9 +207,8 @@ def test_half_a_character_leaves_an_episode_storable():
 @pytest.mark.parametrize("tag", ["", "<tool_call>"])
 @pytest.mark.parametrize("text", [r"It is \frac{1}{2}.", f"[THINK]<tool_call>{CALL}[/THINK] So."])
 def test_text_before_a_call_is_kept_whole(text, tag):
-    format_ = tool_format()
-    format_.open = tag
-    assert text_before_calls(text + tag + CALL, format_) == text
+    format_ = tool_format(None if tag else TEMPLATES["json alone"])
+    assert format_.split(text + tag + CALL)[0] == text
 
 
 def test_calls_keep_their_order_beside_a_slow_call():
