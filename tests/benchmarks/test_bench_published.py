@@ -1,8 +1,8 @@
 """`rlzoo bench published` with two configurations of our own, and without vLLM."""
 
+import copy
 import json
 import os
-import shutil
 from pathlib import Path
 
 import pytest
@@ -38,10 +38,6 @@ def hybrid(tmp_path_factory):
     return trained("nested_hybrid", "lora", tmp_path_factory.mktemp("hybrid"))
 
 
-def edit_weights(file, edit):
-    save_file(edit(load_file(file)), file, {"format": "pt"})
-
-
 def test_nested_hybrid_is_saved_like_its_base(hybrid):
     names = weight_shapes(hybrid.model.base)
     assert {"mtp.fc.weight", "model.visual.pos_embed.weight"} <= names.keys()
@@ -63,10 +59,11 @@ def test_untrained_weights_fail(hybrid):
 
 
 def test_lost_draft_head_fails(hybrid, tmp_path):
-    copy = shutil.copytree(hybrid.model.base, tmp_path / "policy")
-    edit_weights(copy / "model.safetensors", lambda x: {k: x[k] for k in x if "mtp.fc" not in k})
+    weights = load_file(hybrid.model.base / "model.safetensors")
+    del weights["mtp.fc.weight"]
+    save_file(weights, tmp_path / "model.safetensors")
     with pytest.raises(Failure, match="lacks 1 weights: mtp.fc.weight"):
-        judges.check_names(copy, hybrid.model.base)
+        judges.check_names(tmp_path, hybrid.model.base)
 
 
 def test_downloaded_model_gives_its_layout(tmp_path):
@@ -99,11 +96,12 @@ def test_one_layer_of_each_kind_stays():
 
 
 @pytest.mark.parametrize(("base_gap", "result"), [(0.0, "fails"), (1.0, "limit")])
-def test_limit_needs_a_failure_of_the_untrained_model(base_gap, result, hybrid, monkeypatch):
+def test_limit_needs_a_failure_of_the_untrained_model(base_gap, result, hybrid):
     """The engine here scores the trained policy wrongly, and the base with the given error."""
-    monkeypatch.setitem(hybrid.trained, "full", hybrid.trained["lora"])
-    monkeypatch.setattr(hybrid, "call", lambda *_, **__: [x + base_gap for x in hybrid.untrained])
-    assert table.try_cell(hybrid, "vllm_policy")[0] == result
+    checks = copy.copy(hybrid)
+    checks.trained = {"full": hybrid.trained["lora"]}
+    checks.call = lambda *_, **__: [logprob + base_gap for logprob in hybrid.untrained]
+    assert table.try_cell(checks, "vllm_policy")[0] == result
 
 
 def test_error_or_death_of_one_rank_is_a_failure():

@@ -4,7 +4,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -78,7 +78,7 @@ class ModelChecks:
         try:
             self.train(cell, training)
         except Failure:
-            if training.engine != "vllm" or (limit := self.vllm_limit()) is None:
+            if training.engine != "vllm" or (limit := self.vllm_limit) is None:
                 raise
             training = replace(training, engine="transformers")
             self.train(cell, training)
@@ -112,7 +112,7 @@ class ModelChecks:
         try:
             self.check_in_vllm(self.run_dir("full") / "policy", None, self.trained["full"])
         except Failure as failure:
-            if limit := self.vllm_limit():
+            if limit := self.vllm_limit:
                 raise LibraryLimit(limit) from failure
             raise
 
@@ -121,7 +121,7 @@ class ModelChecks:
         try:
             self.check_in_vllm(self.model.dequantized, run_dir / "adapter", self.trained["lora"])
         except Failure as failure:
-            if limit := self.vllm_limit() or self.vllm_lora_limit():
+            if limit := self.vllm_limit or self.vllm_lora_limit():
                 raise LibraryLimit(limit) from failure
             raise
 
@@ -154,8 +154,9 @@ class ModelChecks:
 
     # The controls, which tell a limit of vLLM from a fault of rlzoo
 
+    @cached_property
     def vllm_limit(self) -> str | None:
-        """Returns how plain vLLM fails with the untrained model, or None if it does not."""
+        """How plain vLLM fails with the untrained model, or None if it does not."""
         try:
             self.check_in_vllm(self.model.dequantized, None, self.untrained)
         except Failure as failure:

@@ -16,10 +16,10 @@ from rlzoo_bench.families._published.processes import Failure
 from rlzoo_bench.families._published.release import Release
 from rlzoo_bench.families._published.small_model import SEED
 
-RESPONSES_PER_STEP = 8
+RESPONSES_PER_STEP = 4
 SETTINGS: dict[str, Any] = {
     **{"algo": "grpo", "sampler": "uniform", "algo.updates": 1, "seed": SEED},
-    **{"responses_per_prompt": 4, "responses_per_step": RESPONSES_PER_STEP},
+    **{"responses_per_prompt": 2, "responses_per_step": RESPONSES_PER_STEP},
     **{"max_prompt_tokens": 1536, "max_response_tokens": 4, "data.num_val": 1},
     # The updates are so large that a weight which is not synced or saved shows in the log-probs.
     **{"lr": 3e-3, "algo.scheduler.num_warmup_steps": 0},
@@ -52,7 +52,7 @@ class Training:
         if self.lora:
             settings["lora"] = {"r": LORA_RANK}
         if self.engine == "vllm":
-            settings |= {"engine.kv_cache_gb": 0.125, "engine.max_num_seqs": RESPONSES_PER_STEP}
+            settings |= {"engine.kv_cache_gb": 0.05, "engine.max_num_seqs": RESPONSES_PER_STEP}
         if self.strategy is not None:
             settings["strategy"] = self.strategy
         if self.checkpoint is not None:
@@ -95,6 +95,7 @@ def token_sums(completion_ids: list[list[int]], **columns: object) -> list[float
 def train(model: Path, questions: str, run_dir: Path, training: Training) -> Observation:
     observer = Observer()
     run = rlzoo.train(
+        "data/template=plain",
         model=str(model),
         data=questions,
         reward=token_sums,
