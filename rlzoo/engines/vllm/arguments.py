@@ -21,6 +21,8 @@ def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, A
         "model": path,
         "max_model_len": max_model_len,
         "load_format": "dummy",  # The first weight sync supplies the real weights.
+        # Mistral's releases also have files in a format of their own, which vLLM would prefer.
+        "config_format": "hf",
         "logprobs_mode": "processed_logprobs",  # log-probs after the temperature is applied
         # Ignores the sampling defaults of the model's generation config, such as a repetition
         # penalty.

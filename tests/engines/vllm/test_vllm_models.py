@@ -20,6 +20,7 @@ from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo_bench.families._vllm_models import family_settings
 from tests.engines.vllm.vllm_families import make_policy
+from tests.models.published_layouts import WRITERS
 
 pytestmark = pytest.mark.vllm
 
@@ -51,6 +52,24 @@ def test_vllm_builds_the_class_of_the_trainer(tmp_path):
         server.use_float32_head(enabled)
         command = " ".join(server.own_settings.command(server, "::1", 1))
         assert command.count('"head_dtype": "float32"') == 2 * enabled
+
+
+def test_vllm_reads_a_quantized_release_as_the_trainer_does(tmp_path):
+    """Mistral publishes FP8, and a second set of files in a format of its own."""
+    from vllm.transformers_utils.config import get_config
+
+    WRITERS["fp8_mixture"](tmp_path)
+    (tmp_path / "consolidated.safetensors").touch()
+    (tmp_path / "params.json").write_text("{}")
+    engine = VLLMEngine(str(tmp_path), [0], max_prompt_tokens=8, max_response_tokens=8)
+    arguments = engine._arguments()
+    config = get_config(
+        arguments["model"],
+        trust_remote_code=False,
+        config_format=arguments.get("config_format", "auto"),
+        hf_overrides_kw=arguments["hf_overrides"],
+    )
+    assert (config.architectures, config.quantization_config) == (["Qwen3MoeForCausalLM"], None)
 
 
 def test_class_can_be_built_after_vllm_gave_it_a_constructor():
