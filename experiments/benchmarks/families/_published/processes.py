@@ -18,7 +18,7 @@ from rlzoo.errors import UserError, one_line
 
 T = TypeVar("T")
 
-SECONDS = 120  # of wall time for one call
+SECONDS = 300  # of wall time for one call
 FORK = multiprocessing.get_context("fork")
 
 

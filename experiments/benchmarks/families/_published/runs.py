@@ -24,7 +24,7 @@ SETTINGS: dict[str, Any] = {
     # The updates are so large that a weight which is not synced or saved shows in the log-probs.
     **{"lr": 3e-3, "algo.scheduler.num_warmup_steps": 0},
     **{"num_threads": 1, "logger": "csv", "report": False, "callbacks.validation": None},
-    **{"callbacks.checkpoint.keep_every_n_steps": 1, "callbacks.checkpoint.keep_best": 0},
+    **{"callbacks.checkpoint.keep_best": 0},
 }
 
 
@@ -53,7 +53,9 @@ class Training:
             settings["lora"] = {"r": LORA_RANK}
         if self.engine == "vllm":
             settings |= {"engine.kv_cache_gb": 0.05, "engine.max_num_seqs": RESPONSES_PER_STEP}
-        if self.strategy is not None:
+        if self.strategy is None:
+            settings["callbacks.checkpoint.keep_every_n_steps"] = 1
+        else:
             settings["strategy"] = self.strategy
         if self.checkpoint is not None:
             settings["ckpt_path"] = str(self.checkpoint)
