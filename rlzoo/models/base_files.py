@@ -30,9 +30,11 @@ from rlzoo.models.draft_heads import draft_settings
 from rlzoo.models.loading import BUFFERS, explain_errors, weight_files
 from rlzoo.models.nesting import is_nested_in, module_renaming, other_parts, whole_model
 from rlzoo.models.paths import local_folder, model_directory
-from rlzoo.models.weight_layout import WeightLayout, read_headers
+from rlzoo.models.weight_layout import StoredTensor, WeightLayout, read_headers
 
 log = logging.getLogger(__name__)
+
+Tensors = dict[str, StoredTensor]
 
 WEIGHTS = "model.safetensors"
 # A model's files are not its base if their config differs from the model's in one of these keys.
@@ -50,13 +52,11 @@ class BaseFiles:
         is_nested: whether the policy is only the language model of the base.
     """
 
-    def __init__(
-        self, policy: PreTrainedModel, config: PretrainedConfig, files: list[Path]
-    ) -> None:
+    def __init__(self, policy: PreTrainedModel, config: PretrainedConfig, tensors: Tensors) -> None:
         self.policy = policy
         self.config = config
         self.is_nested = is_nested_in(policy.config, config)
-        self.tensors = read_headers(files)
+        self.tensors = tensors
         self.layout = WeightLayout(policy, self.tensors)
 
     def untrained_names(self) -> list[str]:
@@ -112,7 +112,7 @@ def find_base(policy: PreTrainedModel) -> BaseFiles | None:
     if not name:
         return None
     try:
-        return explain_errors(name, lambda: open_base(policy))
+        stored = explain_errors(name, lambda: read_base(policy))
     except UserError as error:
         if may_lack_parts(policy.config):
             log.warning(
@@ -120,6 +120,7 @@ def find_base(policy: PreTrainedModel) -> BaseFiles | None:
                 f" tower or a draft head: {error}"
             )
         return None
+    return None if stored is None else BaseFiles(policy, *stored)
 
 
 def may_lack_parts(config: PretrainedConfig) -> bool:
@@ -127,8 +128,8 @@ def may_lack_parts(config: PretrainedConfig) -> bool:
     return bool(draft_settings(config)) or config.base_config_key == "text_config"
 
 
-def open_base(policy: PreTrainedModel) -> BaseFiles | None:
-    """Does the work of `find_base`, but raises an error if the files cannot be read."""
+def read_base(policy: PreTrainedModel) -> tuple[PretrainedConfig, Tensors] | None:
+    """Returns the config and the tensors for `find_base`; raises an error if that fails."""
     name = policy.name_or_path
     folder = local_folder(name) or cached_folder(name)
     if folder is None:
@@ -144,7 +145,7 @@ def open_base(policy: PreTrainedModel) -> BaseFiles | None:
         files = [x for x in weight_files(model_directory(name)) if x.suffix == ".safetensors"]
     if not files and has_other_parts:
         raise UserError(f"{name} has no complete set of safetensors files.")
-    return BaseFiles(policy, config, files) if files else None
+    return (config, read_headers(files)) if files else None
 
 
 def cached_folder(name: str) -> Path | None:

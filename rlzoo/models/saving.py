@@ -94,8 +94,6 @@ def save_policy(
     saved_base = adapter_folder / "base"
     folders = [folder, adapter_folder, saved_base]
     generation = trained_generation_config(policy, tokenizer, origin)
-    base_files = find_base(policy) if writes else None
-    description = Description(policy, tokenizer, generation, origin.get("template"), base_files)
     adapters = collect_on_cpu(weights.adapters(), keep=writes)
     # These iterators gather weights as they are consumed, so all ranks must consume all of them, in
     # this order.
@@ -105,6 +103,8 @@ def save_policy(
         exhaust(chain(merged, compared, base))
         return
     try:
+        base_files = find_base(policy)
+        description = Description(policy, tokenizer, generation, origin.get("template"), base_files)
         with staged(adapter_folder.parent, folders) as (new_folder, new_adapter, new_base):
             write_directory(description, finite(merged, folder), weights.merged_dtype, new_folder)
             if adapters:

@@ -4,7 +4,6 @@ transformers renames, fuses and transposes weights when it loads them, and accep
 for one family. Other programs, such as vLLM, know only the one in which the model was published.
 """
 
-import copy
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
@@ -90,9 +89,10 @@ class WeightLayout:
     def __init__(self, model: PreTrainedModel, tensors: Mapping[str, StoredTensor]) -> None:
         self.tensors = tensors
         self.stored_names, self.unread, conversions = match_names(model, tensors)
-        # This shallow copy tells `revert_weight_conversion` which conversions to undo.
-        self.view = copy.copy(model)
-        vars(self.view)["_weight_conversions"] = conversions
+        # This shallow copy tells `revert_weight_conversion` which conversions to undo. `copy.copy`
+        # would fail under FSDP, whose classes call the model's constructor in `__new__`.
+        self.view = object.__new__(type(model))
+        vars(self.view).update(vars(model), _weight_conversions=conversions)
 
     def convert(self, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns weights with the names and shapes that they have in the files.
