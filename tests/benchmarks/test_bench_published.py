@@ -95,7 +95,7 @@ def test_one_layer_of_each_kind_stays():
     }
 
 
-@pytest.mark.parametrize(("base_gap", "result"), [(0.0, "fails"), (1.0, "limit")])
+@pytest.mark.parametrize(("base_gap", "result"), [(0, "fails"), (0.002, "fails"), (1, "limit")])
 def test_limit_needs_a_failure_of_the_untrained_model(base_gap, result, hybrid):
     """The engine here scores the trained policy wrongly, and the base with the given error."""
     checks = copy.copy(hybrid)

@@ -23,6 +23,23 @@ T = TypeVar("T")
 
 # Training must change a log-prob by this many nats, or the untrained model would pass the checks.
 MIN_CHANGE = 20 * LIMIT
+# A difference that vLLM has without rlzoo explains one that is up to this many times as large.
+MAX_GAP_RATIO = 10
+
+
+class Mismatch(Failure):
+    """Two lists of log-probs differ."""
+
+    def __init__(self, gap: float, what: str) -> None:
+        super().__init__(f"the log-probs of {what} differ by {gap:.2g} nats")
+        self.gap = gap
+
+
+def explains(control: Failure | None, failure: Failure) -> bool:
+    """Returns whether vLLM has failed in the same way without rlzoo."""
+    if isinstance(control, Mismatch) and isinstance(failure, Mismatch):
+        return failure.gap <= MAX_GAP_RATIO * control.gap
+    return type(control) is type(failure)
 
 
 class LibraryLimit(Exception):
@@ -77,8 +94,8 @@ class ModelChecks:
         limit = None
         try:
             self.train(cell, training)
-        except Failure:
-            if training.engine != "vllm" or (limit := self.vllm_limit) is None:
+        except Failure as failure:
+            if training.engine != "vllm" or (limit := self.vllm_limit(failure)) is None:
                 raise
             training = replace(training, engine="transformers")
             self.train(cell, training)
@@ -112,7 +129,7 @@ class ModelChecks:
         try:
             self.check_in_vllm(self.run_dir("full") / "policy", None, self.trained["full"])
         except Failure as failure:
-            if limit := self.vllm_limit:
+            if limit := self.vllm_limit(failure):
                 raise LibraryLimit(limit) from failure
             raise
 
@@ -121,7 +138,7 @@ class ModelChecks:
         try:
             self.check_in_vllm(self.model.dequantized, run_dir / "adapter", self.trained["lora"])
         except Failure as failure:
-            if limit := self.vllm_limit or self.vllm_lora_limit():
+            if limit := self.vllm_limit(failure) or self.vllm_lora_limit(failure):
                 raise LibraryLimit(limit) from failure
             raise
 
@@ -154,25 +171,32 @@ class ModelChecks:
 
     # The controls, which tell a limit of vLLM from a fault of rlzoo
 
-    @cached_property
-    def vllm_limit(self) -> str | None:
-        """How plain vLLM fails with the untrained model, or None if it does not."""
-        try:
-            self.check_in_vllm(self.model.dequantized, None, self.untrained)
-        except Failure as failure:
-            return f"plain vLLM fails with the untrained model: {failure}"
+    def vllm_limit(self, failure: Failure) -> str | None:
+        """Returns the evidence that vLLM has this failure with the untrained model, or None."""
+        if explains(self.untrained_failure, failure):
+            return f"plain vLLM fails with the untrained model: {self.untrained_failure}"
         return None
 
-    def vllm_lora_limit(self) -> str | None:
-        """Returns how plain vLLM fails with the adapter as peft saves it, or None."""
+    @cached_property
+    def untrained_failure(self) -> Failure | None:
+        return self.vllm_failure(None, self.untrained)
+
+    def vllm_lora_limit(self, failure: Failure) -> str | None:
+        """Returns the evidence that it has this failure with the adapter as peft saves it."""
         model = self.load_adapter(self.run_dir("lora"))
         self.compare(model_logprobs(model), self.trained["lora"], "adapter/ in peft")
-        control = self.folder / "vllm_adapter" / "saved_by_peft"
-        model.save_pretrained(control)
+        adapter = self.folder / "vllm_adapter" / "saved_by_peft"
+        model.save_pretrained(adapter)
+        control = self.vllm_failure(adapter, self.trained["lora"])
+        if explains(control, failure):
+            return f"plain vLLM fails with an adapter that peft has saved: {control}"
+        return None
+
+    def vllm_failure(self, adapter: Path | None, expected: Logprobs) -> Failure | None:
         try:
-            self.check_in_vllm(self.model.dequantized, control, self.trained["lora"])
+            self.check_in_vllm(self.model.dequantized, adapter, expected)
         except Failure as failure:
-            return f"plain vLLM fails with an adapter that peft has saved: {failure}"
+            return failure
         return None
 
     # The steps that the checks share
@@ -199,7 +223,7 @@ class ModelChecks:
 
     def check_gap(self, gap: float, what: str) -> None:
         if not gap <= LIMIT:
-            raise Failure(f"the log-probs of {what} differ by {gap:.2g} nats")
+            raise Mismatch(gap, what)
         self.gaps.append(gap)
 
     def call(self, function: Callable[[], T], uses_vllm: bool, num_ranks: int = 1) -> T:

@@ -91,7 +91,7 @@ def find_releases(folders: Sequence[Path]) -> list[Release]:
 
 def weight_shapes(folder: Path) -> dict[str, list[int]]:
     """Returns the shape of each weight in a folder's files, without loading any."""
-    shapes = {}
+    shapes: dict[str, list[int]] = {}
     for path in sorted(folder.glob("model*.safetensors")):
         with safe_open(path, "pt") as file:
             shapes |= {name: file.get_slice(name).get_shape() for name in file.keys()}

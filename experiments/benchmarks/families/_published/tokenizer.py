@@ -39,7 +39,8 @@ def save_tokenizer(release: Release, folder: Path) -> dict[int, int]:
     backend.add_tokens([token for token, special in is_special.items() if not special])
     tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, chat_template=template, **roles)
     tokenizer.save_pretrained(folder)
-    return {old_id: backend.token_to_id(token) for old_id, token in named_tokens.items()}
+    new_ids = backend.get_vocab()
+    return {old_id: new_ids[token] for old_id, token in named_tokens.items()}
 
 
 def tokens_of_settings(release: Release) -> dict[int, str]:
@@ -62,9 +63,9 @@ def role_tokens(release: Release, named_tokens: dict[int, str]) -> dict[str, str
     config = release.read("generation_config.json") | release.config | text_settings(release.config)
     roles = {}
     for role in ROLES:
-        token_id = config.get(f"{role}_id")
+        token_id = config.get(f"{role}_id", -1)
         first_id = token_id[0] if isinstance(token_id, list) else token_id
-        token = declared.get(role) if declared else named_tokens.get(first_id)  # type: ignore[arg-type]
+        token = declared.get(role) if declared else named_tokens.get(first_id)
         if token:
             roles[role] = token["content"] if isinstance(token, dict) else token
     return {"eos_token": "<|end|>"} | roles
