@@ -124,7 +124,6 @@ SHARED_EXPERT = {"shared_expert_intermediate_size": 16}
 NEMOTRON = {"layers_block_type": ["mamba", "moe", "attention"], "mamba_num_heads": 8, "n_groups": 1}
 NEMOTRON |= {"mamba_head_dim": 8, "ssm_state_size": 8, "moe_shared_expert_intermediate_size": 16}
 # Models that read the weights of child modules or route tokens, with the changes to their configs.
-# With 64 experts, the tokens of two ranks choose different ones.
 FAMILIES = {
     "qwen3_5_moe_text": HYBRID | SHARED_EXPERT | {"num_experts": 64},
     "qwen3_5_text": HYBRID,
@@ -143,6 +142,8 @@ FAMILIES = {
     "falcon_h1": {},
     "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1, "use_mamba_kernels": False},
 }
+# With 64 experts, the tokens of two ranks choose different ones.
+MANY_EXPERTS = [family for family, changes in FAMILIES.items() if 64 in changes.values()]
 WITH_REFERENCE = Case("grpo", parts=2, updates=2, changes=(("kl_coef", 0.2),))
 FAMILY_CASES = [
     dataclasses.replace(WITH_REFERENCE, family=family, lora=lora, checkpointing=(i + lora) % 2 == 0)
@@ -243,10 +244,9 @@ def make_family(family: str) -> PreTrainedModel:
 
 
 def load_with_expert_loop(path: str, **options: Any) -> PreTrainedModel:
-    """Loads a policy that calls its experts one by one if it has many, and others at once."""
+    """Loads a policy that calls its chosen experts one by one."""
     policy = load_policy(path, **options)
-    if 64 in FAMILIES.get(Path(path).name, {}).values():
-        policy.set_experts_implementation("eager")
+    policy.set_experts_implementation("eager")
     return policy
 
 
@@ -260,7 +260,7 @@ def made(case: Case, folder: Path) -> PolicyAlgorithm:
         changes["teacher"] = {"common": changes["teacher"], "rare": other}
     lora = {"r": 4, "experts": case.experts, "target_modules": case.targets}
     policy = functools.partial(
-        load_with_expert_loop if case.family else load_policy,
+        load_with_expert_loop if case.family in MANY_EXPERTS else load_policy,
         path,
         lora=lora if case.lora else None,
         gradient_checkpointing=case.checkpointing,
