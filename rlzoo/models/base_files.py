@@ -112,7 +112,7 @@ def find_base(policy: PreTrainedModel) -> BaseFiles | None:
     if not name:
         return None
     try:
-        stored = explain_errors(name, lambda: read_base(policy))
+        stored = explain_errors(name, lambda: read_base(name, policy))
     except UserError as error:
         if may_lack_parts(policy.config):
             log.warning(
@@ -128,9 +128,8 @@ def may_lack_parts(config: PretrainedConfig) -> bool:
     return bool(draft_settings(config)) or config.base_config_key == "text_config"
 
 
-def read_base(policy: PreTrainedModel) -> tuple[PretrainedConfig, Tensors] | None:
+def read_base(name: str, policy: PreTrainedModel) -> tuple[PretrainedConfig, Tensors] | None:
     """Returns the config and the tensors for `find_base`; raises an error if that fails."""
-    name = policy.name_or_path
     folder = local_folder(name) or cached_folder(name)
     if folder is None:
         raise UserError(f"{name} is neither a folder nor in the cache of the Hugging Face hub.")

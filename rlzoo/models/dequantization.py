@@ -130,8 +130,8 @@ def dequantize_fp8(weight: Tensor, scales: Tensor) -> Tensor:
     """Returns the bfloat16 values of an FP8 weight that no class of transformers loads."""
     from transformers.integrations.finegrained_fp8 import Fp8Dequantize
 
-    tensors = {"weight$": weight, "weight_scale_inv": scales}
-    (values,) = Fp8Dequantize(None).convert(tensors).values()  # type: ignore[no-untyped-call]
+    tensors: dict[str, Any] = {"weight$": weight, "weight_scale_inv": scales}
+    (values,) = Fp8Dequantize(None).convert(tensors).values()
     assert isinstance(values, Tensor)
     return values.bfloat16()
 

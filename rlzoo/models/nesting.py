@@ -6,6 +6,7 @@ of its own. Its config and the names of its modules then differ from those of th
 
 import copy
 from collections.abc import Callable, Collection
+from typing import cast
 
 import torch
 from torch.distributed.fsdp import FSDPModule
@@ -38,8 +39,7 @@ def meta_model(kind: type[PreTrainedModel], config: PretrainedConfig) -> PreTrai
 
 def whole_class(config: PretrainedConfig) -> type[PreTrainedModel]:
     """Returns the class of the multimodal model that a nested config describes."""
-    kind: type[PreTrainedModel] = MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)]
-    return kind
+    return cast(type[PreTrainedModel], MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)])
 
 
 def whole_model(config: PretrainedConfig) -> PreTrainedModel:
@@ -71,5 +71,5 @@ def module_renaming(part: PreTrainedModel, whole: PreTrainedModel) -> Callable[[
 def backbone_name(model: PreTrainedModel) -> str:
     """Returns the name of the module that holds a model's token embedding."""
     embedding = model.get_input_embeddings()
-    name = next(name for name, module in model.named_modules() if module is embedding)
+    name: str = next(name for name, module in model.named_modules() if module is embedding)
     return name.rpartition(".")[0]
