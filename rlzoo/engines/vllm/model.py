@@ -40,9 +40,14 @@ def register_loader() -> None:
     SKIP_TENSORS.update(COPIED_DIRECTLY)
 
     class Loader(DummyModelLoader):  # type: ignore[misc]  # vLLM may be missing
-        def load_model(self, *arguments: Any, **options: Any) -> nn.Module:
+        def load_model(self, vllm_config: Any, model_config: Any, **options: Any) -> nn.Module:
+            if builds_only_text_model(model_config):
+                # vLLM's multimodal classes build their text model in the same way.
+                text_config = model_config.hf_text_config
+                vllm_config = vllm_config.with_hf_config(text_config, model_config.architectures)
+                model_config = vllm_config.model_config
             with private_model_classes() as subclasses:
-                model: nn.Module = super().load_model(*arguments, **options)
+                model: nn.Module = super().load_model(vllm_config, model_config, **options)
             replace_classes(model, subclasses)
             return model
 
@@ -54,6 +59,17 @@ def register_loader() -> None:
             setattr(model, DUMMY_SAMPLES, sample_values(model))
 
     register_model_loader("dummy")(Loader)
+
+
+def builds_only_text_model(model_config: Any) -> bool:
+    """Returns whether `hf_overrides` has chosen the class of a nested text model.
+
+    Such a class may expect its settings at the top level, as that of Llama 4 does.
+    """
+    overrides = model_config.hf_overrides
+    has_other_class = isinstance(overrides, dict) and "architectures" in overrides
+    is_nested = model_config.hf_text_config is not model_config.hf_config
+    return has_other_class and is_nested and not model_config.is_multimodal_model
 
 
 def drop_null_quantization(model_config: Any) -> None:
