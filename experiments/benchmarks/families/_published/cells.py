@@ -39,7 +39,7 @@ def explains(control: Failure | None, failure: Failure) -> bool:
     """Returns whether vLLM has failed in the same way without rlzoo."""
     if isinstance(control, Mismatch) and isinstance(failure, Mismatch):
         return failure.gap <= MAX_GAP_RATIO * control.gap
-    return type(control) is type(failure)
+    return control is not None and str(control) in str(failure)
 
 
 class LibraryLimit(Exception):

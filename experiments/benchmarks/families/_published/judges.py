@@ -87,6 +87,7 @@ def vllm_logprobs(folder: Path, adapter: Path | None = None) -> Logprobs:
             max_lora_rank=LORA_RANK,
             max_model_len=2 * len(TOKENS),
             max_num_seqs=1,
+            block_size=WINDOW,  # A chunk of attention must consist of whole blocks.
             kv_cache_memory_bytes=2**26,
             enforce_eager=True,
             enable_prefix_caching=False,

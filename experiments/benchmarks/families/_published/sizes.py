@@ -44,6 +44,8 @@ LIMITS = {
         (2 * WIDTH, "mamba_d_ssm"),
         (32, "hidden_size_per_layer_input"),
         (64, "position_embedding_size num_position_embeddings"),
+        # vLLM computes a rotary embedding for each position.
+        (2**18, "max_position_embeddings"),
     ]
     for key in keys.split()
 }
