@@ -306,6 +306,19 @@ def test_start(capsys, monkeypatch):
 
 
 @pytest.mark.heavy
+def test_save_memory(capsys):
+    result = figures("save_memory", capsys, str(warm.ROOT), "--width", "64")
+    assert [*result] == ["qwen3_5 full", "qwen3_5 lora"]
+    assert all(0 <= case["this"] < 1 and case["largest_file"] > 0 for case in result.values())
+
+
+@pytest.mark.heavy
+def test_pretrained(capsys):
+    gaps = figures("pretrained", capsys, "tiny", "--engine", "transformers")
+    assert max(gaps["engine"], gaps["policy"], gaps["adapter"]) < 1e-3 < gaps["untrained"]
+
+
+@pytest.mark.heavy
 def test_step(capsys):
     found = figures("step", capsys, str(warm.ROOT), "--repeats", "1", "--model", "tiny")
     assert found["processor_seconds_low"] == found["processor_seconds"] > 0
