@@ -17,7 +17,7 @@ from rlzoo.errors import is_out_of_memory
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.policy import load_policy
-from rlzoo_bench.families._vllm_models import perturb, save_model
+from rlzoo_bench.families._vllm_models import family_settings, perturb, save_model
 from tests.engines.gpu_engines import INSPECTION, make_engine
 from tests.engines.vllm.vllm_policies import CUDA, GAP
 
@@ -217,3 +217,14 @@ def test_output_head_keeps_its_bias_if_vllm_pads_the_vocabulary(tmp_path):
     with started(str(tmp_path)) as engine:
         assert agrees_after_sync(engine, model)
         assert agrees_after_sync(engine, model)
+
+
+@pytest.mark.heavy
+def test_nested_text_model_gets_its_own_settings(tmp_path):
+    """vLLM's class for the text model of Llama 4 reads them at the top level."""
+    config = AutoConfig.for_model("llama4", text_config=family_settings("llama4_text"))
+    config.architectures = ["Llama4ForConditionalGeneration"]
+    config.save_pretrained(tmp_path)
+    policy = AutoModelForCausalLM.from_config(config.text_config).eval()
+    with started(str(tmp_path)) as engine:
+        assert agrees_after_sync(engine, policy)
