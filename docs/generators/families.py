@@ -1,4 +1,4 @@
-"""The page of the model families, from the results of two benchmarks."""
+"""The page of the model families, from the results of three benchmarks."""
 
 import csv
 from collections import Counter
@@ -9,6 +9,30 @@ from .markdown import ROOT, code, document, escape, table
 Family = Mapping[str, str]  # a row of the results
 
 VLLM = "engine=vllm"  # the column
+PUBLISHED = """\
+Each of these models was tried as a small random copy with its published settings, chat template,
+weight names and quantization, on a CPU. Plain transformers, peft and vLLM must load what rlzoo
+saves, and give the trained log-probs within 1e-3 nats.
+[The benchmark](../../experiments/benchmarks/README.md#published-models) describes each check. To
+try another model, run `rlzoo bench published FOLDER` on a folder with its `config.json`."""
+# The cells of `rlzoo bench published` that each column stands for
+COLUMNS = {
+    "plan": ("plan",),
+    "all weights, LoRA": ("build", "full", "lora"),
+    "resume, evaluate, export, next run": ("resume", "evaluate", "export", "next_run"),
+    "ZeRO-2": ("zero2_full", "zero2_lora_vllm"),
+    "ZeRO-3": ("zero3_lora", "zero3_full_vllm"),
+    "FSDP": ("fsdp_full", "fsdp_lora_vllm"),
+    "loads in transformers, peft": ("names", "transformers", "peft"),
+    "`policy/` in vLLM": ("vllm_policy",),
+    "`adapter/` in vLLM": ("vllm_adapter",),
+}
+# A column shows the first of these results that one of its cells has.
+RESULTS = ("fails", "not tried", "limit", "ok")
+REMARKS = """\
+Each sharded strategy ran on two ranks, with `engine=transformers` and with `engine=vllm`.
+A `limit` is one of another library, which also fails without rlzoo. If a remark names a stand-in,
+vLLM's CPU backend lacks that operation, so use a GPU."""
 INTRODUCTION = """\
 A family is the `model_type` in a model's `config.json`. Each was tried with a small random model on
 a CPU; [the benchmarks](../../experiments/benchmarks/README.md#model-families) give the method,
@@ -33,6 +57,38 @@ TEXT_NOTE = """\
 def read_families(name: str) -> list[Family]:
     with open(ROOT / "docs" / name, newline="", encoding="utf-8") as file:
         return [*csv.DictReader(file)]
+
+
+def published_table(rows: Sequence[Family]) -> str:
+    """The result of each model in each of `COLUMNS`.
+
+    Raises:
+        ValueError: no column stands for a cell.
+    """
+    shown = {cell for cells in COLUMNS.values() for cell in cells}
+    if unknown := {row["cell"] for row in rows} - shown:
+        raise ValueError(f"Add {sorted(unknown)} to COLUMNS of {__file__}.")
+    results = {(row["model"], row["cell"]): row["result"] for row in rows}
+    lines = []
+    for model, family in {row["model"]: row["family"] for row in rows}.items():
+        entries = [
+            min((results.get((model, cell), "not tried") for cell in cells), key=RESULTS.index)
+            for cells in COLUMNS.values()
+        ]
+        lines.append((model, code(family), *entries))
+    return table(("model", "family", *COLUMNS), lines)
+
+
+def remarks_table(rows: Sequence[Family]) -> str:
+    """The errors, the limits and the stand-ins of each model, with the cells that have them."""
+    cells: dict[tuple[str, str], list[str]] = {}
+    for row in rows:
+        # The detail of a cell that passes begins with its difference of log-probs.
+        remark = row["detail"].partition("; ")[2] if row["result"] == "ok" else row["detail"]
+        if remark:
+            cells.setdefault((row["model"], f"{row['result']}: {remark}"), []).append(row["cell"])
+    lines = [(model, code(*names), escape(remark)) for (model, remark), names in cells.items()]
+    return table(("model", "checks", "remark"), lines)
 
 
 def summary(text: Sequence[Family], vision: Sequence[Family]) -> str:
@@ -85,7 +141,11 @@ def page() -> str:
     tried = read_families("architectures.csv")
     text = [family for family in tried if family["result"].startswith("works")]
     vision = read_families("vision_families.csv")
+    published = read_families("published_models.csv")
     parts = [
+        *("## Published models", PUBLISHED, published_table(published)),
+        *(REMARKS, remarks_table(published)),
+        "## All families",
         INTRODUCTION,
         f"rlzoo trains {len(text)} families on text and {len(vision)} on images. All of them"
         " generate with `engine=transformers`, and these are their results with vLLM:",
@@ -99,6 +159,5 @@ def page() -> str:
         " loads.",
         others_table([family for family in tried if family not in text]),
     ]
-    return document(
-        "Model families", "`docs/architectures.csv` and `docs/vision_families.csv`", parts
-    )
+    sources = "`docs/published_models.csv`, `docs/architectures.csv` and `docs/vision_families.csv`"
+    return document("Model families", sources, parts)
