@@ -14,6 +14,7 @@ from transformers import PreTrainedModel
 from transformers.integrations import deepspeed as integration
 from transformers.pytorch_utils import Conv1D
 
+from rlzoo.utils.private_names import set_private
 from rlzoo.utils.ranks import world
 
 T = TypeVar("T")
@@ -145,7 +146,7 @@ def trial_passes(model: nn.Module) -> Iterator[None]:
     """
     backward_hooks = {module: module._backward_hooks for module in model.modules()}
     for module in backward_hooks:
-        module._backward_hooks = {}
+        set_private(module, "_backward_hooks", {}, "PyTorch")
     try:
         with releasing_partitions(model):
             yield
@@ -155,7 +156,7 @@ def trial_passes(model: nn.Module) -> Iterator[None]:
         raise
     finally:
         for module, hooks in backward_hooks.items():
-            module._backward_hooks = hooks
+            set_private(module, "_backward_hooks", hooks, "PyTorch")
 
 
 @contextmanager

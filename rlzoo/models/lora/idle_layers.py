@@ -24,6 +24,7 @@ from rlzoo.models.loading import longest_sequence
 from rlzoo.models.nesting import meta_model, model_class
 from rlzoo.models.quantization import plain_config
 from rlzoo.utils.empty_tensors import ByteCounter, remove_values
+from rlzoo.utils.private_names import set_private
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ def idle_layers(policy: PreTrainedModel) -> frozenset[str]:
     key = (model_class(policy), config.to_json_string(), reads_images(policy))
     if key not in cache:
         # Attention kernels of other packages cannot run on shape-only tensors.
-        config._attn_implementation = "eager"
+        set_private(config, "_attn_implementation", "eager", "transformers")
         try:
             cache[key] = find_idle_layers(meta_model(key[0], config), reads_images(policy))
         except Exception as error:  # A model family's code may raise any exception.
