@@ -140,6 +140,18 @@ def test_rendered_calls_are_read_back(name):
 
 
 @pytest.mark.parametrize("name", NAMES)
+def test_offered_names_may_have_any_character(name):
+    keys = ["$filter", "page[size]", "file name"]
+    properties = dict.fromkeys(keys, {"type": "string", "description": "-"})
+    function = {"name": "fs/read", "description": "-"}
+    function["parameters"] = {"type": "object", "properties": properties, "required": keys}
+    tokenizer, stop_ids = tokenizer_with(name)
+    format_ = ToolFormat(tokenizer, [{"type": "function", "function": function}], {}, stop_ids)
+    call = Call("fs/read", dict.fromkeys(keys, "a b"))
+    assert format_.parse(written_answer(format_, format_.calls.style.message([call]))) == [call]
+
+
+@pytest.mark.parametrize("name", NAMES)
 def test_a_call_that_is_cut_off_does_not_run(name):
     format_ = make_format(name)
     call = Call("tool", {"count": 120, "text": "abc", "items": [1, "a"]})

@@ -7,7 +7,7 @@ Examples are `[CALL]f[ARGS]{"x": 1}`, `<function=f><parameter=x>1</parameter></f
 import json
 import re
 from abc import abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from rlzoo.environments.calls.literals import literal_at
@@ -37,12 +37,16 @@ class NamedCalls(CallSyntax):
     # The markup between the end of a call and the name of the next.
     separator: str
     lead: str
+    # The names of offered tools and parameters that `NAME` does not match, such as `page[size]`.
+    unusual_names: tuple[str, ...] = field(default=(), kw_only=True)
 
     def __post_init__(self) -> None:
+        self.name = f"(?:{'|'.join([*map(re.escape, self.unusual_names), NAME])})"
         self.opening = loose(self.begin)
-        self.first_call = re.compile(rf"{self.opening}\s*({NAME})")
+        self.first_call = re.compile(rf"{self.opening}\s*({self.name})")
         # Without markup between calls, only what follows a name tells it from ordinary text.
-        self.next_call = re.compile(rf"\s*+{loose(self.separator)}\s*({NAME})(?={self.after_name})")
+        separator = loose(self.separator)
+        self.next_call = re.compile(rf"\s*+{separator}\s*({self.name})(?={self.after_name})")
 
     @property
     def after_name(self) -> str:
@@ -56,6 +60,8 @@ class NamedCalls(CallSyntax):
         """Reads the rest of a call whose name ends at `start`; returns the call and its end."""
 
     def read(self, text: str, start: int, parameters: Parameters) -> tuple[list[Call], int]:
+        if (names := find_unusual_names(parameters)) != self.unusual_names:
+            return replace(self, unusual_names=names).read(text, start, parameters)
         match = self.first_call.match(text, start)
         if match is None:
             return [Call(error="the call does not begin with the name of a tool")], start
@@ -110,13 +116,13 @@ class KeyedArguments(NamedCalls):
         is_quote = self.string_begin == self.value_begin + self.string_end
         self.quote = self.string_end if is_quote and len(self.string_end) > 1 else ""
         string_begin = loose(self.string_begin)
-        key = rf"\s*+(?:{loose(self.key_begin)})?\s*+(?P<key>{NAME})\s*+"
+        key = rf"\s*+(?:{loose(self.key_begin)})?\s*+(?P<key>{self.name})\s*+"
         key += f"(?:(?P<string>{string_begin})|{loose(self.value_begin)})"
         self.key = re.compile(key)
         self.name_ending = re.compile(rf"\s*+{self.after_name}")
         self.value_ending = re.compile(rf"\s*+{loose(self.value_end)}")
         self.call_ending = re.compile(rf"\s*+{loose(self.call_end)}")
-        next_key = rf"{loose(self.key_begin)}\s*+{NAME}\s*+"
+        next_key = rf"{loose(self.key_begin)}\s*+{self.name}\s*+"
         next_key += f"(?:{string_begin}|{loose(self.value_begin)})"
         self.string_ending = re.compile(
             rf"{loose(self.string_end)}(?=\s*+{next_key}|(?P<last>\s*+{loose(self.call_end)}))"
@@ -174,6 +180,13 @@ class KeyedArguments(NamedCalls):
     def _ends_call(self, text: str, position: int) -> bool:
         """Returns whether the text at `position` is what the template writes after a call."""
         return bool(self.trailing.match(text, position) or self.next_call.match(text, position))
+
+
+def find_unusual_names(parameters: Parameters) -> tuple[str, ...]:
+    """Returns the names of tools and parameters that `NAME` does not match, longest first."""
+    names = {*parameters, *(key for keys in parameters.values() for key in keys)}
+    unusual = (name for name in names if name and not re.fullmatch(NAME, name))
+    return tuple(sorted(unusual, key=lambda name: (-len(name), name)))
 
 
 def call_from_texts(name: str, texts: dict[str, str], parameters: Parameters) -> Call:
