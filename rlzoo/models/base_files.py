@@ -10,6 +10,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from rlzoo.models.defaults import DECLARED
 from rlzoo.models.dequantization import (
     ACTIVATION_SCALE,
     SCALES,
+    check_format,
     dequantize_fp8,
     remove_quantization,
 )
@@ -59,8 +61,9 @@ class BaseFiles:
         self.tensors = tensors
         self.layout = WeightLayout(policy, self.tensors)
 
+    @cached_property
     def untrained_names(self) -> list[str]:
-        """Returns the names of the base's tensors that belong to parts which the policy lacks."""
+        """The names of the base's tensors that belong to parts which the policy lacks."""
         unread = self.layout.unread
         others = other_parts(self.policy, self.config, unread)
         # A class declares the tensors that it skips without a report.
@@ -71,7 +74,7 @@ class BaseFiles:
 
     def untrained_weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yields the tensors of `untrained_names` one at a time, dequantized if necessary."""
-        for name in self.untrained_names():
+        for name in self.untrained_names:
             weight = self.read(name)
             if name + SCALES in self.tensors:
                 weight = dequantize_fp8(weight, self.read(name + SCALES))
@@ -102,13 +105,25 @@ class BaseFiles:
         return module_renaming(self.policy, whole_model(self.config)) if self.is_nested else str
 
 
-def find_base(policy: PreTrainedModel) -> BaseFiles | None:
+def find_base(policy: PreTrainedModel, configured: str | None = None) -> BaseFiles | None:
     """Returns the files from which a policy was loaded.
 
-    The result is None if the policy was built from a config, if the files are gone or are not
-    safetensors, or if a program has changed the model's structure.
+    The result is None if the policy was built from a config, if the files are gone or cannot be
+    read, or if a program has changed the model's structure.
+
+    Args:
+        configured: the model that gave the policy its config, if `init_from` gave it the weights of
+            another. It is the base if only it has the parts that the policy lacks.
     """
-    name = policy.name_or_path
+    base = open_base(policy.name_or_path, policy)
+    has_parts = base is not None and base.untrained_names
+    if has_parts or configured == policy.name_or_path or not may_lack_parts(policy.config):
+        return base
+    return open_base(configured, policy) or base
+
+
+def open_base(name: str | None, policy: PreTrainedModel) -> BaseFiles | None:
+    """Opens a directory or a hub model as a policy's base, and warns if its parts are lost."""
     if not name:
         return None
     try:
@@ -165,7 +180,7 @@ def read_config(folder: Path, policy: PreTrainedModel) -> PretrainedConfig:
         config = type(policy.config).from_pretrained(folder)
     else:
         config = AutoConfig.from_pretrained(folder, trust_remote_code=False)
-    remove_quantization(config)
+    check_format(remove_quantization(config), str(folder))
     return config
 
 

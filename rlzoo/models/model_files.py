@@ -120,9 +120,9 @@ def write_config(view: PreTrainedModel, folder: Path, base: BaseFiles | None) ->
     view.save_pretrained(folder, state_dict={})
     (folder / WEIGHTS).unlink(missing_ok=True)
     config = view.config
-    if base is None:
+    if base is None or not base.untrained_names:
         remove_draft_head(config)
-    else:
+    if base is not None:
         config = base.saved_config(config)
     if not has_remote_code(view):
         # The base may bring code for a family that transformers has too. That code is not saved.

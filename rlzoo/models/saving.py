@@ -103,7 +103,7 @@ def save_policy(
         exhaust(chain(merged, compared, base))
         return
     try:
-        base_files = find_base(policy)
+        base_files = find_base(policy, origin.get("model"))
         description = Description(policy, tokenizer, generation, origin.get("template"), base_files)
         with staged(adapter_folder.parent, folders) as (new_folder, new_adapter, new_base):
             write_directory(description, finite(merged, folder), weights.merged_dtype, new_folder)

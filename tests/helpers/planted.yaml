@@ -453,7 +453,7 @@
 - [the float32 head rounds its logits, Head.output, "self.float32_output and self.dtype in HALF", "False", tests/models/test_float32_head.py]
 - [vLLM starts in expandable segments, without_expandable_segments, not has_expandable_segments(), "True", tests/simulated_gpu/test_defaults.py]
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
-- [a saved policy loses the parts that only its base has, write_model, "groups = with_untrained_weights(groups, base)", pass, tests/models/test_saving_like_base.py]
+- [a saved policy loses the parts that only its base has, model_files.write_model, "groups = with_untrained_weights(groups, base)", pass, tests/models/test_saving_like_base.py]
 - [an adapter lacks the names of its nested base, write_adapter, "{**adapters, **copies}", adapters, tests/models/test_saving_like_base.py]
 - [a saved model is not checked, saved_check.loading_fault, "weight_fault(files, model) if files else None", None, tests/models/test_saving_like_base.py]
 - [a saved policy stops before its trained length, trained_generation_config, "config.max_new_tokens is not None", "False", tests/models/test_saving.py]

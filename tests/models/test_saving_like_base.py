@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.models import model_files, saving
 from rlzoo.models.loading import load_model
+from rlzoo.models.policy import load_policy
 from tests.helpers.covering import covering_cases
 from tests.models.published_layouts import WRITERS, read_config, read_weights, rewrite
 from tests.models.saved_policies import (
@@ -120,6 +122,29 @@ def test_config_promises_nothing_of_a_lost_base(layout, bases, tmp_path, caplog)
         load_completely(own_class(tmp_path / "out"), tmp_path / "out"), algo.policy
     )
     assert_same_logprobs(load_adapter(tmp_path / "out/adapter"), algo.policy)
+
+
+@pytest.mark.slow
+def test_init_from_a_language_model_keeps_the_nesting(bases, tmp_path):
+    base = bases("nested")
+    load(base).save_pretrained(tmp_path / "text")
+    algo = updated(GRPO(partial(load_policy, str(base), init_from=str(tmp_path / "text"))))
+    algo.policy_origin = policy_origin(algo.policy_source, SimpleNamespace())
+    algo.save_pretrained(tmp_path / "out")
+    assert read_weights(tmp_path / "out").keys() == read_weights(base).keys()
+    assert_same_logprobs(load_completely(own_class(base), tmp_path / "out"), algo.policy)
+
+
+@pytest.mark.slow
+def test_tower_in_4_bits_is_left_out_with_a_warning(bases, tmp_path, caplog):
+    options = {"quantization_config": transformers.BitsAndBytesConfig(load_in_4bit=True)}
+    base = bases("nested")
+    own_class(base).from_pretrained(base, **options).save_pretrained(tmp_path / "base")
+    transformers.AutoTokenizer.from_pretrained(base).save_pretrained(tmp_path / "base")
+    updated(GRPO(load(tmp_path / "base"), lora=LORA)).save_pretrained(tmp_path / "out")
+    assert "vision tower" in caplog.text
+    assert "vision_config" not in read_config(tmp_path / "out")
+    load_completely(own_class(tmp_path / "out"), tmp_path / "out")
 
 
 @pytest.mark.parametrize("change", ["lost weight", "other shape", "config"])
