@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from lightning import LightningDataModule, LightningModule
 from lightning.fabric.utilities.cloud_io import _load
 
 from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights
+from rlzoo.models.lora.default_layers import keeping_adapters, recorded_adapters
 from rlzoo.models.serialization.loading import libraries_load_safely, torch_load
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.utils.paths import expand_home
@@ -33,6 +35,7 @@ def loading_safely(base: type) -> Any:
     def load_from_checkpoint(cls: type, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
         checkpoint_path = expand_home(checkpoint_path)
         placeholder = object()
+        contexts = ExitStack()
 
         def load(original: Callable[..., Any], f: Any, *others: Any, **options: Any) -> Any:
             if f is not placeholder:
@@ -45,9 +48,11 @@ def loading_safely(base: type) -> Any:
                     state = _load(checkpoint_path, **options)
             if isinstance(checkpoint_path, str | os.PathLike):
                 relocate_arguments(Path(checkpoint_path), state)
+            # Lightning builds the policy next, which needs the adapters of the checkpoint.
+            contexts.enter_context(keeping_adapters(recorded_adapters(state)))
             return state
 
-        with torch_load.replaced_by(load):
+        with contexts, torch_load.replaced_by(load):
             return method.__func__(cls, placeholder, *args, **kwargs)
 
     return type(method)(load_from_checkpoint)

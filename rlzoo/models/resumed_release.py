@@ -7,7 +7,7 @@ from typing import Any
 
 from rlzoo.compatibility.checkpoints import recorded_first_release
 from rlzoo.models.checkpoints import read_state
-from rlzoo.models.lora.default_layers import LORA_LAYERS, keeping_adapters
+from rlzoo.models.lora.default_layers import keeping_adapters, recorded_adapters
 from rlzoo.utils.first_release import begun_in
 from rlzoo.utils.paths import user_path
 
@@ -17,9 +17,7 @@ def release_of(checkpoint: str | Path | None) -> Iterator[None]:
     """Makes `first_release` and the default adapters those of the checkpoint's run."""
     with ExitStack() as stack:
         state = readable_state(checkpoint)
-        if state.get("lora"):
-            record = {LORA_LAYERS: state[LORA_LAYERS]} if LORA_LAYERS in state else {}
-            stack.enter_context(keeping_adapters(record))
+        stack.enter_context(keeping_adapters(recorded_adapters(state)))
         # A file of `save_weights_only` has no state of callbacks.
         if "Loop" in state.get("callbacks", {}):
             stack.enter_context(begun_in(recorded_first_release(state["callbacks"]["Loop"])))

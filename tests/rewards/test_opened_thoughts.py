@@ -17,7 +17,7 @@ from rlzoo.types import Prompt
 from tests.environments.agents.scripted import RIGHT, ScriptedEngine, play, say
 from tests.environments.tool_chats import CALL
 from tests.helpers.overrides import compose
-from tests.rewards.test_thoughts import FORMATS
+from tests.rewards.thought_formats import FORMATS
 
 # The usual tags, which a template need not write anywhere else: (opening, closing, the history).
 MARKERS = {name: (*text.split("{}")[:2], "m.content") for name, text in FORMATS.items()}

@@ -28,17 +28,20 @@ resumed: ContextVar[Mapping[str, Any] | None] = ContextVar("resumed", default=No
 
 
 @contextmanager
-def keeping_adapters(record: Mapping[str, Any]) -> Iterator[None]:
-    """Gives policies the adapters of a checkpoint inside the context.
-
-    Args:
-        record: the checkpoint's entry `LORA_LAYERS`, or nothing if it has no such entry.
-    """
-    token = resumed.set(record)
+def keeping_adapters(record: Mapping[str, Any] | None) -> Iterator[None]:
+    """Gives policies the adapters of a checkpoint inside the context; see `recorded_adapters`."""
+    token = resumed.set(resumed.get() if record is None else record)
     try:
         yield
     finally:
         resumed.reset(token)
+
+
+def recorded_adapters(checkpoint: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Returns a checkpoint's entry `LORA_LAYERS` if it has one, and None if it has no adapters."""
+    if not checkpoint.get("lora"):
+        return None
+    return {LORA_LAYERS: checkpoint[LORA_LAYERS]} if LORA_LAYERS in checkpoint else {}
 
 
 def accepted_layers(policy: PreTrainedModel, layers: Sequence[str]) -> list[str]:

@@ -78,7 +78,9 @@ def test_resume_keeps_idle_adapters_of_older_run(tmp_path, caplog):
     state["lora"]["target_modules"] = "all-linear"
     state["callbacks"]["Loop"]["record"]["settings"]["algo"]["lora"] = LORA
     del state[LORA_LAYERS]
+    state["hyper_parameters"]["lora"] = LORA
     torch.save(state, file)
+    assert adapted_names(GRPO.load_from_checkpoint(file).policy) == adapted_names(old.policy)
     for _ in range(2):
         algo = GRPO(path, lora=LORA)
         fit(algo, tmp_path, RolloutDataModule("arithmetic", **settings), ckpt_path=file)
