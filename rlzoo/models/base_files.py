@@ -14,6 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import transformers
 from huggingface_hub import try_to_load_from_cache
 from safetensors import safe_open
 from torch import Tensor
@@ -30,7 +31,13 @@ from rlzoo.models.dequantization import (
 )
 from rlzoo.models.draft_heads import draft_settings
 from rlzoo.models.loading import BUFFERS, explain_errors, weight_files
-from rlzoo.models.nesting import is_nested_in, module_renaming, other_parts, whole_model
+from rlzoo.models.nesting import (
+    embedding_name,
+    is_nested_in,
+    module_renaming,
+    other_parts,
+    whole_model,
+)
 from rlzoo.models.paths import local_folder, model_directory
 from rlzoo.models.weight_layout import StoredTensor, WeightLayout, read_headers
 
@@ -61,6 +68,15 @@ class BaseFiles:
         self.tensors = tensors
         self.layout = WeightLayout(policy, self.tensors)
 
+    @property
+    def has_policy(self) -> bool:
+        """Whether the policy's weights are found in the files, judging by its token embedding.
+
+        If they are not, the base's own language model would pass for a part that the policy lacks.
+        """
+        prefix = f"{embedding_name(self.policy)}."
+        return any(name.startswith(prefix) for name in self.layout.stored_names)
+
     @cached_property
     def untrained_names(self) -> list[str]:
         """The names of the base's tensors that belong to parts which the policy lacks."""
@@ -88,7 +104,8 @@ class BaseFiles:
     def saved_config(self, config: PretrainedConfig) -> PretrainedConfig:
         """Returns the policy's config with the class and the nesting of the base."""
         if not self.is_nested:
-            config.architectures = self.config.architectures or config.architectures
+            if self.config.architectures and not is_without_head(self.config.architectures[0]):
+                config.architectures = self.config.architectures
             return config
         whole = copy.deepcopy(self.config)
         whole.text_config = config
@@ -103,6 +120,12 @@ class BaseFiles:
     def module_renaming(self) -> Callable[[str], str]:
         """Returns a function that maps the policy's names to those of the base's class."""
         return module_renaming(self.policy, whole_model(self.config)) if self.is_nested else str
+
+
+def is_without_head(architecture: str) -> bool:
+    """Returns whether a name is that of a class of transformers which cannot generate."""
+    kind = getattr(transformers, architecture, None)
+    return kind is not None and not kind.can_generate()
 
 
 def find_base(policy: PreTrainedModel, configured: str | None = None) -> BaseFiles | None:
@@ -135,7 +158,8 @@ def open_base(name: str | None, policy: PreTrainedModel) -> BaseFiles | None:
                 f" tower or a draft head: {error}"
             )
         return None
-    return None if stored is None else BaseFiles(policy, *stored)
+    base = stored and BaseFiles(policy, *stored)
+    return base if base and base.has_policy else None
 
 
 def may_lack_parts(config: PretrainedConfig) -> bool:

@@ -64,12 +64,12 @@ def other_parts(
 
 def module_renaming(part: PreTrainedModel, whole: PreTrainedModel) -> Callable[[str], str]:
     """Returns a function that maps a name in a language model's backbone to its name in `whole`."""
-    old, new = (f"{backbone_name(model)}." for model in (part, whole))
+    old, new = (embedding_name(model).rpartition(".")[0] + "." for model in (part, whole))
     return lambda name: new + name.removeprefix(old) if name.startswith(old) else name
 
 
-def backbone_name(model: PreTrainedModel) -> str:
-    """Returns the name of the module that holds a model's token embedding."""
+def embedding_name(model: PreTrainedModel) -> str:
+    """Returns the name of a model's token embedding."""
     embedding = model.get_input_embeddings()
     name: str = next(name for name, module in model.named_modules() if module is embedding)
-    return name.rpartition(".")[0]
+    return name

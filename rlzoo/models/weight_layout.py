@@ -58,7 +58,7 @@ def match_names(model: PreTrainedModel, names: Iterable[str]) -> NameMatch:
     # peft's layers keep their frozen weight in a child named `base_layer`.
     state = model.state_dict(keep_vars=True)
     weights = {name.replace(".base_layer", ""): weight for name, weight in state.items()}
-    conversions = get_model_conversion_mapping(model)
+    conversions = loading_conversions(model)
     renamings = [x for x in conversions if isinstance(x, WeightRenaming)]
     converters = [x for x in conversions if isinstance(x, WeightConverter)]
     prefix = model.base_model_prefix
@@ -76,6 +76,15 @@ def match_names(model: PreTrainedModel, names: Iterable[str]) -> NameMatch:
     tied = {id(weights[name]): stored for name, stored in stored_names.items()}
     stored_names = {n: tied[id(x)] for n, x in weights.items() if id(x) in tied} | stored_names
     return NameMatch(stored_names, unread, [x for x in conversions if x.was_used()])
+
+
+def loading_conversions(model: PreTrainedModel) -> list[WeightTransform]:
+    """Returns the conversions of a model's family, after any `key_mapping` that it was given."""
+    conversions = get_model_conversion_mapping(model)
+    usual = [x.source_patterns for x in conversions]
+    loaded_with = vars(model).get("_weight_conversions") or ()
+    renamings = [x for x in loaded_with if isinstance(x, WeightRenaming)]
+    return [x for x in renamings if x.source_patterns not in usual] + conversions
 
 
 class WeightLayout:

@@ -18,7 +18,7 @@ from rlzoo.models import model_files, saving
 from rlzoo.models.loading import load_model
 from rlzoo.models.policy import load_policy
 from tests.helpers.covering import covering_cases
-from tests.models.published_layouts import WRITERS, read_config, read_weights, rewrite
+from tests.models.published_layouts import TEXT, WRITERS, read_config, read_weights, rewrite, write
 from tests.models.saved_policies import (
     assert_same_logprobs,
     checkpoint_of,
@@ -133,6 +133,25 @@ def test_init_from_a_language_model_keeps_the_nesting(bases, tmp_path):
     algo.save_pretrained(tmp_path / "out")
     assert read_weights(tmp_path / "out").keys() == read_weights(base).keys()
     assert_same_logprobs(load_completely(own_class(base), tmp_path / "out"), algo.policy)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", ["save", "export"])
+def test_language_model_that_a_program_took_out_is_saved(route, tmp_path):
+    base = tmp_path / "base"
+    tower = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    sections = {"text_config": TEXT, "vision_config": tower | {"num_attention_heads": 1}}
+    write(base, "gemma3", transformers.AutoModelForImageTextToText, **sections)
+    config = transformers.AutoConfig.from_pretrained(base).text_config
+    options = {"config": config, "key_mapping": {"^language_model.model.": "model."}}
+    algo = updated(GRPO(transformers.Gemma3ForCausalLM.from_pretrained(base, **options).float()))
+    algo.policy_origin = policy_origin(algo.policy_source, SimpleNamespace())
+    out = tmp_path / "out"
+    if route == "save":
+        algo.save_pretrained(out)
+    else:
+        export(checkpoint_of(algo, tmp_path / "last.ckpt"), out)
+    assert_same_logprobs(load_completely(own_class(out), out), algo.policy)
 
 
 @pytest.mark.slow
