@@ -44,6 +44,8 @@ LIMITS = {
         (2 * WIDTH, "mamba_d_ssm"),
         (32, "hidden_size_per_layer_input"),
         (64, "position_embedding_size num_position_embeddings"),
+        # This divisor grows with the width. A large one would hide what training changes.
+        (4, "logits_scaling"),
         # vLLM computes a rotary embedding for each position.
         (2**18, "max_position_embeddings"),
     ]
@@ -79,8 +81,8 @@ def shrink_config(config: Settings) -> Settings:
 
 
 def shrink_widths(config: Settings) -> Settings:
-    sizes = {key: value for key, value in config.items() if key in LIMITS and type(value) is int}
-    small = config | {key: min(value, LIMITS[key]) for key, value in sizes.items()}
+    sizes = {key: config[key] for key in LIMITS if isinstance(config.get(key), int | float)}
+    small = config | {key: type(size)(min(size, LIMITS[key])) for key, size in sizes.items()}
     if "num_key_value_heads" in sizes:
         if sizes["num_key_value_heads"] == sizes.get("num_attention_heads"):
             small["num_key_value_heads"] = small["num_attention_heads"]
