@@ -37,6 +37,7 @@ from rlzoo.models.nesting import (
     module_renaming,
     other_parts,
     whole_model,
+    without_fsdp,
 )
 from rlzoo.models.paths import local_folder, model_directory
 from rlzoo.models.weight_layout import StoredTensor, WeightLayout, read_headers
@@ -62,11 +63,11 @@ class BaseFiles:
     """
 
     def __init__(self, policy: PreTrainedModel, config: PretrainedConfig, tensors: Tensors) -> None:
-        self.policy = policy
+        self.policy = without_fsdp(policy)
         self.config = config
         self.is_nested = is_nested_in(policy.config, config)
         self.tensors = tensors
-        self.layout = WeightLayout(policy, self.tensors)
+        self.layout = WeightLayout(self.policy, self.tensors)
 
     @property
     def has_policy(self) -> bool:

@@ -37,6 +37,18 @@ def meta_model(kind: type[PreTrainedModel], config: PretrainedConfig) -> PreTrai
     return model
 
 
+def without_fsdp(model: PreTrainedModel) -> PreTrainedModel:
+    """Returns a twin on the meta device for a model that FSDP shards, or else the model itself.
+
+    transformers finds the conversions of weights by a module's class, which FSDP replaces.
+    """
+    if not any(isinstance(module, FSDPModule) for module in model.modules()):
+        return model
+    twin = meta_model(model_class(model), model.config)
+    vars(twin)["_weight_conversions"] = vars(model).get("_weight_conversions")
+    return twin
+
+
 def whole_class(config: PretrainedConfig) -> type[PreTrainedModel]:
     """Returns the class of the multimodal model that a nested config describes."""
     return cast(type[PreTrainedModel], MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)])

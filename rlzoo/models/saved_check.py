@@ -1,6 +1,7 @@
 """Checks that transformers can load a model directory, without reading the weights' values."""
 
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 from torch import Tensor
@@ -14,25 +15,37 @@ from rlzoo.models.weight_layout import WeightLayout, read_headers
 
 
 def loading_fault(
-    folder: Path, kind: type[PreTrainedModel], config_class: type[PretrainedConfig]
+    folder: Path,
+    kind: type[PreTrainedModel],
+    config: PretrainedConfig,
+    copied: Collection[str] | None = None,
 ) -> str | None:
     """Returns why a class of transformers cannot load a model directory, or None if it can.
 
     The config must build a model, and the files must have each of its weights in the right shape.
     Of a directory without any weight file, only the config is checked.
+
+    Args:
+        config: a config of the class that reads the directory's config.json.
+        copied: the tensors that come from the base of a nested model. The class must load all
+            others, or the base's weights could stand in for trained ones. None allows any.
     """
     files = weight_files(str(folder))
     try:
-        model = meta_model(kind, config_class.from_pretrained(folder))
+        model = meta_model(kind, type(config).from_pretrained(folder))
     except Exception as error:
         return f"its config.json gives {type(error).__name__}: {one_line(error)}"
-    return weight_fault(files, model) if files else None
+    return weight_fault(files, model, copied) if files else None
 
 
-def weight_fault(files: list[Path], model: PreTrainedModel) -> str | None:
-    """Names the weights of a model that some files lack, or have in another shape."""
+def weight_fault(
+    files: list[Path], model: PreTrainedModel, copied: Collection[str] | None
+) -> str | None:
+    """Names the weights of a model that some files lack, or have in another shape or name."""
     tensors = read_headers(files)
     layout = WeightLayout(model, tensors)
+    if copied is not None and (skipped := layout.unread.keys() - copied):
+        return f"{type(model).__name__} would skip the trained weights {short_list(skipped)}"
     expected = layout.convert(required_weights(model))
     if missing := expected.keys() - tensors.keys():
         return f"its files lack {short_list(missing)}"

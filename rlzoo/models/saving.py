@@ -11,7 +11,8 @@ nesting and the names of the policy's base model; see `rlzoo.models.base_files`.
 import logging
 import stat
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -38,7 +39,7 @@ from rlzoo.models.model_files import (
     write_generation_config,
     write_model,
 )
-from rlzoo.models.nesting import is_nested_in, model_class, whole_class
+from rlzoo.models.nesting import model_class, whole_class
 from rlzoo.models.origin import Origin, trained_generation_config
 from rlzoo.models.paths import SETTINGS
 from rlzoo.models.saved_check import loading_fault
@@ -155,12 +156,20 @@ def write_directory(
     limits = getattr(description.tokenizer, "token_limits", None)
     copy_processor(config, folder, limits and limits.path, model.name_or_path)
     write_template(folder, description.template)
-    finish_config(folder, config, saved_class(model, config))
+    base = description.base
+    if base is not None and base.is_nested:
+        check = partial(loading_fault, folder, whole_class(config), config, base.untrained_names)
+    else:
+        check = partial(loading_fault, folder, model_class(model), config)
+    finish_config(folder, config, check)
     match_permissions(folder, "config.json")
 
 
-def finish_config(folder: Path, config: PretrainedConfig, kind: type[PreTrainedModel]) -> None:
+def finish_config(folder: Path, config: PretrainedConfig, check: Callable[[], str | None]) -> None:
     """Checks a saved model, after adding the keys for transformers 4 if it loads with them.
+
+    Args:
+        check: returns the folder's `loading_fault`.
 
     Raises:
         UserError: transformers could not load the model, even without these keys.
@@ -173,21 +182,16 @@ def finish_config(folder: Path, config: PretrainedConfig, kind: type[PreTrainedM
         # Nothing that only transformers 4 needs may cost a save.
         fault: str | None = one_line(error)
     else:
-        fault = loading_fault(folder, kind, type(config))
+        fault = check()
     if fault is None:
         return
     file.write_bytes(without_old_names)
-    if remaining := loading_fault(folder, kind, type(config)):
+    if remaining := check():
         raise UserError(
-            f"transformers could not load the saved {kind.__name__}, because {remaining}. If your"
+            f"transformers could not load the saved model, because {remaining}. If your"
             " program has changed the model's layers, change its config to match."
         )
     log.warning(f"The saved config.json has no keys for transformers 4, because {fault}.")
-
-
-def saved_class(model: PreTrainedModel, config: PretrainedConfig) -> type[PreTrainedModel]:
-    """Returns the class that must be able to load a model that was saved with this config."""
-    return whole_class(config) if is_nested_in(model.config, config) else model_class(model)
 
 
 def stored_base(description: Description, weights: NamedWeights, folders: list[Path]) -> str | None:

@@ -98,8 +98,7 @@ class WeightLayout:
     def __init__(self, model: PreTrainedModel, tensors: Mapping[str, StoredTensor]) -> None:
         self.tensors = tensors
         self.stored_names, self.unread, conversions = match_names(model, tensors)
-        # This shallow copy tells `revert_weight_conversion` which conversions to undo. `copy.copy`
-        # would fail under FSDP, whose classes call the model's constructor in `__new__`.
+        # This shallow copy tells `revert_weight_conversion` which conversions to undo.
         self.view = object.__new__(type(model))
         vars(self.view).update(vars(model), _weight_conversions=conversions)
 

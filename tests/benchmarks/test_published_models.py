@@ -52,7 +52,7 @@ def measured(request, tmp_path_factory):
 @pytest.mark.sweep(
     "Qwen3.5_4B-vllm_adapter",
     "gpt_oss_20b-zero3_full_vllm",
-    "GLM_4.7_Flash-fsdp_full",
+    "Qwen3.5_4B-fsdp_full",
 )
 @pytest.mark.parametrize("case", CASES)
 def test_cell_has_the_listed_result(case, measured):

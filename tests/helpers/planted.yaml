@@ -455,7 +455,7 @@
 - ["FSDP's metadata is read as it is", MetadataUnpickler.find_class, "name in FSDP_CLASSES.get(module, ())", "True", tests/models/test_shards.py]
 - [a saved policy loses the parts that only its base has, model_files.write_model, "groups = with_untrained_weights(groups, base)", pass, tests/models/test_saving_like_base.py]
 - [an adapter lacks the names of its nested base, write_adapter, "{**adapters, **copies}", adapters, tests/models/test_saving_like_base.py]
-- [a saved model is not checked, saved_check.loading_fault, "weight_fault(files, model) if files else None", None, tests/models/test_saving_like_base.py]
+- [a saved model is not checked, saved_check.loading_fault, "weight_fault(files, model, copied) if files else None", None, tests/models/test_saving_like_base.py]
 - [a saved policy stops before its trained length, trained_generation_config, "config.max_new_tokens is not None", "False", tests/models/test_saving.py]
 - [a path of another Python is refused, stand_ins.allowed_globals, "f'{module}.PosixPath'", "'pathlib.PosixPath'", tests/models/test_checkpoints.py]
 - [a program's own file gets rlzoo's reader, loading.belongs_to, "any((part.resolve() == root for part in (path, *path.parents)))", "True", tests/models/test_serialization.py]

@@ -182,6 +182,15 @@ def test_model_that_cannot_load_is_not_saved(change, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
+def test_weights_of_the_base_cannot_stand_in_for_trained_ones(bases, tmp_path):
+    algo = updated(GRPO(str(bases("nested"))))
+    backbone = algo.policy.model
+    backbone.final_norm = backbone.norm
+    del backbone.norm
+    with pytest.raises(UserError, match=r"would skip the trained weights .*final_norm"):
+        algo.save_pretrained(tmp_path / "out")
+
+
 @pytest.mark.parametrize("fault", ["raises", "breaks"])
 def test_keys_for_transformers_4_never_cost_a_save(fault, tmp_path, monkeypatch, caplog):
     def add_old_names(folder, config):
