@@ -68,6 +68,7 @@ CASES = covering_cases(
 
 
 @pytest.mark.quick("nested-lora-name-export", "fp8_mixture-full-name-save")
+@pytest.mark.sweep("nested_mixture", "state_space", "mxfp4")
 @pytest.mark.parametrize("layout, training, origin, route", CASES)
 def test_saved_model_replaces_its_base(layout, training, origin, route, bases, tmp_path):
     base = bases(layout)
