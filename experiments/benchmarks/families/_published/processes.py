@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import socket
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -77,8 +78,11 @@ def rank_variables(num_ranks: int) -> list[dict[str, str]]:
 def reply(function: Callable[[], object], variables: dict[str, str], writer: Connection) -> None:
     """Calls the function in the child, and sends the parent its value or its error."""
     os.environ |= variables
-    # If the process hangs, its log says where.
-    faulthandler.dump_traceback_later(SECONDS - 1, file=2)
+    # If the process hangs, its log says where. `dump_traceback_later` would wait forever for a
+    # watchdog thread of the parent, such as pytest's, which the fork has not copied.
+    watchdog = threading.Timer(SECONDS - 1, faulthandler.dump_traceback, [2])
+    watchdog.daemon = True
+    watchdog.start()
     gc.freeze()  # DeepSpeed and vLLM collect garbage many times.
     inherited = set(sys.modules)
     value, problem = None, None
