@@ -212,8 +212,8 @@ def test_adapters_that_peft_moves_to_experts_are_refused(tmp_path):
     path = directory(tiny_model("glm4_moe"), tmp_path / "model")
     message = r"mlp\.experts would not train as set\. Set target_modules to .*'q_proj'"
     with pytest.raises(UserError, match=message):
-        load_policy(path, lora=LORA)
-    algo = updated(GRPO(path, lora={"target_modules": ["q_proj", "v_proj"]}))
+        load_policy(path, lora={"target_modules": ["q_proj", "gate_proj", "up_proj", "down_proj"]})
+    algo = updated(GRPO(path, lora=LORA))
     algo.save_pretrained(tmp_path / "out")
     assert_same_logprobs(load_adapter(tmp_path / "out" / "adapter"), algo.policy)
 
