@@ -437,7 +437,7 @@ def save_model(
     Its tokenizer is saved too, and its prompt template if known. So are the names of its frozen
     weights, unless the model is quantized or has adapters.
     """
-    from rlzoo.models.loaded import write_merged
+    from rlzoo.models.loaded import write_copy, write_merged
     from rlzoo.models.lora.from_peft import has_adapters
     from rlzoo.models.quantization import prepare_quantized, quantization_of
     from rlzoo.models.saving import save_policy, write_frozen, write_template
@@ -478,11 +478,12 @@ def save_model(
     with staged(path, [path]) as (new,):
         if has_adapters(model):
             write_merged(model, tokenizer, new)
-        else:
+        elif quantization_of(model):
             prepare_quantized(model)
             save_policy(model, tokenizer, new)
-            if not quantization_of(model):
-                write_frozen(new, model)
+        else:
+            write_copy(model, tokenizer, new)
+            write_frozen(new, model)
         write_template(new, trained_template(model.name_or_path))
     return path
 

@@ -33,7 +33,12 @@ from rlzoo.models.lora.from_peft import (
     has_trained_adapters,
     unwrap,
 )
-from rlzoo.models.model_files import copy_processor, saved_config, write_generation_config
+from rlzoo.models.model_files import (
+    copy_processor,
+    saved_config,
+    write_generation_config,
+    write_model,
+)
 from rlzoo.models.nesting import model_class
 from rlzoo.models.origin import trained_generation_config
 from rlzoo.models.quantization import prepare_quantized, quantization_of, replaces_conv1d
@@ -141,6 +146,18 @@ def write_merged(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, fol
     generation = trained_generation_config(model, tokenizer, {})
     description = Description(view, tokenizer, generation, template=None, base=find_base(model))
     write_directory(description, weights.merged(dtype), dtype, folder)
+
+
+def write_copy(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, folder: Path) -> None:
+    """Writes a model without adapters to a new folder, with the layout of its base.
+
+    Its settings get nothing added, so that a run from the copy counts as one from the same model.
+    """
+    weights = stored_weights(model).items()
+    config = write_model(model, weights, model.dtype, folder, find_base(model))
+    write_generation_config(model.generation_config, folder)
+    tokenizer.save_pretrained(folder)
+    copy_processor(config, folder, model.name_or_path)
 
 
 def disable_module_noise(model: PreTrainedModel) -> None:
