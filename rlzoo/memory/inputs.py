@@ -27,7 +27,7 @@ from rlzoo.memory.offload import (
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
 from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
-from rlzoo.models.dequantization import format_name, quantization_of_files
+from rlzoo.models.dequantization import check_not_requantized, format_name, quantization_of_files
 from rlzoo.models.gpu_specs import Gpu
 from rlzoo.models.images import takes_images, tower_names
 from rlzoo.models.loading import load_config, longest_sequence, weights_beside_decoder
@@ -247,6 +247,10 @@ def memory_inputs(
         can_recompute=model.supports_gradient_checkpointing,
     )
     if stored := quantization_of_files(model.config):
+        options = workload.policy_options
+        # With `init_from`, other files supply the weights, and loading checks their format.
+        if not options.get("init_from"):
+            check_not_requantized(stored, options.get("quantization"), "model.path")
         inputs = inputs._replace(dequantized_from=format_name(stored))
     if workload.policy_options.get("images") is True and takes_images(model.config):
         parts = map(model.get_submodule, tower_names(model))
