@@ -45,7 +45,8 @@ def set_quantization_aside(config: PretrainedConfig) -> Settings | None:
     """Works like `remove_quantization`, but keeps the settings for `quantization_of_files`."""
     quantization = remove_quantization(config)
     if quantization is not None:
-        vars(config)[STORED] = vars(config.get_text_config())[STORED] = quantization
+        for section in (config, config.get_text_config()):
+            vars(section)[STORED] = quantization
     return quantization
 
 

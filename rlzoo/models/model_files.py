@@ -101,9 +101,9 @@ def write_model(
     config = write_config(view, folder, base)
     convert = partial(revert_weight_conversion, view) if base is None else base.layout.convert
     skipped = model._keys_to_ignore_on_save or ()
-    kept = ((name, weight) for name, weight in weights if name not in skipped)
+    saved = ((name, weight) for name, weight in weights if name not in skipped)
     # transformers joins or splits some weights of a layer, so whole layers are converted.
-    layers = groupby(kept, key=lambda pair: layer_name(pair[0]))
+    layers = groupby(saved, key=lambda pair: layer_name(pair[0]))
     groups: Iterable[dict[str, Tensor]] = (
         convert(collect_on_cpu(layer, keep=True)) for _, layer in layers
     )
