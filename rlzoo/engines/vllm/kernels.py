@@ -1,7 +1,8 @@
 """Keeps vLLM from choosing kernels that need the CUDA toolkit. A user's own choice stays.
 
 FlashInfer, which vLLM installs, compiles a kernel with nvcc and ninja when it is first called. That
-takes minutes, and fails without a recent toolkit. A run that began before 0.9 keeps vLLM's choice.
+takes minutes, and fails without a recent toolkit. A run that began before 0.9 keeps vLLM's choice,
+except for experts.
 """
 
 import functools
@@ -19,6 +20,8 @@ DEFAULT_VARIABLES = {
     # FlashInfer's sampler serves no request that has a seed, and every response has one.
     "VLLM_USE_FLASHINFER_SAMPLER": "0",
 }
+# With these variables, a user chooses AMD's kernels for experts.
+EXPERT_VARIABLES = ("VLLM_ROCM_USE_AITER", "VLLM_ROCM_USE_AITER_MOE")
 
 
 def kernel_variables() -> dict[str, str]:
@@ -32,6 +35,10 @@ def kernel_variables() -> dict[str, str]:
 def with_kernel_defaults(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Adds the choice of kernels to the arguments of a vLLM engine on a GPU."""
     result = dict(arguments)
+    # Triton's kernel takes every activation that FlashInfer's do, and dense models ignore the
+    # choice. It refuses some quantized experts, but rlzoo's engines hold none.
+    if not chooses_expert_kernel(result):
+        result["moe_backend"] = "triton"
     if began_before(0, 9):
         return result
     # This kernel reads the prompts in gated delta networks, such as Qwen3.5.
@@ -40,6 +47,22 @@ def with_kernel_defaults(arguments: Mapping[str, Any]) -> dict[str, Any]:
     if result["tensor_parallel_size"] > 1:
         result["compilation_config"] = without_fused_all_reduce(result.get("compilation_config"))
     return result
+
+
+def chooses_expert_kernel(arguments: Mapping[str, Any]) -> bool:
+    """Returns whether vLLM's arguments or variables hold a user's choice of the experts' kernel.
+
+    An `all2all_backend` counts as a choice, since some work only with kernels of their own.
+    """
+    config = arguments.get("kernel_config") or {}
+    if isinstance(config, str):
+        config = json.loads(config)
+    if isinstance(config, Mapping):
+        is_in_config = "moe_backend" in config
+    else:
+        is_in_config = config.moe_backend != "auto"
+    is_option = any(arguments.get(name) for name in ("moe_backend", "all2all_backend"))
+    return is_in_config or is_option or any(os.environ.get(name) for name in EXPERT_VARIABLES)
 
 
 def compilation_settings(config: Any) -> Any:

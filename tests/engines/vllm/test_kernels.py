@@ -28,14 +28,34 @@ def test_other_settings_of_the_compiler_keep_fusion_off(config):
 def test_users_kernels_stay(is_nested):
     prefill = {"gdn_prefill_backend": "flashinfer"}
     arguments = {"additional_config": prefill} if is_nested else prefill
+    experts = {"moe_backend": "auto"}
+    arguments |= {"kernel_config": experts} if is_nested else experts
     arguments["tensor_parallel_size"] = 2
     arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": True}}
     assert with_kernel_defaults(arguments) == arguments
 
 
+@pytest.mark.parametrize(
+    ("options", "variable", "expected"),
+    [
+        ({}, None, "triton"),
+        ({"kernel_config": {"enable_jit_warmup": False}}, None, "triton"),
+        ({"kernel_config": '{"moe_backend": "flashinfer_cutlass"}'}, None, None),
+        ({"kernel_config": SimpleNamespace(moe_backend="flashinfer_cutlass")}, None, None),
+        ({"all2all_backend": "flashinfer_nvlink_one_sided"}, None, None),
+        ({}, "VLLM_ROCM_USE_AITER", None),
+    ],
+)
+def test_experts_take_triton_unless_user_chooses(options, variable, expected, monkeypatch):
+    if variable is not None:
+        monkeypatch.setenv(variable, "1")
+    arguments = with_kernel_defaults({"tensor_parallel_size": 1} | options)
+    assert arguments.get("moe_backend") == expected
+
+
 @pytest.mark.parametrize(("version", "is_kept"), [("0.8.0", True), ("0.10.0.dev0", False)])
 def test_run_of_an_earlier_release_keeps_its_kernels(version, is_kept):
-    arguments = {"tensor_parallel_size": 2}
+    arguments = {"tensor_parallel_size": 2, "moe_backend": "triton"}
     with begun_in(version):
         assert (with_kernel_defaults(arguments) == arguments) == is_kept
         assert ("VLLM_ALLREDUCE_USE_FLASHINFER" not in kernel_variables()) == is_kept
@@ -48,6 +68,7 @@ def test_server_on_gpus_gets_the_defaults_and_the_check(monkeypatch):
     monkeypatch.setattr("torch.cuda.is_available", lambda: True)
     words = settings.command(model, "127.0.0.1", 1)
     assert json.loads(words[words.index("--compilation-config") + 1]) == UNFUSED
+    assert words[words.index("--moe-backend") + 1] == "triton"
     for given, expected in {"": "0", "1": "1"}.items():
         monkeypatch.setenv("VLLM_ALLREDUCE_USE_FLASHINFER", given)
         assert settings.variables(["0", "1"])["VLLM_ALLREDUCE_USE_FLASHINFER"] == expected
