@@ -15,6 +15,7 @@ from lightning import Trainer
 from rlzoo.algos.base.checkpointing import dump_checkpoint, read_checkpoint
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import CSVLogger
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.malloc import restored_malloc
 from rlzoo.models.resumed_release import release_of
 from rlzoo.models.serialization.saving import CheckpointPreparer
@@ -62,7 +63,7 @@ def wrap_run(trainer: Trainer, preparer: CheckpointPreparer) -> None:
     """Makes the Trainer's next run write and read checkpoints through rlzoo's wrappers.
 
     The run can then read whatever it saves, whichever callback or strategy writes the checkpoint.
-    It also survives a closed terminal and a logger's outage.
+    It also survives a closed terminal and a logger's outage, and has rlzoo's `kernel_defaults`.
 
     `Trainer._run` is wrapped for its argument `weights_only`. Lightning does not store it, and
     does not pass it on under DeepSpeed and FSDP, which would then run code from a checkpoint.
@@ -82,7 +83,7 @@ def run_wrapped(
     # checkpoint's path before the file is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     guard_loggers(trainer)
-    with output_may_close(), release_of(kwargs.get("ckpt_path")):
+    with output_may_close(), kernel_defaults(), release_of(kwargs.get("ckpt_path")):
         return run(*args, **kwargs)
 
 
