@@ -41,6 +41,7 @@ stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
 .PHONY: newest test-newest test-newest-short test-newest-vllm test-python test-editor test-like-macos test-arm
+.PHONY: test-cuda-wheels
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -52,7 +53,7 @@ help:
 	@echo "make test-changed [SINCE=COMMIT] the quick tests, and the slow ones that a change calls for"
 	@echo "make test-ci                     the slow tests that CI runs after make test"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
-	@echo "make test-newest-vllm            run the newest vLLM on simulated GPUs, beside the locked torch"
+	@echo "make test-cuda-wheels [ARGS=...] install as the README says, and run on a stand-in for NVIDIA's driver"
 	@echo "make test-python PYTHON=...      train, resume and export with FSDP, ZeRO-2 and vLLM in that Python"
 	@echo "make test-browser                test the pages of rlzoo report in Chromium"
 	@echo "make test-editor                 check the examples of the manual with pyright"
@@ -173,17 +174,14 @@ test-newest-short:
 	$(warning test-newest-short is deprecated, and runs all of test-newest)
 	@$(MAKE) test-newest
 
-# The newest vLLM on the simulated GPUs, where only its Python runs. Its own torch is a CUDA build.
-NEWEST_VLLM := build/newest_vllm
+# What a user with a GPU installs, on a stand-in for NVIDIA's driver: tests/cuda_wheels/README.md.
+test-cuda-wheels: venv
+	.venv/bin/python -m tests.cuda_wheels.install $(PIP_ARGS)
+	.venv/bin/python -m pytest -n 0 -v -m "" tests/cuda_wheels $(ARGS)
 
-$(NEWEST_VLLM)/.installed: requirements/newest_vllm.txt | $(STAMP)
-	@rm -rf $(@D)
-	$(call stage,Installing $< without dependencies,$(call install,--no-deps --target $(@D) -r $<))
-	@touch $@
-
-test-newest-vllm: $(NEWEST_VLLM)/.installed
-	@echo "$$(grep '^vllm==' requirements/newest_vllm.txt) runs beside the locked $(TORCH), not the one it requires."
-	PYTHONPATH="$(CURDIR)/$(NEWEST_VLLM)" .venv/bin/python -m pytest -n 0 -v -m newest_vllm tests/simulated_gpu
+test-newest-vllm:
+	$(warning test-newest-vllm is deprecated, and runs test-cuda-wheels)
+	@$(MAKE) test-cuda-wheels
 
 # A copy of the checkout gets a .venv of its own, which stays for the next call.
 PYTHON_COPY = build/python-$(shell '$(PYTHON)' -c 'import platform; print(platform.python_version())')

@@ -49,7 +49,6 @@ STRATEGIES = {
     "fsdp": ("strategy=fsdp",),
 }
 OFFLOADED = ("ddp", "critic_extend_dynamic")
-NEWEST_VLLM = ("fsdp", "lora_partial_gvm")
 CASES = [(strategy, features) for strategy in STRATEGIES for features in FEATURES]
 
 
@@ -93,10 +92,7 @@ def folder(request, tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize(
-    ("strategy", "features"),
-    [pytest.param(*x, marks=pytest.mark.newest_vllm if x == NEWEST_VLLM else ()) for x in CASES],
-)
+@pytest.mark.parametrize(("strategy", "features"), CASES)
 def test_resumed_run_agrees_with_replay_on_the_cpu(strategy, features, folder):
     run_dir = run_dir_of(folder, strategy, features)
     assert logged(run_dir, "updates")[-1] == UPDATES

@@ -28,22 +28,17 @@ def test_alibi_survives_a_sleep(tmp_path):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(
-    "strategy, gpus",
-    [pytest.param("auto", "1", marks=pytest.mark.newest_vllm), ("ddp", "10"), ("zero2", "01")],
-)
+@pytest.mark.parametrize("strategy, gpus", [("auto", "1"), ("ddp", "10"), ("zero2", "01")])
 def test_validation_after_fit_starts_a_second_engine(strategy, gpus, tmp_path):
     run_program("fit_and_validate", tmp_path, strategy, *gpus)
 
 
 @pytest.mark.heavy
-@pytest.mark.newest_vllm
 def test_model_class_works_after_an_engine_has_started(tmp_path):
     run_program("train_with_lora", tmp_path)
 
 
 @pytest.mark.heavy
-@pytest.mark.newest_vllm
 def test_reward_model_runs_during_a_compiled_pass(tmp_path, monkeypatch):
     monkeypatch.setenv("SIMULATED_GPU_DYNAMO", "1")
     run_program("reward_model_during_generation", tmp_path)

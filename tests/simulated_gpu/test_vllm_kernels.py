@@ -19,7 +19,7 @@ from rlzoo.engines.vllm import engine as engine_module
 from rlzoo.engines.vllm.base import import_vllm
 from tests.simulated_gpu import patches, run_on_simulated_gpu
 
-pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.vllm, pytest.mark.newest_vllm]
+pytestmark = [pytest.mark.slow, pytest.mark.heavy, pytest.mark.vllm]
 
 CAPABILITIES = {"A100": (8, 0), "H100": (9, 0), "B200": (10, 0)}
 FLASHINFER_MODULES = ("", ".decode", ".prefill", ".utils", ".comm", ".comm.mnnvl")

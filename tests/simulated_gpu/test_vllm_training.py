@@ -35,7 +35,7 @@ CASES = {  # the settings that the replay shares, and those for the GPUs
 }
 REAL_PROCESSES = ("ddp", "tensor_parallel", "servers")  # The other cases run in forks.
 HEAVY = pytest.mark.heavy
-MARKS = {"grpo": [pytest.mark.newest_vllm], "servers": [HEAVY, pytest.mark.newest_vllm]}
+MARKS = {"grpo": ()}  # The other cases are heavy.
 
 
 def group_sizes(run_dir):
