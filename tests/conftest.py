@@ -31,7 +31,8 @@ pytest_plugins = [
     "tests.helpers.needs",
     "tests.helpers.resumable",
 ]
-collect_ignore = ["newest"]  # `make test-newest` names them, in another environment
+# `make test-newest` and `make test-cuda-wheels` name these, which need other environments.
+collect_ignore = ["newest", "cuda_wheels"]
 VOCABULARY = 40
 LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_RANK", "WORLD_SIZE")
 settings.register_profile("same", derandomize=True, deadline=None)  # on a busy machine, too

@@ -12,7 +12,13 @@ SOURCES += ["rlzoo", "experiments/benchmarks", "conf"]
 
 
 def build_unpacked_wheel(folder: Path) -> Path:
-    """Returns a folder with the files of the wheel, which is built from the source distribution.
+    """Returns a folder with the files of the wheel."""
+    zipfile.ZipFile(build_wheel(folder)).extractall(folder / "unpacked")
+    return folder / "unpacked"
+
+
+def build_wheel(folder: Path) -> Path:
+    """Returns the wheel, which is built from the source distribution.
 
     That is built from a copy of the sources, since setuptools builds in place: leftovers in build/
     would end up in it.
@@ -37,5 +43,4 @@ def build_unpacked_wheel(folder: Path) -> Path:
     )
     assert built.returncode == 0, built.stdout + built.stderr
     (wheel,) = (folder / "dist").glob("rlzoo_llm-*.whl")
-    zipfile.ZipFile(wheel).extractall(folder / "unpacked")
-    return folder / "unpacked"
+    return wheel

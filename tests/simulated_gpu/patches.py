@@ -73,31 +73,38 @@ def enable() -> None:
         os.environ["SIMULATED_GPU_LINES"] = os.path.abspath(folder)  # children change directory
         record_lines(Path(folder).absolute())
     imported = [name for name in PATCHES if name in sys.modules]
-    sys.meta_path.insert(0, PatchingFinder)
+    finder = PatchingFinder(__package__, PATCHES)
+    sys.meta_path.insert(0, finder)
     for name in imported:
-        patch(name)
+        finder.patch(name)
 
 
 def gpu_names(count: int) -> str:
     return ",".join(map(str, range(count)))
 
 
-def patch(name: str) -> None:
-    pkgutil.resolve_name(f"{__package__}.{PATCHES[name]}")(sys.modules[name])
-
-
 class PatchingFinder:
-    """Patches a module before its importer can take names from it."""
+    """Patches a module before its importer can take names from it.
 
-    @staticmethod
-    def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name not in PATCHES or (spec := PathFinder.find_spec(name, path)) is None:
+    Args:
+        patches: the name of each module, with that of the function in `package` that gets it.
+    """
+
+    def __init__(self, package: str, patches: dict[str, str]) -> None:
+        self.package = package
+        self.patches = patches
+
+    def patch(self, name: str) -> None:
+        pkgutil.resolve_name(f"{self.package}.{self.patches[name]}")(sys.modules[name])
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in self.patches or (spec := PathFinder.find_spec(name, path)) is None:
             return None
         execute = spec.loader.exec_module
 
         def execute_and_patch(module: ModuleType) -> None:
             execute(module)
-            patch(name)
+            self.patch(name)
 
         spec.loader.exec_module = execute_and_patch
         return spec

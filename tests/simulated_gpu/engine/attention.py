@@ -29,7 +29,11 @@ def allow_float32(backend: ModuleType) -> None:
 
 def on_host(value: Any) -> Any:
     """With tensors of the CPU that share the memory of its tensors."""
-    return tree_map_only(Tensor, torch.ops.simulated_gpu.on_host, value)
+    return tree_map_only(is_on_gpu, lambda x: torch.ops.simulated_gpu.on_host(x), value)
+
+
+def is_on_gpu(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.is_cuda
 
 
 @kernel

@@ -51,7 +51,8 @@ def filter_in_pytorch(top_k: ModuleType) -> None:
     top_k.is_supported = constant(False)
 
 
-def rotate(positions, query, key, head_size, table, in_halves) -> None:
+def rotate(positions, query, key, head_size, table, in_halves, offset=0, inverse=False) -> None:
+    assert not offset and not inverse, "this kernel rotates the first dimensions, and forward"
     cos, sin = table[positions, None].chunk(2, -1)
     for heads in (query,) if key is None else (query, key):
         x = heads.view(len(positions), -1, head_size)[..., : table.shape[1]]

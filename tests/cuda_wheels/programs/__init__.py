@@ -1,0 +1,1 @@
+"""Programs that tests start in the CUDA environment, which has no pytest."""

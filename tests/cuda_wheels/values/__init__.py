@@ -1,0 +1,1 @@
+"""Computes on the CPU what precompiled kernels would. It runs in the CUDA environment."""

@@ -1,0 +1,81 @@
+"""Values for vLLM's precompiled kernels. Most functions are those of the simulated GPU."""
+
+import functools
+from types import ModuleType
+
+from torch import Tensor
+from torch.nn.functional import gelu, silu
+
+from tests.cuda_wheels.values.aten import rms_norm
+from tests.cuda_wheels.values.driver import FOLDER, driver, lazy_values
+from tests.cuda_wheels.values.serving import serve
+from tests.simulated_gpu.engine import attention, kernels
+
+# vLLM does not read what the model computes in these methods of its worker.
+DUMMY_PASSES = ("determine_available_memory", "compile_or_warm_up_model")
+# The names of the Triton kernels that are skipped there begin so. The first stands for Inductor's.
+COSTLY_KERNELS = ("triton_", "fused_moe_kernel", "kernel_unified_attention")
+
+
+def serve_layers(_extension: ModuleType) -> None:
+    functions = {
+        "_C::rms_norm": norm,
+        "_C::fused_add_rms_norm": add_and_norm,
+        "_C::rotary_embedding": kernels.rotate,
+        "_C::vocab_parallel_embedding": kernels.embed_shard,
+        "_C::silu_and_mul": functools.partial(kernels.gated, silu),
+        "_C::gelu_tanh_and_mul": functools.partial(kernels.gated, tanh_gelu),
+        "_C::swigluoai_and_mul": kernels.clamped_swiglu,
+        "_C_cache_ops::reshape_and_cache_flash": attention.write_cache,
+    }
+    for name, function in functions.items():
+        serve(name, function, is_costly=True)
+
+
+def serve_experts(_extension: ModuleType) -> None:
+    serve("_moe_C::topk_softmax", kernels.route_by_softmax)
+    serve("_moe_C::moe_align_block_size", kernels.group_by_expert)
+    serve("_moe_C::moe_sum", kernels.sum_experts, is_costly=True)
+
+
+def serve_attention(_interface: ModuleType) -> None:
+    for name in ("_vllm_fa2_C::varlen_fwd", "_vllm_fa3_C::fwd"):
+        serve(name, flash_attention, is_costly=True, by_name=True)
+
+
+def norm(out: Tensor, x: Tensor, weight: Tensor | None, eps: float, *_) -> None:
+    normed, _ = rms_norm(x, None, weight, eps)
+    out.copy_(normed)
+
+
+def add_and_norm(x: Tensor, residual: Tensor, weight: Tensor | None, eps: float, *_) -> None:
+    norm(x, residual.add_(x), weight, eps)
+
+
+def tanh_gelu(x: Tensor) -> Tensor:
+    return gelu(x, approximate="tanh")
+
+
+def flash_attention(
+    q, k, v, out, cu_seqlens_q, is_causal, window_size_left, window_size_right, **options
+) -> Tensor:
+    """FlashAttention 2 and 3, with the names of their schemas."""
+    if "page_table" in options:
+        options["block_table"] = options.pop("page_table")
+    if out is None:
+        out = q.new_empty(*q.shape[:2], v.shape[-1])
+    window = (window_size_left, window_size_right)
+    attention.attend(q, k, v, cu_seqlens_q, out, causal=is_causal, window_size=window, **options)
+    return out
+
+
+def choose_runtime(wrapper: ModuleType) -> None:
+    """vLLM takes the first CUDA runtime in the process, where a library also loads NVIDIA's."""
+    wrapper.find_loaded_library = lambda _: str(FOLDER / "libcudart.so.13")
+
+
+def skip_dummy_values(worker: ModuleType) -> None:
+    for prefix in COSTLY_KERNELS:
+        driver.standin_skip_when_lazy(prefix.encode())
+    for name in DUMMY_PASSES:
+        setattr(worker.Worker, name, lazy_values()(getattr(worker.Worker, name)))

@@ -1,0 +1,9 @@
+# What may run without an effect, and why nothing needs it. The names are patterns, as in a shell.
+# Any other such line in the driver's log fails the run.
+
+no-values:  # kernels
+  "*prepare_varlen_num_blocks_kernel*": It schedules FlashAttention 3, whose stand-in needs no schedule.
+
+stub: {}  # functions that the stand-in lacks, and that report success
+
+refused: {}  # functions that report that they are not supported
