@@ -7,7 +7,7 @@ from types import ModuleType
 import torch
 from torch import Tensor
 
-from tests.cuda_wheels.values import attention
+from tests.cuda_wheels.values import attention, recurrent
 from tests.cuda_wheels.values.driver import FOLDER
 from tests.cuda_wheels.values.serving import refuse, serve
 from tests.simulated_gpu.device import half_precision
@@ -94,6 +94,7 @@ FUNCTIONS = {
     "aten::_log_softmax_backward_data": half_precision.log_softmax_backward,
     "aten::_fused_rms_norm": rms_norm,
     "aten::_fused_rms_norm_backward": rms_norm_backward,
+    **recurrent.FUNCTIONS,
 }
 PRODUCTS = {  # whose result has another dtype than their factors
     "aten::mm.dtype": product,
