@@ -37,9 +37,9 @@ exec "$D/usr/bin/qemu-aarch64-static" -cpu "\${QEMU_CPU:-neoverse-n1}" -L "$D/ro
 END
 chmod +x "$D/venv/bin/python"
 
-# PyPI's aarch64 torch is a CUDA build, hence the constraints of cuda.txt.
+# PyPI's aarch64 torch is a CUDA build, which brings libraries that cpu.txt does not name.
 "$UV" pip install --quiet --python python3.11 --python-platform aarch64-manylinux_2_36 \
-    --target "$D/venv/lib/python3.11/site-packages" --constraints requirements/cuda.txt -e .
+    --target "$D/venv/lib/python3.11/site-packages" --constraints requirements/cpu.txt -e .
 
 # Compiling is slow under qemu: the host compiles the modules that its own runs have imported.
 (cd "${UV%/bin/uv}" && find lib -name '*.cpython-311.pyc') |
