@@ -41,7 +41,7 @@ stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
 .PHONY: newest test-newest test-newest-short test-newest-vllm test-python test-editor test-like-macos test-arm
-.PHONY: test-cuda-wheels
+.PHONY: test-cuda-wheels test-dockerfile
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -54,6 +54,7 @@ help:
 	@echo "make test-ci                     the slow tests that CI runs after make test"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
 	@echo "make test-cuda-wheels [ARGS=...] install as the README says, and run on a stand-in for NVIDIA's driver"
+	@echo "make test-dockerfile             run the Dockerfile's commands in a Debian root; needs root and debootstrap"
 	@echo "make test-python PYTHON=...      train, resume and export with FSDP, ZeRO-2 and vLLM in that Python"
 	@echo "make test-browser                test the pages of rlzoo report in Chromium"
 	@echo "make test-editor                 check the examples of the manual with pyright"
@@ -80,7 +81,7 @@ venv: $(STAMP)
 .venv/.installed-run: .venv/.created requirements/cpu.txt $(METADATA)
 	$(call stage,Installing PyTorch,$(PIP) --quiet --no-deps '$(TORCH)+cpu' $(PIP_ARGS) || \
 		$(UV) --torch-backend=cpu --constraints requirements/cpu.txt '$(TORCH)' $(PIP_ARGS) || \
-		$(call install,--constraint requirements/cuda.txt '$(TORCH)'))
+		$(call install,--constraint requirements/cpu.txt '$(TORCH)'))
 	$(call stage,Installing rlzoo,$(call install,--constraint requirements/cpu.txt -e .))
 	@touch $@
 
@@ -122,14 +123,18 @@ docs: venv
 	@echo "Open build/site/html/index.html in a browser."
 
 # Each process imports and collects everything, and the quick tests seldom wait: two are enough.
+# Tests marked `locked` are about the versions of cpu.txt, and cuda.txt has newer ones.
 test: $(TEST_STAMP)
-	@.venv/bin/python -m pytest -n 2
+	@.venv/bin/python -m pytest -n 2$(if $(CUDA), -m "not slow and not browser and not locked")
 
 test-like-macos: $(TEST_STAMP)
 	PYTHONPATH="$(CURDIR)/tests/platforms/like_macos" .venv/bin/python -m pytest -n 2
 
 test-arm: $(RUN_STAMP)
 	tests/platforms/emulate_arm.sh build/arm
+
+test-dockerfile:
+	tests/platforms/dockerfile_in_debootstrap.sh build/dockerfile
 
 test-slow: venv
 	.venv/bin/python -m pytest -m "slow and not browser"
