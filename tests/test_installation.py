@@ -1,6 +1,7 @@
 """rlzoo installed with pip in an empty environment trains there, wherever it was installed from."""
 
 import os
+import re
 import subprocess
 import sys
 import venv
@@ -106,9 +107,12 @@ def test_pip_makes_that_wheel_from_other_sources(kind: str, wheel: Path, tmp_pat
 
 
 def test_deepspeed_is_installed_without_nvcc(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its setup.py asks for nvcc if there is a GPU, or a CUDA folder and no architecture."""
+    """If its setup.py can import torch, it asks for nvcc where there is a GPU, or a CUDA folder and
+    no architecture. With --use-pep517, every pip builds it in an environment without torch."""
+    for page in ("README.md", "docs/installation.md"):
+        lines = re.findall(r'pip install [^#\n]*"\.\[train\]"', (ROOT / page).read_text())
+        assert lines == ['pip install --use-pep517 ".[train]"'], page
     variable = "DS_IGNORE_CUDA_DETECTION=1"
-    assert f'{variable} pip install ".[train]"' in (ROOT / "docs/installation.md").read_text()
     assert install_command("deepspeed").startswith(f"{variable} pip install 'deepspeed")
     monkeypatch.setattr(metadata, "requires", lambda _: metadata.distribution("not-installed"))
     assert install_command("deepspeed") == f"{variable} pip install -e '.[deepspeed]'"

@@ -11,7 +11,8 @@ from tests.helpers.manual import read_blocks
 
 NOT_RUN = {  # a part of each example, and the reason
     "make venv": "It installs packages.",
-    'pip install ".[train]"': "It installs packages.",
+    '".[train]"': "It installs packages.",
+    "docker build": "It needs Docker. `make test-dockerfile` runs the commands of the Dockerfile.",
     "pip install flash-linear": "It installs packages.",
     "make gpu-check REQ": "It installs packages. simulated_gpu/test_gpu_items.py runs its items.",
     "from trl import": "It is TRL's program, which the page translates.",
