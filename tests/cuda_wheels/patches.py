@@ -12,6 +12,7 @@ PATCHES = {  # a module, and the function of this package that gets it
     "vllm._moe_C_stable_libtorch": "values.engine:serve_experts",
     "vllm.vllm_flash_attn.flash_attn_interface": "values.engine:serve_attention",
     "vllm.distributed.device_communicators.cuda_wrapper": "values.engine:choose_runtime",
+    "vllm.distributed.device_communicators.custom_all_reduce": "values.collectives:serve_reduce",
     "vllm.v1.worker.gpu_worker": "values.engine:skip_dummy_values",
 }
 
