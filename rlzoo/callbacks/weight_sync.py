@@ -127,8 +127,7 @@ class WeightSync(Callback):
             # policy's weights instead of copying them.
             follow(algo.policy)
         run.offload.move_out()
-        bar = run.bars.phase("starting the engine", 1, "engines")
-        with run.ledger.phase("engine_start"), bar:
+        with run.ledger.phase("engine_start"):
             run.engine.wake()
         self.sync(run, data, algo)
 

@@ -94,6 +94,7 @@ def serve(engine: "VLLMServerEngine", host: str, first_port: int) -> None:
     """Runs the servers until this process is stopped, or all of them have failed."""
     from rlzoo.engines.servers.command import LOOPBACK
     from rlzoo.engines.servers.local import LocalServers, http_address
+    from rlzoo.logs.progress import ProgressBars
 
     settings = engine.own_settings
     assert settings is not None
@@ -110,7 +111,8 @@ def serve(engine: "VLLMServerEngine", host: str, first_port: int) -> None:
         addresses = ",".join(http_address(name, server.port) for server in local.servers)
         print(f"The servers are starting. Their logs are in {engine.log_file.parent}.")
         print(f"Add to the run: engine=vllm_server 'engine.addresses=[{addresses}]'", flush=True)
-        local.wait_for_start(replace(engine.replicas, addresses=local.addresses))
+        with ProgressBars().phase("starting the servers", len(local.servers), "servers"):
+            local.wait_for_start(replace(engine.replicas, addresses=local.addresses))
         print("The servers are ready. Ctrl-C ends them.", flush=True)
         watch(local)
     finally:

@@ -1,6 +1,7 @@
 """`engine=auto`: vLLM if it can run here, otherwise transformers."""
 
 import importlib.util
+import logging
 import os
 import shutil
 import sysconfig
@@ -11,6 +12,8 @@ from typing import Any, Literal
 import torch
 
 from rlzoo.engines.base import Engine, log
+from rlzoo.logs.progress import ProgressBars
+from rlzoo.utils.cluster import is_first
 from rlzoo.utils.introspection import check_arguments
 
 
@@ -33,7 +36,10 @@ def auto_engine(
     reason = why_not_vllm(accelerator)
     if reason is None:
         engine = vllm(eos_token_ids=eos_token_ids, pad_token_id=pad_token_id)
-        reason = engine.unsupported()
+        # The first import of vLLM takes minutes. Its bar shows wherever the choice below does.
+        bars = ProgressBars(enabled=is_first() and log.isEnabledFor(logging.INFO))
+        with bars.phase("importing vLLM", 1, "packages"):
+            reason = engine.unsupported()
         if reason is None:
             log.info("engine=auto takes engine=vllm")
             selected: Engine = engine

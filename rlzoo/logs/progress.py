@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from threading import Event, Thread
-from typing import Any
+from typing import IO, Any, cast
 
 from rich.console import Console
 from rich.progress import (
@@ -24,6 +24,7 @@ from rich.text import Text
 
 from rlzoo.logs.loggers import AVG, validated_ks
 from rlzoo.logs.pace import RunProgress
+from rlzoo.logs.user_output import UserStream, diverted_logs
 from rlzoo.utils.ranks import rank_status
 
 # The terminal's table of rollout steps repeats its header after this many lines, so that the header
@@ -171,6 +172,14 @@ def before_debugger(function: Callable[[], None]) -> Iterator[None]:
         debugger.__init__ = initialize
 
 
+class UserConsole(Console):
+    """A console on standard output that the redirection of vLLM's output does not affect."""
+
+    @property  # type: ignore[misc]  # Rich's setter is left out.
+    def file(self) -> IO[str]:
+        return cast(IO[str], UserStream(super().file))
+
+
 class ProgressBars:
     """Live bars for nested phases, with lines printed above them.
 
@@ -192,14 +201,14 @@ class ProgressBars:
         self.has_verdicts = True
         # Whether the table shows the number of responses per prompt.
         self.has_budgets = False
-        self._console = console or Console()
+        self._console = console or UserConsole()
         # IPython's display handle for the progress line that is updated in place.
         self._notebook_line: Any = None
         if self._console.is_jupyter:
             # Turn off Rich's Jupyter mode, which prints each line as an HTML block. Also turn off
             # its terminal mode: Jupyter sets FORCE_COLOR, so Rich would print control codes into
             # the notebook.
-            self._console = Console(force_jupyter=False, force_terminal=False)
+            self._console = UserConsole(force_jupyter=False, force_terminal=False)
             if enabled:
                 import IPython.display
 
@@ -262,6 +271,7 @@ class ProgressBars:
 
     def _show_bars(self) -> None:
         if self._depth == 0 and not self._has_debugger:
+            self._showing.enter_context(diverted_logs())
             self._showing.enter_context(self._progress)
             self._showing.enter_context(before_debugger(self._hide_bars))
 

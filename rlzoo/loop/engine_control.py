@@ -71,7 +71,8 @@ class EngineControl:
         loop = self.loop
         self.set_head_dtype()
         start_engine = partial(self.weight_sync.begin, loop.run, loop.data, loop.algo)
-        with self.waking():
+        # The bar includes the first sync and its checks, in which vLLM compiles further kernels.
+        with loop.run.bars.phase("starting the engine", 1, "engines"), self.waking():
             loop.memory.repeat("a weight sync", start_engine, loop.memory.offloading)
             self.is_synced = True
             checks.compare_logprobs()

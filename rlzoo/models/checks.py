@@ -23,6 +23,7 @@ from rlzoo.errors import UserError, one_line
 from rlzoo.models.attention import PACKED, SHARED_PROMPTS, use_flash_attention
 from rlzoo.models.gather import as_forward, trial_passes
 from rlzoo.models.images import has_image_blocks, reads_images
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import explain_errors, longest_sequence
 from rlzoo.models.logprobs import packed_hidden
 from rlzoo.models.rounding import (
@@ -87,6 +88,7 @@ class ExpectedLogprobs:
 
 
 @torch.no_grad()
+@kernel_defaults()
 def check_policy(policy: PreTrainedModel, source: str) -> None:
     """Raises a UserError if rlzoo's log-probs differ from those of the model's `forward`.
 
@@ -279,6 +281,7 @@ def pack_if_supported(policy: PreTrainedModel, attention: str, source: str) -> N
 
 
 @torch.no_grad()
+@kernel_defaults()
 def packing_obstacle(policy: PreTrainedModel) -> str | None:
     """Tries to turn on sequence packing; returns why that failed, or None on success."""
     if not (policy._supports_flash_attn and policy._supports_attention_backend):

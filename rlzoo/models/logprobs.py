@@ -25,6 +25,7 @@ from transformers import (
 from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.gather import as_forward, run_as_forward
 from rlzoo.models.images import ImageBackbone, image_pass
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
     PLAIN,
@@ -343,6 +344,7 @@ def _response_scores(
 
 
 @torch.no_grad()
+@kernel_defaults()
 def sequence_logprobs(
     policy: PreTrainedModel, sequences: Sequence[Sequence[int]], device: torch.device
 ) -> list[Tensor]:

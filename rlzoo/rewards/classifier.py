@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTok
 
 from rlzoo.errors import UserError, is_out_of_memory
 from rlzoo.models.gather import without_partitioning
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import PREFILL_TOKENS, explain_errors, longest_sequence, prefill_batches
 from rlzoo.models.tokenizer import without_special_tokens
 from rlzoo.rewards.concurrency import raise_if_abandoned
@@ -241,6 +242,7 @@ class Classifier:
             return self.render([{"role": "user", "content": ""}], response)
 
     @torch.no_grad()
+    @kernel_defaults()
     def score(self, rows: Sequence[list[int]]) -> Tensor:
         """Runs the model on B tokenized texts, and returns their scores, [B]."""
         ends = {row[-1] for row in rows}

@@ -1,12 +1,28 @@
 """rlzoo's models avoid kernels that are built for each shape, unless the user chooses them."""
 
 import os
+from contextlib import nullcontext
 from importlib import metadata
 
 import pytest
+from torch.backends.cuda import cudnn_sdp_enabled, enable_cudnn_sdp
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.nn.modules.module import register_module_forward_pre_hook
 
+from rlzoo import GRPO, RolloutDataModule
+from rlzoo.engines.base import SamplingParams
+from rlzoo.engines.transformers.decoding import CachedDecoder, RecomputingDecoder
+from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.engines.vllm.base import isolated
 from rlzoo.models import kernel_defaults as module
 from rlzoo.models.kernel_defaults import kernel_defaults
+from rlzoo.models.policy import load_policy
+from rlzoo.rewards.classifier import Classifier
+from tests.api.plain_trainers import plain_trainer
+from tests.conftest import make_tiny_model
+from tests.engines.sample_requests import requests
+from tests.rewards.classifiers import save_classifier
+from tests.simulated_gpu.short_runs import by_parity
 
 
 @pytest.fixture
@@ -44,3 +60,69 @@ def test_tilelang_is_off_if_triton_is_accepted(changed, given, expected, version
     with kernel_defaults():
         assert os.environ.get("FLA_TILELANG") == expected
     assert os.environ.get("FLA_TILELANG") == given
+
+
+@pytest.fixture
+def passes(versions):
+    """Records the state of both defaults at each call of an attention layer."""
+    states = []
+
+    def record(layer, inputs):
+        if type(layer).__name__.endswith("Attention"):
+            states.append((cudnn_sdp_enabled(), os.environ.get("FLA_TILELANG")))
+
+    was_enabled = cudnn_sdp_enabled()
+    enable_cudnn_sdp(True)
+    with register_module_forward_pre_hook(record):
+        yield states
+    enable_cudnn_sdp(was_enabled)
+
+
+def fit(folder):
+    policy = load_policy("tiny", gradient_checkpointing=True)
+    sizes = {"prompts_per_epoch": 2, "responses_per_prompt": 4, "responses_per_step": 8}
+    data = RolloutDataModule(reward=by_parity, max_response_tokens=2, num_val=1, **sizes)
+    trainer = plain_trainer(folder, max_epochs=1, limit_val_batches=0, enable_checkpointing=False)
+    trainer.fit(GRPO(policy, updates=1), datamodule=data)
+
+
+def generate_and_score(folder):
+    engine = TransformersEngine(make_tiny_model, [0], 1)
+    engine.version = 0
+    for decoder in (CachedDecoder, RecomputingDecoder):
+        engine.decoder = decoder
+        engine.generate(requests(2, 1), SamplingParams(max_response_tokens=3), 0)
+    engine.score([[2, 3, 4]])
+
+
+def classify(folder):
+    Classifier(save_classifier(folder), "positive").score([[2, 3]])
+
+
+@pytest.mark.parametrize("work", [fit, generate_and_score, classify])
+def test_every_pass_has_the_defaults_and_restores(work, passes, tmp_path):
+    work(tmp_path)
+    assert set(passes) == {(False, "0")}
+    assert cudnn_sdp_enabled() and "FLA_TILELANG" not in os.environ
+
+
+@pytest.mark.parametrize("choice", ["variable", "context", "inner context"])
+def test_users_cudnn_attention_stays(choice, passes, monkeypatch, tmp_path):
+    if choice == "variable":
+        monkeypatch.setenv("TORCH_CUDNN_SDPA_AVOID_RECOMPILE", "1")
+    own = sdpa_kernel([SDPBackend.CUDNN_ATTENTION, SDPBackend.MATH])
+    run = kernel_defaults() if choice == "inner context" else nullcontext()
+    with run, nullcontext() if choice == "variable" else own, kernel_defaults():
+        with isolated(tmp_path / "vllm.log"):
+            enable_cudnn_sdp(False)  # vLLM's import does this.
+        assert cudnn_sdp_enabled()
+
+
+def test_defaults_last_until_the_last_block_ends(passes):
+    first, second = kernel_defaults(), kernel_defaults()  # Two threads may interleave like this.
+    first.__enter__()
+    second.__enter__()
+    first.__exit__(None, None, None)
+    assert not cudnn_sdp_enabled()
+    second.__exit__(None, None, None)
+    assert cudnn_sdp_enabled()

@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from rlzoo.engines.base import Request, SamplingParams
-from rlzoo.engines.transformers.decoding import CachedDecoder, RecomputingDecoder
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.memory.formulas import Setting, shape_of
@@ -18,31 +17,11 @@ from rlzoo_bench.families._tiny_models import tiny_model
 from rlzoo_bench.gpu._gpu_kernels import decoding_attention, head_sums, state_decoding
 from rlzoo_bench.gpu._gpu_workspace import SMALL, ItemReport, Workspace, save_policy
 from tests.conftest import make_tiny_model
-from tests.engines.sample_requests import requests
 from tests.engines.transformers.state_models import make_policy
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.memory import set_capacity
 
 pytestmark = pytest.mark.slow
-
-
-def test_decoding_turns_cudnn_off_and_on_again():
-    run_on_simulated_gpu(check_cudnn)
-
-
-def check_cudnn() -> None:
-    engine = TransformersEngine(make_tiny_model, [0], 1)
-    engine.version = 0
-    switches = []
-    attention = engine.model.model.layers[0].self_attn
-    attention.register_forward_hook(
-        lambda *_: switches.append(torch.backends.cuda.cudnn_sdp_enabled())
-    )
-    for decoder in (CachedDecoder, RecomputingDecoder):
-        engine.decoder = decoder
-        engine.generate(requests(2, 1), SamplingParams(max_response_tokens=3), 0)
-    assert len(switches) == 6 and not any(switches)
-    assert torch.backends.cuda.cudnn_sdp_enabled()
 
 
 def test_items_of_gpu_check_pass(tmp_path):

@@ -26,6 +26,7 @@ from rlzoo.evaluation.report.runs import read_run
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.cpu import has_bfloat16_products
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_frozen, load_policy
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
@@ -67,6 +68,7 @@ def read_drift(run_dir: Path) -> dict[str, Any]:
 
 
 @torch.no_grad()
+@kernel_defaults()
 def measure_drift(run_dir: Path) -> dict[str, Any]:
     """Measures a policy's entropy and its KL to the initial policy, in nats per token.
 

@@ -22,6 +22,7 @@ from rlzoo.engines.transformers.shared_weights import set_tensor
 from rlzoo.errors import UserError
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.images import TOWER, reads_images
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loaded import weight_dtype
 from rlzoo.models.lora.adapters import PolicyWeights, is_adapter
 from rlzoo.models.nesting import model_class
@@ -137,7 +138,7 @@ class Tower:
             for name, x in inputs.items()
             if name in inspect.signature(encode).parameters
         }
-        with torch.inference_mode(False), torch.no_grad():
+        with torch.inference_mode(False), torch.no_grad(), kernel_defaults():
             with torch.autocast(weight.device.type, enabled=False), self.precision():
                 return encode(**arguments, return_dict=True)
 

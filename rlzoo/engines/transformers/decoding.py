@@ -36,6 +36,7 @@ from rlzoo.models.attention import PACKED, SHARED_PROMPTS, sdpa
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, probe_ids, rlzoo_logprobs
 from rlzoo.models.cpu import LARGE_LAYER, has_avx2, is_wide, onednn_product, onednn_supports
 from rlzoo.models.images import ImageBackbone, image_pass
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import Images
@@ -157,21 +158,6 @@ def attention_mask_view(
 
 AttentionInterface.register(ATTENTION, attention)
 AttentionMaskInterface.register(ATTENTION, attention_mask_view)
-
-
-@contextmanager
-def without_cudnn_attention() -> Iterator[None]:
-    """Turns off cuDNN's kernels for PyTorch's attention within this context.
-
-    PyTorch prefers cuDNN from the H100 on. cuDNN builds a plan for each new shape, which takes
-    longer than a whole decoding step, and the keys have a new length at every token.
-    """
-    was_enabled = torch.backends.cuda.cudnn_sdp_enabled()
-    torch.backends.cuda.enable_cudnn_sdp(False)
-    try:
-        yield
-    finally:
-        torch.backends.cuda.enable_cudnn_sdp(was_enabled)
 
 
 class CachedDecoder:
@@ -311,7 +297,7 @@ class CachedDecoder:
         if self.takes_positions:
             kwargs["position_ids"] = positions
         kwargs[self.cache_argument] = self.cache
-        with without_cudnn_attention():
+        with kernel_defaults():
             output = backbone(input_ids=ids, attention_mask=mask, use_cache=True, **kwargs)
         self.cache.length += ids.shape[1]
         hidden: Tensor = output.last_hidden_state
@@ -395,7 +381,7 @@ class RecomputingDecoder(CachedDecoder):
 
     def _last_hidden(self) -> Tensor:
         ids = self.ids[:, : int(self.lengths.max())]
-        with without_cudnn_attention():
+        with kernel_defaults():
             output = self.backbone(input_ids=ids, use_cache=False)
         last = torch.arange(len(ids), device=self.device), self.lengths - 1
         hidden: Tensor = output.last_hidden_state[last]
@@ -426,6 +412,7 @@ def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDeco
 
 
 @torch.no_grad()
+@kernel_defaults()
 def cast_buffers_if_needed(model: PreTrainedModel) -> None:
     """Casts the buffers to the weights' dtype if the model's forward pass fails otherwise.
 
@@ -465,6 +452,7 @@ def takes_cpu_decoder(model: PreTrainedModel, pad_token_id: int) -> bool:
 
 
 @torch.no_grad()
+@kernel_defaults()
 def is_cache_correct(
     model: PreTrainedModel, pad_token_id: int, kind: type[CachedDecoder] = CachedDecoder
 ) -> bool:

@@ -33,9 +33,11 @@ from rlzoo.engines.vllm.kernels import kernel_variables
 from rlzoo.engines.vllm.overrides import architectures, hf_overrides, without_quantization
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import restored_affinity
+from rlzoo.logs.user_output import user_output_kept
 from rlzoo.models.dequantization import quantization_of_files
 from rlzoo.models.gather import stored_weights
 from rlzoo.models.images import reads_images
+from rlzoo.models.kernel_defaults import kernel_defaults, restored_cudnn_attention
 from rlzoo.models.loading import (
     TokenLimits,
     check_length,
@@ -313,9 +315,11 @@ def isolated(log_file: Path) -> Iterator[None]:
     """Runs vLLM code, and afterwards restores the process-wide state that vLLM changes.
 
     That state is the random generators, the number of threads, the CPU affinity, the matmul
-    precision, the CUDA stream, and the environment variables other than vLLM's own.
+    precision, the switch for cuDNN's attention, the CUDA stream, and the environment variables
+    other than vLLM's own.
 
-    Within the context, all output goes to `log_file`, including that of native code.
+    Within the context, output goes to `log_file`, including that of native code. Only what rlzoo
+    shows to the user stays where it was.
     """
     environment = dict(os.environ)
     threads = torch.get_num_threads()
@@ -325,6 +329,9 @@ def isolated(log_file: Path) -> Iterator[None]:
         with (
             restored_affinity(),
             isolate_rng(),
+            kernel_defaults(),
+            restored_cudnn_attention(),
+            user_output_kept(),
             redirected(log_file),
             cuda_stream(),
             compiling_in_process(),
