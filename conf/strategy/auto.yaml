@@ -2,3 +2,4 @@
 _target_: rlzoo.strategies.auto
 devices: ${trainer.devices}  # processes of a machine
 nodes: ${trainer.num_nodes}  # machines
+timeout: 1800.0  # seconds that a process waits for the others in a collective operation

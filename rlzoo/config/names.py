@@ -56,6 +56,7 @@ MISSPELT = 0.88
 ENGINES = ("engine", "engine.vllm", "engine.transformers")
 # Hydra's own keys, such as `output_dir`, have no short names, except those of its plugins.
 HYDRA_KEY = re.compile(r"hydra\.(?!sweeper\.|launcher\.)")
+AUTO_STRATEGY = "rlzoo.strategies.auto"
 PADDING = "It is that of the tokenizer, which tokenizer=DIRECTORY replaces."
 END_TOKENS = "They are those of the model. Use stop=TEXT to end responses earlier."
 # rlzoo passes these constructor arguments itself. Each maps to advice on what the user should set
@@ -152,7 +153,7 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         for key in keys
         if key.endswith(f".{name}" if node is None else f".{last}")
         and (node is None or key.startswith(f"{parent}."))
-        and (parent or not HYDRA_KEY.match(key))
+        and (parent or has_short_name(key, values))
     ]
     # Keys under `sizes` only hold defaults, so prefer any other match.
     matches = [key for key in matches if not key.startswith("sizes.")] or matches
@@ -171,6 +172,14 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
     if len(matches) > 1:
         raise UserError(f"{name}= may be {' or '.join(matches)}. Give the full name.")
     return matches[0] if matches else None
+
+
+def has_short_name(key: str, values: Mapping[str, Any]) -> bool:
+    """Returns whether the last part of a key may stand for it, given a run's values by key."""
+    # With the default strategy, `timeout` means that of a reward or an engine.
+    if key == "strategy.timeout":
+        return values.get("strategy._target_") != AUTO_STRATEGY
+    return not HYDRA_KEY.match(key)
 
 
 def argument_keys(cfg: DictConfig, name: str) -> Iterator[str]:

@@ -29,15 +29,18 @@ from rlzoo.utils.values import AtLeast1, Positive
 UNUSED_OPTIMIZERS = "unused_optimizers"
 
 
-def auto(devices: AtLeast1 = 1, nodes: AtLeast1 = 1) -> DDPStrategy | str:
+def auto(
+    devices: AtLeast1 = 1, nodes: AtLeast1 = 1, timeout: Positive = 1800.0
+) -> DDPStrategy | str:
     """Returns DDP for several processes, and Lightning's "auto" for a single one.
 
     Args:
         devices: the number of processes on each machine.
         nodes: the number of machines.
+        timeout: seconds that a process waits for the others in a collective call.
     """
-    check_arguments(auto, auto, {"devices": devices, "nodes": nodes})
-    return "auto" if devices * nodes == 1 else ddp()
+    check_arguments(auto, auto, {"devices": devices, "nodes": nodes, "timeout": timeout})
+    return "auto" if devices * nodes == 1 else ddp(timeout)
 
 
 def ddp(timeout: Positive = 1800.0) -> DDPStrategy:
@@ -62,11 +65,14 @@ class FSDP(ModelParallelStrategy):
     """
 
     def __init__(self, timeout: Positive = 1800.0) -> None:
-        super().__init__(tensor_parallel_size=1, timeout=timedelta(seconds=timeout))
+        self.timeout = timedelta(seconds=timeout)
+        super().__init__(tensor_parallel_size=1, timeout=self.timeout)
 
     def setup_environment(self) -> None:
         set_private(self, "_data_parallel_size", self.num_nodes * self.num_processes, "Lightning")
         super().setup_environment()
+        # The mesh has made a process group of its own, with PyTorch's default timeout.
+        self.device_mesh.get_group("data_parallel").set_timeout(self.timeout)
 
     def setup(self, trainer: Trainer) -> None:
         module = trainer.lightning_module

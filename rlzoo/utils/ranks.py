@@ -3,6 +3,7 @@
 import hashlib
 import logging
 import pickle
+import re
 import secrets
 import sys
 import weakref
@@ -20,6 +21,11 @@ from rlzoo.errors import UserError, describe_raised, is_out_of_memory
 from rlzoo.utils.attendance import attendance
 
 log = logging.getLogger(__name__)
+
+# Matches gloo's error for a rank that has waited too long, and captures the milliseconds.
+TIMED_OUT = re.compile(r"Timed out waiting (\d+)ms")
+# Matches the error of rank 0 if some ranks have not connected at the start.
+NOT_JOINED = re.compile(r"waiting for clients\. (\d+)/(\d+) clients joined")
 
 # Caches the default process group and the gloo group created for it. The references are weak,
 # because a group that survives `destroy_process_group` until the interpreter exits may abort the
@@ -247,6 +253,49 @@ def exchange_timeout(group: ProcessGroup) -> timedelta:
     """Returns how long a process waits for the others in one collective of `group`."""
     # torch has no public API for reading a group's timeout.
     return group._get_backend(group._device_types[0]).options._timeout
+
+
+class ExchangeTimeout(UserError):
+    """Raised when a rank has waited for the others for longer than `strategy.timeout`."""
+
+
+def timeout_advice(seconds: float) -> str:
+    """Returns the sentences that name the strategy's timeout, and say how to raise it."""
+    longer = f"timeout={4 * seconds:.10g}"
+    return (
+        f"strategy.timeout={seconds:.10g}: a rank waits only so many seconds for the others. Raise"
+        f" it if a rank is slow and does not hang, as with strategy.{longer}. In your own Trainer,"
+        f" it is the strategy's argument, as in rlzoo.strategies.ddp({longer})."
+    )
+
+
+@contextmanager
+def explaining_timeouts(timeout: timedelta | None) -> Iterator[None]:
+    """Replaces PyTorch's error with an `ExchangeTimeout` if the strategy's timeout has expired.
+
+    NCCL raises no such error: PyTorch ends the process instead.
+
+    Args:
+        timeout: the strategy's timeout, for the time before it has a process group.
+    """
+    try:
+        yield
+    except RuntimeError as error:
+        if dist.group.WORLD is not None:
+            timeout = exchange_timeout(dist.group.WORLD)
+        if timeout is None:
+            raise
+        waited = TIMED_OUT.search(str(error))
+        # After another time, the error is that of a process group which the user has made.
+        if waited and timeout == timedelta(milliseconds=int(waited[1])):
+            problem = f"Rank {world()[0]} has timed out in an exchange between ranks."
+        elif joined := NOT_JOINED.search(str(error)):
+            problem = (
+                f"Only {joined[1]} of {joined[2]} ranks have connected. See if all are running."
+            )
+        else:
+            raise
+        raise ExchangeTimeout(f"{problem} {timeout_advice(timeout.total_seconds())}") from error
 
 
 @dataclass

@@ -7,8 +7,9 @@ import yaml
 from omegaconf import OmegaConf
 
 from rlzoo.config.algorithm_nodes import class_files, class_node
+from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
-from rlzoo.config.names import is_misspelt
+from rlzoo.config.names import full_name, is_misspelt
 from rlzoo.config.program import configured_by
 from rlzoo.config.signatures import signature_of
 
@@ -53,3 +54,15 @@ def test_keywords_take_paths_lists_and_mappings_of_any_depth():
         assert cfg.algo.optimizer.eps == 0.5
         assert cfg.data.template.arguments == {"a": {"b": 1}}
         assert cfg.limits.max_responses and cfg.datamodule.responses_per_step
+
+
+@pytest.mark.parametrize(
+    ("choices", "expected"),
+    [
+        ([], None),
+        (["engine=vllm_server"], "engine.timeout"),
+        (["strategy=ddp"], "strategy.timeout"),
+    ],
+)
+def test_default_strategy_leaves_timeout_to_others(choices, expected):
+    assert full_name(compose_config(choices, "train"), "timeout") == expected

@@ -58,6 +58,13 @@ def test_keyword_that_no_component_reads_is_logged(algo, warns, caplog):
     assert ("critic_lr has no effect" in caplog.text) is warns
 
 
+@pytest.mark.parametrize("devices", [1, 2])
+def test_timeout_of_a_single_process_is_logged(devices, caplog):
+    with configured_by([f"trainer.devices={devices}", "strategy.timeout=60"], {}) as cfg:
+        warn_unused(cfg)
+    assert ("strategy.timeout=60 has no effect" in caplog.text) is (devices == 1)
+
+
 @pytest.mark.parametrize("others, warns", [((), True), (("ckpt_path=last",), False)])
 def test_a_way_to_resume_needs_a_checkpoint(others, warns, caplog):
     warn_unused(compose("resume=weights", *others))

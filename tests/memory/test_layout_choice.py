@@ -34,6 +34,7 @@ from tests.memory.forecasts import LARGE
 # Few long responses, which several GPUs decode much faster than one
 FEW = ("datamodule.responses_per_step=64", "datamodule.max_response_tokens=8192")
 NODES = "trainer.num_nodes=8"
+TIMEOUT = 7200
 ZERO3 = {"_target_": "os.system", "stage": 3}
 
 
@@ -74,12 +75,14 @@ def large():
 
 def start(model, *overrides, gpu="h100", resumed=None, **machine):
     """Returns the forecast of a run on eight GPUs, and the line about its layout."""
-    cfg = compose("model=hf", "model.path=somewhere", "trainer=gpu8", *overrides)
+    timeout = f"strategy.timeout={TIMEOUT}"
+    cfg = compose("model=hf", "model.path=somewhere", "trainer=gpu8", timeout, *overrides)
     assumed = Assumptions(GPUS[gpu].memory, True, load_config, None, GPUS[gpu], 2e12)
     assumed = assumed._replace(**machine)
     workload = describe_workload(cfg)
     workload, line = resolve_layout(cfg, Given(), workload, model, assumed, resumed)
     assert workload.hardware == configured_hardware(cfg)
+    assert cfg.strategy.timeout == TIMEOUT  # It stays, whichever strategy `auto` takes.
     inputs = read_inputs(workload, model, assumed)
     return forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed), line
 

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from lightning import Trainer
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
 from rlzoo.algos.base.checkpointing import dump_checkpoint, read_checkpoint
 from rlzoo.logs.logger_outages import OutageGuard
@@ -21,7 +22,7 @@ from rlzoo.models.resumed_release import release_of
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.private_names import require_private
-from rlzoo.utils.ranks import raise_errors_of_others
+from rlzoo.utils.ranks import explaining_timeouts, raise_errors_of_others
 
 Method = Callable[..., Any]
 TrainerHook = Callable[[Trainer], None]
@@ -83,8 +84,13 @@ def run_wrapped(
     # checkpoint's path before the file is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     guard_loggers(trainer)
+    strategy = trainer.strategy
+    timeout = None
+    if isinstance(strategy, DDPStrategy | ModelParallelStrategy):
+        timeout = strategy._timeout
     with output_may_close(), kernel_defaults(), release_of(kwargs.get("ckpt_path")):
-        return run(*args, **kwargs)
+        with explaining_timeouts(timeout):
+            return run(*args, **kwargs)
 
 
 # --- loggers --------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from transformers import PreTrainedModel
 from rlzoo.config.assembly.given import Assumptions, Given
 from rlzoo.config.assembly.layout_limits import SHARDED, engine_features, strategy_obstacles
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.names import AUTO_STRATEGY
 from rlzoo.config.settings import Settings
 from rlzoo.memory import layouts
 from rlzoo.memory.forecast import (
@@ -33,8 +34,6 @@ from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.workload import Workload
 from rlzoo.utils.plain_values import value_at
-
-AUTO_STRATEGY = "rlzoo.strategies.auto"
 
 
 class Choice(NamedTuple):
@@ -290,6 +289,11 @@ def has_auto_strategy(cfg: Settings) -> bool:
     The result is False with a user's own Trainer, whose settings have no strategy.
     """
     return bool(value_at(cfg, "strategy._target_") == AUTO_STRATEGY)
+
+
+def replace_auto_strategy(cfg: Settings, settings: Mapping[str, Any]) -> None:
+    """Replaces `strategy=auto` with the settings of another strategy, but keeps its timeout."""
+    cfg.strategy = {**settings, "timeout": cfg.strategy.get("timeout", settings["timeout"])}
 
 
 def strategy_settings(name: str) -> dict[str, Any]:

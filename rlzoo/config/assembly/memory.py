@@ -18,6 +18,7 @@ from rlzoo.config.assembly.layout import (
     has_auto_strategy,
     keeps_layout,
     layout_line,
+    replace_auto_strategy,
     resumed_strategy,
     strategy_settings,
 )
@@ -193,7 +194,7 @@ def resolve_layout(
     kept = resumed if resumed and keeps_layout(cfg, resumed) else None
     is_auto = has_auto_strategy(cfg)
     if is_auto and kept and (settings := resumed_strategy(kept)):
-        cfg.strategy = settings
+        replace_auto_strategy(cfg, settings)
         workload = with_gpu(workload._replace(hardware=configured_hardware(cfg)), machine.gpu)
     read = partial(read_inputs, model=model, machine=machine)
     search = LayoutSearch(cfg, given, workload, model, machine, read)
@@ -201,7 +202,7 @@ def resolve_layout(
         return workload, ""
     layout, reasons = search.choose(is_auto) if kept is None else search.keep(kept)
     if layout.sharding != workload.hardware.sharding:
-        cfg.strategy = strategy_settings(layout.strategy)
+        replace_auto_strategy(cfg, strategy_settings(layout.strategy))
     return search.workload_in(layout), layout_line(layout, reasons)
 
 

@@ -49,6 +49,8 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
             supervised and group in rollout_settings
         ):
             unused.append(override)
+        elif key == "strategy.timeout" and cfg.trainer.devices * cfg.trainer.num_nodes == 1:
+            unused.append(override)
         elif key == "sizes.max_responses":
             warn_of_replaced_passes(cfg)
     if unused and is_first():

@@ -1,15 +1,21 @@
 """vLLM's start does not change the trainer's process."""
 
 import logging
+import os
 import shutil
+import sys
+import time
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch._inductor import config as inductor_config
 
+from rlzoo.callbacks.rank_watch import write_notice
+from rlzoo.engines import auto
 from rlzoo.engines.vllm.base import LogFile, isolated, torch_threads
 from rlzoo.engines.vllm.engine import VLLMEngine
+from rlzoo.logs import progress
 from rlzoo.models.loading import TINY
 
 
@@ -23,6 +29,46 @@ def test_precision_of_matrix_products_is_restored(precision, tmp_path):
         assert torch.get_float32_matmul_precision() == precision
     finally:
         torch.set_float32_matmul_precision(before)
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_only_vllms_output_goes_to_its_log(is_terminal, tmp_path, capfd, caplog, monkeypatch):
+    log_file = tmp_path / "vllm.log"
+    shown = ""
+
+    def import_slowly():
+        nonlocal shown
+        with isolated(log_file):
+            print("of Python")
+            os.write(2, b"of native code\n")
+            record = {"name": "torch", "pathname": torch.__file__, "levelno": logging.WARNING}
+            logging.root.handle(logging.makeLogRecord(record | {"msg": "of a library"}))
+            logging.getLogger("rlzoo.engines").warning("a warning")
+            write_notice("a notice")
+            deadline = time.monotonic() + 10
+            while shown.count("importing vLLM") < 2 and time.monotonic() < deadline:
+                time.sleep(0.01)
+                shown += "".join(capfd.readouterr())
+
+    monkeypatch.setattr(progress, "HEARTBEAT_SECONDS", 0.01)
+    monkeypatch.setenv("TTY_COMPATIBLE", str(int(is_terminal)))
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(auto, "why_not_vllm", lambda accelerator: None)
+    caplog.set_level(logging.INFO, "rlzoo")
+    with open(1, "w", closefd=False) as stdout, open(2, "w", closefd=False) as stderr:
+        with monkeypatch.context() as real_streams:
+            real_streams.setattr(sys, "stdout", stdout)
+            real_streams.setattr(sys, "stderr", stderr)
+            real_streams.setattr(logging.root, "handlers", [logging.StreamHandler(stdout)])
+            engine = SimpleNamespace(unsupported=import_slowly)
+            auto.auto_engine(lambda **tokens: engine, None, [0], 1)
+    assert sorted(log_file.read_text().splitlines()) == [
+        "of Python",
+        "of a library",
+        "of native code",
+    ]
+    assert shown.count("importing vLLM") >= 2 and "of Python" not in shown
+    assert shown.count("a warning") == shown.count("rlzoo: a notice") == 1
 
 
 def test_torch_threads_are_restored():
