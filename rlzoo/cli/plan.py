@@ -56,7 +56,7 @@ from rlzoo.memory.forecast import (
     queue_note,
 )
 from rlzoo.memory.offload import CannotOffload
-from rlzoo.memory.speed import GenerationWork, responses_at_once
+from rlzoo.memory.speed import GenerationWork, float32_experts_factor, responses_at_once
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models import gpu_specs
 from rlzoo.models.images import takes_images
@@ -408,6 +408,13 @@ def hours_notes(plan: Plan) -> Iterator[str]:
         return
     if "generation" not in plan.hours[0]:
         yield "Generation is only estimated for engine=vllm and engine.servers."
+    assert plan.gpu is not None
+    inputs = plan.memory.inputs
+    if (factor := float32_experts_factor(inputs.shape, inputs.setting, plan.gpu)) > 1:
+        yield (
+            f"The experts compute in float32 despite bf16-mixed, so the trainer takes {factor:.1f}"
+            " times as long. Set model.dtype=bfloat16 with model.lora, or strategy=deepspeed_zero2."
+        )
     yield (
         "No hours were measured on a GPU: they follow data sheets, and their range is fitted to"
         " steps that other libraries have published. They leave out the verifier, weight syncs,"

@@ -14,6 +14,7 @@ from rlzoo.memory.inputs import MemoryInputs
 from rlzoo.memory.speed import (
     PROMPT_LENGTH,
     GenerationWork,
+    float32_experts_factor,
     passing_seconds,
     segment_length,
     update_passes,
@@ -104,8 +105,10 @@ class HoursEstimate(NamedTuple):
         passes = trainer_work(self.algo, self.model, forecast.inputs, step)
         of_step = trainer_seconds(forecast, self.gpu, passes)
         seconds = {name: work.steps * value for name, value in of_step.items()}
-        operations = passes.forward * norm_passes(forecast.inputs, work)
-        seconds["planning"] = passing_seconds(operations, self.gpu, forecast.inputs.setting.ranks)
+        inputs = forecast.inputs
+        operations = passes.forward * norm_passes(inputs, work)
+        factor = float32_experts_factor(inputs.shape, inputs.setting, self.gpu)
+        seconds["planning"] = factor * passing_seconds(operations, self.gpu, inputs.setting.ranks)
         return seconds
 
 

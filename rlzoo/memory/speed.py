@@ -201,6 +201,19 @@ def passing_seconds(operations: float, gpu: Gpu, devices: int) -> float:
     return operations / (TRAINING_EFFICIENCY * gpu.peak * devices)
 
 
+def float32_experts_factor(shape: Shape, setting: Setting, gpu: Gpu) -> float:
+    """Returns how many times as long the policy's passes take because experts compute in float32.
+
+    Autocast does not cover `grouped_mm`, for which transformers casts the input to the dtype of
+    the experts. DeepSpeed and FSDP convert the weights instead.
+    """
+    is_float32 = setting.compute_dtype == "autocast" and setting.bytes_per_weight == 4
+    if not is_float32 or gpu.peak is None or gpu.float32_peak is None:
+        return 1.0
+    share = shape.experts * shape.expert_share / shape.active
+    return 1 + share * (gpu.peak / gpu.float32_peak - 1)
+
+
 def update_passes(setting: Setting) -> int:
     """Returns the FLOPs of an update, in units of one forward pass of the policy."""
     backward = 2 if setting.adapters is None else 1  # Frozen weights have no gradient.

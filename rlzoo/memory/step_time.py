@@ -10,7 +10,7 @@ from rlzoo.learning.traits import needs_reference_model, updates_per_step
 from rlzoo.memory.communication import trainer_traffic, waiting_seconds
 from rlzoo.memory.forecast import Forecast, offloading_seconds
 from rlzoo.memory.inputs import MemoryInputs
-from rlzoo.memory.speed import passing_seconds, update_passes
+from rlzoo.memory.speed import float32_experts_factor, passing_seconds, update_passes
 from rlzoo.memory.workload import Trainable
 from rlzoo.models.flops import policy_flops
 from rlzoo.models.gpu_specs import Gpu
@@ -84,10 +84,11 @@ def trainer_seconds(forecast: Forecast, gpu: Gpu, work: TrainerWork) -> dict[str
     """Returns the seconds of each phase of a rollout step, except for generation."""
     setting = forecast.inputs.setting
     one_pass = passing_seconds(work.forward * work.sequences, gpu, setting.ranks)
+    policy_pass = one_pass * float32_experts_factor(forecast.inputs.shape, setting, gpu)
     seconds = {
-        "scoring": one_pass * work.scoring_passes,
+        "scoring": policy_pass * work.scoring_passes,
         "teacher": one_pass * work.teacher_passes,
-        "training": one_pass * work.epochs * update_passes(setting),
+        "training": policy_pass * work.epochs * update_passes(setting),
     }
     size = exchanged_bytes(forecast, work)
     seconds["communication"] = waiting_seconds(size, sum(seconds.values()), setting, gpu)

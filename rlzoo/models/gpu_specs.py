@@ -21,33 +21,35 @@ class Gpu(NamedTuple):
     # NVLink bandwidth, in bytes per second in one direction. None if NVLink does not necessarily
     # connect all GPUs of a machine.
     nvlink: float | None = None
+    # The peak FLOPs per second in float32, without tensor cores. It is None if `peak` is.
+    float32_peak: float | None = None
 
 
 GPUS = {
-    "gb200": Gpu("GB200", 197.6e9, 8.0e12, 2500e12, nvlink=900e9),
-    "gh200": Gpu("GH200", 101.5e9, 4.0e12, 989e12),  # 96 GB
-    "gh200_144gb": Gpu("GH200", 153.0e9, 4.9e12, 989e12),
+    "gb200": Gpu("GB200", 197.6e9, 8.0e12, 2500e12, nvlink=900e9, float32_peak=80e12),
+    "gh200": Gpu("GH200", 101.5e9, 4.0e12, 989e12, float32_peak=67e12),  # 96 GB
+    "gh200_144gb": Gpu("GH200", 153.0e9, 4.9e12, 989e12, float32_peak=67e12),
     # The GB10's bfloat16 peak is derived from its published peak for sparse FP4.
-    "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12, is_integrated=True),
-    "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12, nvlink=900e9),
-    "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12, nvlink=450e9),
-    "h200_nvl": Gpu("H200 NVL", 150.0e9, 4.8e12, 835e12),
-    "h100_pcie": Gpu("H100 PCIe", 85.0e9, 2.0e12, 756e12),
-    "h100_nvl": Gpu("H100 NVL", 100.0e9, 3.9e12, 835e12),
-    "h100": Gpu("H100", 85.0e9, 3.35e12, 989e12, nvlink=450e9),
-    "a100": Gpu("A100", 85.0e9, 2.0e12, 312e12, nvlink=300e9),  # 80 GB
-    "a100_40gb": Gpu("A100", 42.3e9, 1.56e12, 312e12, nvlink=300e9),
-    "a40": Gpu("A40", 47.7e9, 0.696e12, 150e12),
-    "a6000": Gpu("A6000", 51.0e9, 0.768e12, 155e12),
-    "l40s": Gpu("L40S", 47.7e9, 0.864e12, 362e12),
-    "l4": Gpu("L4", 23.6e9, 0.3e12, 121e12),
-    "a10g": Gpu("A10G", 23.7e9, 0.6e12, 70e12),
+    "gb10": Gpu("GB10", 128.5e9, 0.273e12, 125e12, is_integrated=True, float32_peak=31e12),
+    "b200": Gpu("B200", 191.0e9, 8.0e12, 2250e12, nvlink=900e9, float32_peak=75e12),
+    "h200": Gpu("H200", 150.0e9, 4.8e12, 989e12, nvlink=450e9, float32_peak=67e12),
+    "h200_nvl": Gpu("H200 NVL", 150.0e9, 4.8e12, 835e12, float32_peak=60e12),
+    "h100_pcie": Gpu("H100 PCIe", 85.0e9, 2.0e12, 756e12, float32_peak=51e12),
+    "h100_nvl": Gpu("H100 NVL", 100.0e9, 3.9e12, 835e12, float32_peak=60e12),
+    "h100": Gpu("H100", 85.0e9, 3.35e12, 989e12, nvlink=450e9, float32_peak=67e12),
+    "a100": Gpu("A100", 85.0e9, 2.0e12, 312e12, nvlink=300e9, float32_peak=19.5e12),  # 80 GB
+    "a100_40gb": Gpu("A100", 42.3e9, 1.56e12, 312e12, nvlink=300e9, float32_peak=19.5e12),
+    "a40": Gpu("A40", 47.7e9, 0.696e12, 150e12, float32_peak=37.4e12),
+    "a6000": Gpu("A6000", 51.0e9, 0.768e12, 155e12, float32_peak=38.7e12),
+    "l40s": Gpu("L40S", 47.7e9, 0.864e12, 362e12, float32_peak=91.6e12),
+    "l4": Gpu("L4", 23.6e9, 0.3e12, 121e12, float32_peak=30.3e12),
+    "a10g": Gpu("A10G", 23.7e9, 0.6e12, 70e12, float32_peak=35e12),
     # The T4 has no bfloat16. Its peak of 65e12 is for float16, in which rlzoo does not train.
     "t4": Gpu("T4", 15.8e9, 0.32e12),
-    "rtx3090": Gpu("RTX 3090", 25.4e9, 0.936e12, 71e12),
-    "rtx4090": Gpu("RTX 4090", 25.4e9, 1.008e12, 165e12),
-    "rtx5090": Gpu("RTX 5090", 33.7e9, 1.792e12, 209.5e12),
-    "rtx_pro_6000": Gpu("RTX PRO 6000", 102.0e9, 1.792e12, 503.8e12),
+    "rtx3090": Gpu("RTX 3090", 25.4e9, 0.936e12, 71e12, float32_peak=35.6e12),
+    "rtx4090": Gpu("RTX 4090", 25.4e9, 1.008e12, 165e12, float32_peak=82.6e12),
+    "rtx5090": Gpu("RTX 5090", 33.7e9, 1.792e12, 209.5e12, float32_peak=104.8e12),
+    "rtx_pro_6000": Gpu("RTX PRO 6000", 102.0e9, 1.792e12, 503.8e12, float32_peak=125e12),
 }
 # Matches GPU partitions and slower variants, to which the figures in `GPUS` do not apply.
 OTHER_VERSIONS = r"\b(MIG|Laptop|Max-Q)\b"

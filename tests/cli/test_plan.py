@@ -240,6 +240,18 @@ def test_idle_experts_add_no_hours_of_training(tmp_path):
 
 
 @pytest.mark.slow
+def test_float32_experts_take_more_hours_and_get_advice(tmp_path):
+    AutoConfig.for_model("mixtral", num_hidden_layers=1).save_pretrained(tmp_path)
+    run = ("model=hf", f"model.path={tmp_path}", "trainer=gpu", "plan=h100", "model.lora={r: 4}")
+    slow, fast = (plan.plan_run(compose(*run, f"model.dtype={x}")) for x in ("float32", "bfloat16"))
+    # Experts have 352 of the 656 million active parameters, and run at 67 instead of 989 TFLOP/s.
+    ratio = slow.hours[0]["training"] / fast.hours[0]["training"]
+    assert ratio == pytest.approx(1 + 352 / 656 * (989 / 67 - 1), rel=0.01)
+    notes = [" ".join(plan.hours_notes(x)) for x in (slow, fast)]
+    assert ["model.dtype=bfloat16" in text for text in notes] == [True, False]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "length"),
     [
