@@ -14,6 +14,10 @@ FULL = (errno.ENOSPC, errno.EDQUOT)
 # torch.compile puts the error's class name in front.
 GPU_LIBRARY = re.compile(r"(\w+Error: )?(CUDA|cuBLAS|cuDNN|cuSOLVER|HIP|NCCL|Triton)", re.I)
 ALLOCATION_FAILED = re.compile(r"out.of.memory|_ALLOC_FAILED|_DEVICE_ALLOCATION_FAILED", re.I)
+# On a MIG slice, PyTorch's allocator fails like this while it words its out-of-memory error.
+FULL_MIG_SLICE = re.compile(
+    r"(\w+Error: )?NVML_SUCCESS == r INTERNAL ASSERT FAILED at .*CUDACachingAllocator"
+)
 
 
 class UserError(ValueError):
@@ -35,7 +39,7 @@ def is_out_of_memory(error: BaseException) -> bool:
     if not isinstance(error, RuntimeError):
         return False
     # The class is compared by name, since torch is slow to import.
-    if type(error).__name__ == "OutOfMemoryError":
+    if type(error).__name__ == "OutOfMemoryError" or FULL_MIG_SLICE.match(str(error)):
         return True
     return bool(GPU_LIBRARY.match(str(error)) and ALLOCATION_FAILED.search(str(error)))
 

@@ -109,7 +109,8 @@ def gpus() -> Finding:
         return Finding("FIX" if has_gpu else "-", "GPU", f"none: {reason}")
     devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
     names = ", ".join(f"{gpu.name} ({gpu.total_memory / 1e9:.0f} GB)" for gpu in devices)
-    return Finding("ok", "GPU", f"{names}; driver {driver_version(DRIVER)}")
+    driver = driver_version(DRIVER)  # Under WSL, the file is missing although the GPU works.
+    return Finding("ok", "GPU", names if driver is None else f"{names}; driver {driver}")
 
 
 def enough(name: str, size: float, minimum: float, description: str) -> Finding:

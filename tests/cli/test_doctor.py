@@ -4,6 +4,7 @@ import itertools
 import sys
 from dataclasses import replace
 from importlib import metadata
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -26,6 +27,16 @@ ReportToDoctor(sys.argv[1])
 with rank_status.in_phase("weight_sync"):
     stuck()
 """
+
+
+@pytest.mark.parametrize(("driver", "suffix"), [(None, ""), ("580.65", "; driver 580.65")])
+def test_driver_is_named_only_if_it_is_known(driver, suffix, monkeypatch):
+    gpu = SimpleNamespace(name="H100", total_memory=85e9)
+    monkeypatch.setattr(doctor_checks, "why_no_cuda", lambda: None)
+    monkeypatch.setattr(doctor_checks, "driver_version", lambda file: driver)
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 1)
+    monkeypatch.setattr("torch.cuda.get_device_properties", lambda index: gpu)
+    assert doctor_checks.gpus().text == f"H100 (85 GB){suffix}"
 
 
 def test_missing_and_old_packages_are_named():

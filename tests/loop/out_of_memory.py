@@ -24,6 +24,7 @@ ERRORS = {  # of a full GPU, by what has tried to allocate
     "triton": (RuntimeError, "Triton Error [CUDA]: out of memory"),
     "compiled": (RuntimeError, "OutOfMemoryError: CUDA out of memory. Tried to allocate 2 GiB."),
     "vllm": (RuntimeError, "CUDA Error: out of memory at /workspace/csrc/cumem_allocator.cpp:62"),
+    "mig": (RuntimeError, 'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp"'),
 }
 
 

@@ -55,6 +55,7 @@ OTHER_ERRORS = [
     RuntimeError("DefaultCPUAllocator: can't allocate memory"),
     RuntimeError("The engine's process has ended (killed, or out of memory?)."),
     RuntimeError("A weight sync to the servers failed: RuntimeError: CUDA out of memory."),
+    RuntimeError('NVML_SUCCESS == r INTERNAL ASSERT FAILED at "PeerToPeerAccess.cpp":83'),
     ValueError("CUDA out of memory"),
     MemoryError(),
 ]
