@@ -10,21 +10,22 @@ from rlzoo.models.rounding import ENGINE_KERNELS
 from tests.cuda_wheels.commands import Outcome, run
 from tests.cuda_wheels.machine import Machine
 
+RLZOO_RUN = ("python", "-m", "rlzoo.run")
 RUN_DIR = "run"
 MAX_GAP = ENGINE_KERNELS["bfloat16"]  # nats
 # The doctor's own limit expects a GPU's speed, and a processor that compiles for one run at a time.
 DOCTOR = ("rlzoo", "doctor", "--timeout", "1800")
 
 
-def training_command(*overrides: str, num_gpus: int = 1, engine: str = "vllm") -> list[str]:
-    """Returns a command for two updates of GRPO with GVM, which checks every weight sync.
+def training_settings(*overrides: str, num_gpus: int = 1, engine: str = "vllm") -> list[str]:
+    """Returns the settings for two updates of GRPO with GVM, with a check of every weight sync.
 
     Args:
         overrides: replace the doctor's settings of the same name.
     """
     settings = [*Stage(num_gpus, engine).settings(), f"run_dir={RUN_DIR}", *overrides]
     by_name = {setting.partition("=")[0]: setting for setting in settings}
-    return ["python", "-m", "rlzoo.run", *by_name.values()]
+    return [*by_name.values()]
 
 
 def train(
@@ -34,13 +35,13 @@ def train(
     engine: str = "vllm",
     **options: Any,
 ) -> Outcome:
-    """Runs `training_command` on all GPUs of the machine, and asserts that it has trained.
+    """Runs `training_settings` on all GPUs of the machine, and asserts that it has trained.
 
     Args:
         options: of `run`.
     """
-    command = training_command(*overrides, num_gpus=machine.num_gpus, engine=engine)
-    outcome = run(command, folder, machine, **options).check()
+    settings = training_settings(*overrides, num_gpus=machine.num_gpus, engine=engine)
+    outcome = run([*RLZOO_RUN, *settings], folder, machine, **options).check()
     assert_trained(folder)
     return outcome
 

@@ -4,6 +4,7 @@
 no-values:  # kernels
   "*prepare_varlen_num_blocks_kernel*": It schedules FlashAttention 3, whose stand-in needs no schedule.
 
-stub: {}  # functions that the stand-in lacks, and that report success
+stub:  # functions that the stand-in lacks, and that report success or no support
+  nvmlSystemGetConfComputeState: vLLM then assumes a GPU without confidential computing.
 
 refused: {}  # functions that report that they are not supported

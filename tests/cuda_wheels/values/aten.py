@@ -1,4 +1,4 @@
-"""Values for PyTorch's operations: those of the CPU's kernel, or of a function where it has none."""
+"""Values for PyTorch's operations: those of the CPU's kernel, or else of a function."""
 
 import ctypes
 import enum
