@@ -111,7 +111,7 @@ def test_deepspeed_is_installed_without_nvcc(monkeypatch: pytest.MonkeyPatch) ->
     no architecture. With --use-pep517, every pip builds it in an environment without torch."""
     for page in ("README.md", "docs/installation.md"):
         lines = re.findall(r'pip install [^#\n]*"\.\[train\]"', (ROOT / page).read_text())
-        assert lines == ['pip install --use-pep517 ".[train]"'], page
+        assert lines == ['pip install --use-pep517 -c requirements/cuda.txt ".[train]"'], page
     variable = "DS_IGNORE_CUDA_DETECTION=1"
     assert install_command("deepspeed").startswith(f"{variable} pip install 'deepspeed")
     monkeypatch.setattr(metadata, "requires", lambda _: metadata.distribution("not-installed"))

@@ -39,7 +39,7 @@ def main(pip_arguments: list[str]) -> None:
 def readme_arguments(wheel: Path) -> list[str]:
     """Returns the arguments of the README's `pip install` for GPUs, with the wheel for its `.`."""
     readme = (ROOT / "README.md").read_text()
-    (arguments,) = re.findall(r'pip install ((?:--\S+ )*"\.\[train\]")', readme)
+    (arguments,) = re.findall(r'pip install (-.*"\.\[train\]")', readme)
     return [argument.replace(".[", f"{wheel}[") for argument in shlex.split(arguments)]
 
 
@@ -47,7 +47,7 @@ def pip_install(*arguments: str) -> None:
     print("pip install", *arguments, flush=True)
     # A tenth of the modules is ever imported, and compiled then.
     command = ["pip", "install", "--quiet", "--no-compile", *arguments]
-    subprocess.run(without_toolkit(command), env=variables_without_toolkit(), check=True)
+    subprocess.run(without_toolkit(command), cwd=ROOT, env=variables_without_toolkit(), check=True)
 
 
 if __name__ == "__main__":

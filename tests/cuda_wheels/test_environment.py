@@ -1,22 +1,30 @@
 """What the README installs is the lock for GPUs, and has no CUDA toolkit."""
 
-import json
 import re
+import subprocess
+import sys
 
 from tests.cuda_wheels.commands import run
-from tests.cuda_wheels.folders import ROOT, VENV
+from tests.cuda_wheels.folders import PYTHON, ROOT, VENV
 
+LOCK = ROOT / "requirements" / "cuda.txt"
 LIBRARIES = ("torch", "vllm", "transformers", "triton", "deepspeed", "peft", "lightning")
 
 
+def versions(requirements):
+    pins = dict(re.findall(r"^(\S+)==(\S+)", requirements, re.MULTILINE))
+    return {name: pins[name] for name in LIBRARIES}
+
+
 def test_readme_installs_the_versions_of_the_lock(tmp_path):
-    outcome = run(["pip", "list", "--format=json", "--disable-pip-version-check"], tmp_path).check()
-    installed = {package["name"]: package["version"] for package in json.loads(outcome.output)}
-    lock = (ROOT / "requirements" / "cuda.txt").read_text()
-    locked = dict(re.findall(r"^(\S+)==(\S+)", lock, re.MULTILINE))
-    assert {x: installed[x] for x in LIBRARIES} == {x: locked[x] for x in LIBRARIES}, (
-        "Run `make lock-cuda UPGRADE=--upgrade`, unless pip has a constraint on this machine."
-    )
+    installed = run(["pip", "freeze"], tmp_path).check().output
+    assert versions(installed) == versions(LOCK.read_text())
+
+
+def test_extra_takes_the_versions_of_the_lock_without_it():
+    command = [sys.executable, "-m", "uv", "pip", "compile", "--quiet", "--python", PYTHON, "-"]
+    resolved = subprocess.check_output(command, input=".[train]", text=True, cwd=ROOT)
+    assert versions(resolved) == versions(LOCK.read_text()), "Run make lock-cuda UPGRADE=--upgrade."
 
 
 def test_rlzoo_comes_from_its_wheel(tmp_path):
