@@ -41,7 +41,8 @@ def test_pretrained_model_trains_and_resumes_with_the_defaults_of_vllm(tmp_path)
     assert "a replayed graph" in first.calls["used"]
     print(silences.report())
     assert max(silences.of_engine) < HEARTBEAT_SECONDS + DELAY_SECONDS
-    assert ENGINE_START not in engine_log(tmp_path)
+    for misplaced in (ENGINE_START, "Traceback", "Attempted to load weight"):
+        assert misplaced not in engine_log(tmp_path)
 
     run([*RLZOO_RUN, *PRETRAINED, "ckpt_path=last", "limits.max_updates=3"], tmp_path).check()
     assert_trained(tmp_path, num_updates=3)

@@ -57,6 +57,13 @@ VLLM_VERSIONS = ">=0.32,<0.37"  # Must match the range in setup.cfg.
 MAX_TEMPERATURE = 2  # the highest temperature that vllm.SamplingParams accepts
 # Allows no video or audio in a prompt, so that vLLM reserves no memory for them.
 IMAGES_ALONE = {"video": 0, "audio": 0}
+# vLLM warns of two things that rlzoo does on purpose, and these warnings would bury its errors. The
+# first has the stack trace of a start without a tokenizer. The second comes for each float32 weight
+# of every sync.
+EXPECTED_WARNINGS = (
+    "Chat template warmup failed",
+    "Attempted to load weight %s with dtype %s into parameter with dtype %s",
+)
 
 
 @checked
@@ -255,6 +262,8 @@ class LogFile(logging.FileHandler):
     """
 
     def emit(self, record: logging.LogRecord) -> None:
+        if record.msg in EXPECTED_WARNINGS:
+            return
         # If Hydra has closed this handler, `emit` reopens the log file. The file's folder may have
         # been removed by then.
         with suppress(FileNotFoundError):
