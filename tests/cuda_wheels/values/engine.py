@@ -8,6 +8,7 @@ from torch.nn.functional import gelu, silu
 
 from tests.cuda_wheels.values.aten import rms_norm
 from tests.cuda_wheels.values.driver import FOLDER, driver, lazy_values
+from tests.cuda_wheels.values.recurrent import prepare_delta_rule
 from tests.cuda_wheels.values.serving import serve
 from tests.simulated_gpu.engine import attention, kernels
 
@@ -30,6 +31,7 @@ def serve_layers(_extension: ModuleType) -> None:
     }
     for name, function in functions.items():
         serve(name, function, is_costly=True)
+    serve("_C::gdn_prefill_conv", prepare_delta_rule, is_costly=True, by_name=True)
 
 
 def serve_experts(_extension: ModuleType) -> None:
