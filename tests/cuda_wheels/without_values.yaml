@@ -7,4 +7,7 @@ no-values:  # kernels
 stub:  # functions that the stand-in lacks, and that report success or no support
   nvmlSystemGetConfComputeState: vLLM then assumes a GPU without confidential computing.
 
-refused: {}  # functions that report that they are not supported
+refused:  # functions that report that they are not supported
+  cuMemExportToShareableHandle: >-
+    PyTorch's symmetric memory cannot start. vLLM then uses its own all-reduce, as it does for small
+    tensors anyway, and NCCL.
