@@ -27,6 +27,14 @@ _duplicates: dict[int, int] = {}
 _locks = {descriptor: RLock() for descriptor in STREAMS}
 
 
+def renew_locks() -> None:
+    """A forked process lacks the thread that may have held a lock."""
+    _locks.update({descriptor: RLock() for descriptor in STREAMS})
+
+
+os.register_at_fork(after_in_child=renew_locks)
+
+
 def standard_descriptor(stream: Any) -> int | None:
     """Returns 1 or 2 if a stream writes to that descriptor. A notebook's streams do not."""
     try:
@@ -46,7 +54,9 @@ class UserStream(io.TextIOBase):
 
     def __init__(self, stream: Any) -> None:
         self.stream = stream
-        self.descriptor = standard_descriptor(stream)
+        # Rich's replacement prints through the console, and takes the console's lock before ours.
+        is_replaced = stream is not without_rich(stream)
+        self.descriptor = None if is_replaced else standard_descriptor(stream)
 
     @property
     def encoding(self) -> str:  # type: ignore[override]  # The base class declares an attribute.
