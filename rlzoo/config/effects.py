@@ -21,7 +21,10 @@ from rlzoo.utils.introspection import declared_by
 # Groups the settings, given as key patterns, by the effect of changing them. A pattern also applies
 # to all keys nested below it.
 TABLE = {
-    Effect.NOTHING: ("*run_dir", "debug", "report", "reporter", "logger", "strategy.timeout"),
+    Effect.NOTHING: (
+        *("*run_dir", "debug", "report", "reporter", "logger"),
+        *("strategy.timeout", "trainer.strategy.timeout"),
+    ),
     Effect.EXECUTION: (
         *("ckpt_path", "resume", "trial", "plan", "limits", "sizes", "val_every", "eval"),
         *("callbacks", "trainer", "strategy._target_", "strategy.stage", "engine._target_"),

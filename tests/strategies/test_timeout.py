@@ -12,6 +12,10 @@ from lightning.fabric.plugins.environments.lightning import find_free_network_po
 from lightning.pytorch.plugins.environments import LightningEnvironment
 
 from rlzoo import FSDP, GRPO, RolloutDataModule, strategies
+from rlzoo.cli.study.changes import variant_record
+from rlzoo.cli.study.variants import Variant
+from rlzoo.config.comparison import compare, with_action
+from rlzoo.config.effects import REFUSE, Caller
 from rlzoo.engines.vllm import engine as vllm_engine
 from rlzoo.errors import UserError
 from rlzoo.utils.ranks import all_gather, exchange_timeout, explaining_timeouts
@@ -21,6 +25,13 @@ from tests.helpers import forked
 
 def test_auto_passes_its_timeout_to_ddp():
     assert strategies.auto(2, timeout=77)._timeout == timedelta(seconds=77)
+
+
+@pytest.mark.slow
+def test_longer_timeout_keeps_the_finished_runs_of_a_study():
+    changes = ((), ("strategy.timeout=7200",))
+    records = [variant_record(Variant((), ("trainer.devices=2", *x))) for x in changes]
+    assert not with_action(compare(*records), Caller.STORED_RESULT, REFUSE)
 
 
 def test_rank_that_never_connects_names_the_timeout():
