@@ -1,12 +1,13 @@
 """Measures for how long a user sees nothing new, in a file or in a terminal."""
 
+import re
 import subprocess
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-ENGINE_START = "starting the engine"
+ENGINE_PHASES = re.compile("importing vLLM|starting the engine")
 IN_TMUX = Path(__file__).with_name("in_tmux.sh")
 
 
@@ -40,7 +41,7 @@ class Silences:
         if text == self.text:
             return
         now = time.monotonic()
-        is_engine = ENGINE_START in last_line(self.text) + last_line(text)
+        is_engine = ENGINE_PHASES.search(last_line(self.text) + last_line(text))
         (self.of_engine if is_engine else self.of_others).append(now - self.changed_at)
         self.text = text
         self.changed_at = now

@@ -24,3 +24,4 @@ def test_gpt_oss_trains_from_its_quantized_files(tmp_path):
 def test_gemma_4_trains(tmp_path):
     outcome = train(tmp_path, *small_model("gemma-4-26B-A4B-it"))
     assert "fused_moe_kernel" in outcome.calls["triton"]
+    assert "FlashAttention 4" in outcome.calls["used"]

@@ -6,7 +6,7 @@ from rlzoo.cli.doctor_training import CALLBACK_MODULE
 from rlzoo.logs.progress import HEARTBEAT_SECONDS
 from tests.cuda_wheels.commands import run
 from tests.cuda_wheels.machine import Machine
-from tests.cuda_wheels.silence import ENGINE_START, Silences, read_file
+from tests.cuda_wheels.silence import Silences, read_file
 from tests.cuda_wheels.training import DOCTOR, RLZOO_RUN, RUN_DIR, assert_trained, engine_log
 
 ATTENTION = {"H100": "_vllm_fa3_C::fwd", "A100": "_vllm_fa2_C::varlen_fwd"}
@@ -41,7 +41,7 @@ def test_pretrained_model_trains_and_resumes_with_the_defaults_of_vllm(tmp_path)
     assert "a replayed graph" in first.calls["used"]
     print(silences.report())
     assert max(silences.of_engine) < HEARTBEAT_SECONDS + DELAY_SECONDS
-    for misplaced in (ENGINE_START, "Traceback", "Attempted to load weight"):
+    for misplaced in ("starting the engine", "Traceback", "Attempted to load weight"):
         assert misplaced not in engine_log(tmp_path)
 
     run([*RLZOO_RUN, *PRETRAINED, "ckpt_path=last", "limits.max_updates=3"], tmp_path).check()

@@ -56,3 +56,16 @@ def skip_autotuning(autotuner: ModuleType) -> None:
         return [next((x for x in configs if fits(tuner, x, kwargs)), last)]
 
     autotuner.Autotuner.prune_configs = prune_to_one
+
+
+def share_cache(jit: ModuleType) -> None:
+    """Compiles each handwritten kernel once. vLLM has a cache for each model, rank and GPU."""
+    compile_kernel = jit.JITFunction._do_compile
+
+    def compile_in_shared_cache(*args, **kwargs):
+        cache = jit.knobs.cache
+        with cache.scope():
+            cache.dir = cache.get_triton_dir("cache")
+            return compile_kernel(*args, **kwargs)
+
+    jit.JITFunction._do_compile = compile_in_shared_cache

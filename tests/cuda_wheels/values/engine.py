@@ -9,8 +9,9 @@ from torch.nn.functional import gelu, silu
 from tests.cuda_wheels.values.aten import rms_norm
 from tests.cuda_wheels.values.driver import FOLDER, driver, lazy_values
 from tests.cuda_wheels.values.recurrent import prepare_delta_rule
-from tests.cuda_wheels.values.serving import serve
+from tests.cuda_wheels.values.serving import give_values, serve
 from tests.simulated_gpu.engine import attention, kernels
+from tests.simulated_gpu.patches import constant
 
 # vLLM does not read what the model computes in these methods of its worker.
 DUMMY_PASSES = ("determine_available_memory", "compile_or_warm_up_model")
@@ -45,6 +46,23 @@ def serve_attention(_interface: ModuleType) -> None:
         serve(name, flash_attention, is_costly=True, by_name=True)
 
 
+def serve_flash_attention_4(interface: ModuleType) -> None:
+    """FlashAttention 4 is no operation of PyTorch, but Python that compiles its kernels."""
+    # For fake tensors, it checks its arguments and compiles, but launches nothing.
+    interface.is_fake_mode = constant(True)
+    real_forward = interface._flash_attn_fwd
+
+    @functools.wraps(real_forward)
+    def forward(q, k, v, **options):
+        results = real_forward(q, k, v, **options)
+        if not options.get("compile_only"):
+            arguments = {"q": q, "k": k, "v": v, **options}
+            give_values("FlashAttention 4", flash_attention_4, arguments, results, is_costly=True)
+        return results
+
+    interface._flash_attn_fwd = forward
+
+
 def norm(out: Tensor, x: Tensor, weight: Tensor | None, eps: float, *_) -> None:
     normed, _ = rms_norm(x, None, weight, eps)
     out.copy_(normed)
@@ -69,6 +87,14 @@ def flash_attention(
     window = (window_size_left, window_size_right)
     attention.attend(q, k, v, cu_seqlens_q, out, causal=is_causal, window_size=window, **options)
     return out
+
+
+def flash_attention_4(*, causal, window_size_left, learnable_sink, mask_mod, **arguments) -> Tensor:
+    assert mask_mod is None, "the stand-in's attention has no custom masks"
+    left = -1 if window_size_left is None else window_size_left
+    return flash_attention(
+        is_causal=causal, window_size_left=left, s_aux=learnable_sink, **arguments
+    )
 
 
 def choose_runtime(wrapper: ModuleType) -> None:

@@ -8,6 +8,7 @@ import functools
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import zip_longest
 from typing import Any
 
 import torch
@@ -36,19 +37,34 @@ def serve(
     def kernel(dispatch_keys, *args, **kwargs):
         with dry_launches():
             results = real_kernel(dispatch_keys, *args, **kwargs)
-        if not is_dry() and not (is_costly and is_lazy()):
-            log("used", name)
-            arguments = named_arguments(operation, args, kwargs)
-            enqueue(functools.partial(compute, *on_host((arguments, results))))
+        arguments = named_arguments(operation, args, kwargs)
+        give_values(name, function if by_name else in_order, arguments, results, is_costly)
         return without_undefined(results)
 
-    def compute(arguments, results):
-        with plain_pytorch():
-            values = function(**arguments) if by_name else function(*arguments.values())
-            if values is not None:
-                fill(results, values)
+    def in_order(**arguments):
+        return function(*arguments.values())
 
     replace_kernel(operation, kernel)
+
+
+def give_values(
+    name: str,
+    function: Callable[..., Any],
+    arguments: dict[str, Any],
+    results: Any,
+    is_costly: bool,
+) -> None:
+    """Calls the function with the arguments as keywords, and copies its values into the results."""
+    if is_dry() or (is_costly and is_lazy()):
+        return
+    log("used", name)
+    arguments, results = on_host((arguments, results))
+
+    def compute() -> None:
+        with plain_pytorch():
+            fill(results, function(**arguments))
+
+    enqueue(compute)
 
 
 def refuse(name: str, reason: str) -> None:
@@ -106,9 +122,16 @@ def plain_pytorch() -> Iterator[None]:
 
 
 def fill(results: Any, values: Any) -> None:
-    for result, value in zip(tree_leaves(results), tree_leaves(values), strict=False):
-        if result is not None and value is not None:
+    """Copies the values into the first results. The others become NaN, so that a use shows."""
+    if values is None:  # The function has written into its arguments.
+        return
+    for result, value in zip_longest(tree_leaves(results), tree_leaves(values)):
+        if not isinstance(result, Tensor):
+            continue
+        if value is not None:
             result.copy_(value.reshape(result.shape))
+        elif result.is_floating_point():
+            result.fill_(torch.nan)
 
 
 def without_undefined(results: Any) -> Any:
