@@ -24,7 +24,7 @@ from rich.text import Text
 
 from rlzoo.logs.loggers import AVG, validated_ks
 from rlzoo.logs.pace import RunProgress
-from rlzoo.logs.user_output import UserStream, diverted_logs
+from rlzoo.logs.user_output import UserStream, diverted_logs, user_stream, without_rich
 from rlzoo.utils.ranks import rank_status
 
 # The terminal's table of rollout steps repeats its header after this many lines, so that the header
@@ -177,7 +177,9 @@ class UserConsole(Console):
 
     @property  # type: ignore[misc]  # Rich's setter is left out.
     def file(self) -> IO[str]:
-        return cast(IO[str], UserStream(super().file))
+        # Rich has a file for a process without a standard output.
+        stream = without_rich(user_stream("stdout")) or super().file
+        return cast(IO[str], UserStream(stream))
 
 
 class ProgressBars:

@@ -22,6 +22,9 @@ ERASE_LINE = "\r\x1b[2K"
 
 # Within `user_output_kept`, this maps each of the two descriptors to its duplicate.
 _duplicates: dict[int, int] = {}
+# Within `user_output_kept`, this maps "stdout" and "stderr" to the streams that they were at its
+# start. A compiler may replace them, to collect what it prints.
+_kept_streams: dict[str, Any] = {}
 # A lock keeps its descriptor's duplicate from being made or closed during another thread's write.
 # It is reentrant because a signal handler writes too.
 _locks = {descriptor: RLock() for descriptor in STREAMS}
@@ -89,9 +92,14 @@ class UserStream(io.TextIOBase):
             yield _duplicates.get(self.descriptor)
 
 
+def user_stream(name: Literal["stdout", "stderr"]) -> Any:
+    """Returns the standard stream that reaches the user."""
+    return _kept_streams.get(name, getattr(sys, name))
+
+
 def print_notice(message: str) -> None:
     """Prints a line to standard error, for a thread or a signal handler that may run any time."""
-    UserStream(sys.stderr).write(f"{message}\n")
+    UserStream(user_stream("stderr")).write(f"{message}\n")
 
 
 @contextmanager
@@ -107,6 +115,8 @@ def user_output_kept() -> Iterator[None]:
             stream = getattr(sys, name)
             stack.callback(setattr, sys, name, stream)
             setattr(sys, name, without_rich(stream))
+            _kept_streams[name] = without_rich(stream)
+            stack.callback(_kept_streams.pop, name)
         stack.enter_context(diverted_logs())
         yield
 

@@ -362,8 +362,16 @@ def compiling_in_process() -> Iterator[None]:
     vLLM requests the same through an environment variable, but too late: Inductor has already read
     the variable when vLLM is imported.
     """
-    with inductor_config.patch(compile_threads=1):
-        yield
+    # A patch holds only in this thread. The threads in which vLLM loads cached graphs read the
+    # setting's default.
+    setting = inductor_config._config["compile_threads"]  # type: ignore[attr-defined]
+    default = setting.default
+    setting.default = 1
+    try:
+        with inductor_config.patch(compile_threads=1):
+            yield
+    finally:
+        setting.default = default
 
 
 @contextmanager

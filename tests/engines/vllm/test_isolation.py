@@ -1,10 +1,13 @@
 """vLLM's start does not change the trainer's process."""
 
+import io
 import logging
 import os
 import shutil
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr, redirect_stdout
 from types import SimpleNamespace
 
 import pytest
@@ -44,11 +47,14 @@ def test_only_vllms_output_goes_to_its_log(is_terminal, tmp_path, capfd, caplog,
             record = {"name": "torch", "pathname": torch.__file__, "levelno": logging.WARNING}
             logging.root.handle(logging.makeLogRecord(record | {"msg": "of a library"}))
             logging.getLogger("rlzoo.engines").warning("a warning")
-            write_notice("a notice")
-            deadline = time.monotonic() + 10
-            while shown.count("importing vLLM") < 2 and time.monotonic() < deadline:
-                time.sleep(0.01)
-                shown += "".join(capfd.readouterr())
+            # The compiler of FlashAttention 4 replaces the streams, and prints their text later.
+            with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+                write_notice("a notice")
+                shown += "".join(capfd.readouterr()).replace("importing vLLM", "")
+                deadline = time.monotonic() + 10
+                while shown.count("importing vLLM") < 2 and time.monotonic() < deadline:
+                    time.sleep(0.01)
+                    shown += "".join(capfd.readouterr())
 
     monkeypatch.setattr(progress, "HEARTBEAT_SECONDS", 0.01)
     monkeypatch.setenv("TTY_COMPATIBLE", str(int(is_terminal)))
@@ -125,7 +131,13 @@ def test_trainer_and_engine_use_separate_cuda_streams(trainer_stream, tmp_path):
     assert torch.cuda.current_stream() is trainer_stream
 
 
-def test_inductor_starts_no_workers_for_vllm(trainer_stream, tmp_path):
+def compile_threads_of_new_thread():
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(lambda: inductor_config.compile_threads).result()
+
+
+def test_inductor_starts_no_workers_for_vllm(trainer_stream, tmp_path, monkeypatch):
+    monkeypatch.setattr(inductor_config._config["compile_threads"], "default", 16)
     engine = VLLMEngine(
         str(TINY), [0], max_prompt_tokens=8, max_response_tokens=8, log_file=tmp_path / "log"
     )
@@ -133,8 +145,9 @@ def test_inductor_starts_no_workers_for_vllm(trainer_stream, tmp_path):
     with inductor_config.patch(compile_threads=32):
         for context in (isolated(engine.log_file), engine._serving()):
             with context:
-                assert inductor_config.compile_threads == 1
+                assert inductor_config.compile_threads == compile_threads_of_new_thread() == 1
             assert inductor_config.compile_threads == 32
+            assert compile_threads_of_new_thread() == 16
 
 
 def test_logging_outlives_the_folder_of_the_log(tmp_path):
