@@ -6,6 +6,7 @@ no-values:  # kernels
 
 stub:  # functions that the stand-in lacks, and that report success or no support
   nvmlSystemGetConfComputeState: vLLM then assumes a GPU without confidential computing.
+  nvmlDeviceGetMaxClockInfo: Inductor only estimates times with it.
 
 refused:  # functions that report that they are not supported
   cuMemExportToShareableHandle: >-

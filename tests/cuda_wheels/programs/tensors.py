@@ -1,5 +1,7 @@
 """Compares PyTorch's values on the stand-in with the CPU's, and tries what a GPU refuses."""
 
+import resource
+
 import torch
 from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -62,6 +64,7 @@ def check_memory() -> None:
     torch.cuda.empty_cache()
     torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
     assert torch.zeros(10**9, device="cuda")[-5:].add_(1).sum() == 5
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 < 2 * 10**9
     assert_refused(lambda: torch.empty(10**12, device="cuda"), "out of memory")
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from tests.cuda_wheels.values import attention, recurrent
-from tests.cuda_wheels.values.driver import FOLDER
+from tests.cuda_wheels.values.driver import FOLDER, driver
 from tests.cuda_wheels.values.serving import refuse, serve
 from tests.simulated_gpu.device import half_precision
 
@@ -20,11 +20,13 @@ class Rule(enum.IntFlag):
     COSTLY = 2  # It is skipped while vLLM profiles and warms up.
 
 
-# These launch no kernel, or only copy and fill memory, which the driver does.
+# These launch no kernel, or only copy memory, which the driver does.
 WITHOUT_KERNELS = {
     *("empty", "empty_strided", "as_strided", "view", "_reshape_alias", "unfold", "resize_"),
-    *("set_", "is_set_to", "record_stream", "_local_scalar_dense", "zero_", "_fused_sdp_choice"),
+    *("set_", "is_set_to", "record_stream", "_local_scalar_dense", "_fused_sdp_choice"),
 }
+# These have one kernel for all devices, which looks at the device.
+CHOOSE_BY_DEVICE = ("aten::copy_", "aten::ldexp.out")
 RULES = {
     Rule.ONLY_CPU: {
         *("nonzero", "masked_select", "equal", "bincount", "repeat_interleave.Tensor"),
@@ -43,8 +45,7 @@ CUDNN_ATTENTION = (
 def serve_aten(_torch: ModuleType) -> None:
     library = ctypes.PyDLL(str(FOLDER / "libvalues.so"))
     served = {*FUNCTIONS, *PRODUCTS, *attention.FUNCTIONS, *CUDNN_ATTENTION}
-    # `copy_` has one kernel for all devices.
-    for name in [*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), "aten::copy_"]:
+    for name in [*torch._C._dispatch_get_registrations_for_dispatch_key("CUDA"), *CHOOSE_BY_DEVICE]:
         namespace, _, overload = name.partition("::")
         if namespace != "aten" or name in served or overload.partition(".")[0] in WITHOUT_KERNELS:
             continue
@@ -58,6 +59,14 @@ def serve_aten(_torch: ModuleType) -> None:
         serve(name, function, is_costly=True, by_name=True)
     for name in CUDNN_ATTENTION:
         refuse(name, "cuDNN's attention was chosen, which builds a plan for each new shape")
+
+
+def zero(x: Tensor) -> None:
+    """The driver's zeros take no memory until they are written, as most of a KV cache never is."""
+    if x.is_contiguous():
+        driver.standin_cudaMemset(ctypes.c_void_p(x.data_ptr()), 0, ctypes.c_size_t(x.nbytes))
+    else:
+        x.zero_()
 
 
 def product(left: Tensor, right: Tensor, *_) -> Tensor:
@@ -87,6 +96,7 @@ def rms_norm_backward(
 
 
 FUNCTIONS = {
+    "aten::zero_": zero,
     "aten::histc": half_precision.histc,
     "aten::_softmax": half_precision.softmax,
     "aten::_softmax_backward_data": half_precision.softmax_backward,

@@ -15,8 +15,13 @@ from tests.simulated_gpu.patches import constant
 
 # vLLM does not read what the model computes in these methods of its worker.
 DUMMY_PASSES = ("determine_available_memory", "compile_or_warm_up_model")
-# The names of the Triton kernels that are skipped there begin so. The first stands for Inductor's.
-COSTLY_KERNELS = ("triton_", "fused_moe_kernel", "kernel_unified_attention")
+# The names of the Triton kernels that are skipped there begin so.
+COSTLY_KERNELS = (
+    "triton_",  # all of Inductor
+    "fused_moe_kernel",
+    "kernel_unified_attention",
+    *("_levels_kernel", "_filter_kernel"),  # top-k and top-p
+)
 
 
 def serve_layers(_extension: ModuleType) -> None:
