@@ -15,10 +15,9 @@ def stand_in():
 
 
 def pytest_terminal_summary(terminalreporter):
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    memory_bytes = 1024 * resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
     disk_bytes = int(subprocess.check_output(["du", "-s", "-B1", BUILD]).split()[0])
     terminalreporter.write_line(
-        f"The commands took {(usage.ru_utime + usage.ru_stime) / 60:.0f} processor-minutes, and at"
-        f" most {usage.ru_maxrss * 1024 / 1e9:.1f} GB of memory for a process. Their files take"
-        f" {disk_bytes / 1e9:.1f} GB."
+        f"The largest process took {memory_bytes / 1e9:.1f} GB of memory."
+        f" The files take {disk_bytes / 1e9:.1f} GB."
     )
