@@ -26,9 +26,10 @@ from rlzoo.memory.distinct_layers import DistinctLayers
 from rlzoo.memory.formulas import Activations, Setting, Shape
 from rlzoo.memory.gpu_kernels import as_on_gpu
 from rlzoo.models.attention import PACKED, use_block_attention
-from rlzoo.models.checks import AUTO, replaced_attribute, without_kernel_packages
+from rlzoo.models.checks import AUTO, replaced_attribute, takes_row_starts, without_kernel_packages
 from rlzoo.models.cpu import is_wide
 from rlzoo.models.fused import ROTARY, families_of, fuse_layers, use_bfloat16_norms
+from rlzoo.models.gated_mlp import recompute_activations
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import (
     disable_noise,
@@ -38,6 +39,7 @@ from rlzoo.models.loading import (
 )
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.lora.adapters import add_lora, lora_layers, lora_settings, target_names
+from rlzoo.models.packed_recurrence import delta_families
 from rlzoo.types import BatchRow, collate
 from rlzoo.utils.empty_tensors import ByteCounter, TooManyOperations, remove_values
 
@@ -246,6 +248,8 @@ def fast_paths(model: PreTrainedModel, setting: Setting) -> Iterator[None]:
     """Temporarily turns on those optimizations of `rlzoo.models.fast_paths` that affect memory."""
     has_cpu_paths = setting.device == "cpu" and setting.linear_bytes == 2 and is_wide(model)
     use_block_attention(model, has_cpu_paths)
+    # The activation is measured uncompiled, so the estimate still holds if the compiler fails.
+    recompute_activations(model, setting.device == "cuda")
     with ExitStack() as stack:
         # The rotary functions are restored on exit, because other models in the process share them.
         for family in families_of(model):
@@ -260,10 +264,10 @@ def may_pack(model: PreTrainedModel) -> bool:
     """Returns whether a model probably supports sequence packing.
 
     The real check, `rlzoo.models.checks.packing_obstacle`, needs real values. A convolution rules
-    packing out, because it carries state from one row to the next.
+    packing out, because it carries state from one row to the next, except in a gated delta network.
     """
     has_state = any(isinstance(module, nn.Conv1d) for module in model.get_decoder().modules())
-    return model._supports_flash_attn and model._supports_attention_backend and not has_state
+    return takes_row_starts(model) and (not has_state or bool(delta_families(model)))
 
 
 def device_kernels(setting: Setting) -> AbstractContextManager[None]:

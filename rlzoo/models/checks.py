@@ -26,6 +26,7 @@ from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import explain_errors, longest_sequence
 from rlzoo.models.logprobs import packed_hidden
+from rlzoo.models.packed_recurrence import delta_families
 from rlzoo.models.rounding import (
     Tolerance,
     changed_output,
@@ -280,11 +281,20 @@ def pack_if_supported(policy: PreTrainedModel, attention: str, source: str) -> N
     log.log(level, "Rows of %s are padded: %s.", type(policy).__name__, reason)
 
 
+def takes_row_starts(policy: PreTrainedModel) -> bool:
+    """Returns whether a family passes the starts of packed rows on to its attention function.
+
+    The families with gated delta networks do, although transformers does not declare it for them.
+    """
+    passes_arguments = policy._supports_attention_backend or bool(delta_families(policy))
+    return policy._supports_flash_attn and passes_arguments
+
+
 @torch.no_grad()
 @kernel_defaults()
 def packing_obstacle(policy: PreTrainedModel) -> str | None:
     """Tries to turn on sequence packing; returns why that failed, or None on success."""
-    if not (policy._supports_flash_attn and policy._supports_attention_backend):
+    if not takes_row_starts(policy):
         return "transformers has no flash attention for it"
     if reads_images(policy) and has_image_blocks(policy.config):
         return "the tokens of an image attend to each other, which needs a mask"

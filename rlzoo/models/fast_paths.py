@@ -26,8 +26,10 @@ from rlzoo.models.attention import (
     use_flash_attention,
 )
 from rlzoo.models.checks import check_after_placement
+from rlzoo.models.compiled import compiler
 from rlzoo.models.cpu import has_slow_mkl, is_wide, use_onednn
 from rlzoo.models.fused import fuse_layers, unfuse_layers
+from rlzoo.models.gated_mlp import recompute_activations
 from rlzoo.models.logprobs import use_tiles
 from rlzoo.models.probe import Probe, Results
 from rlzoo.models.rounding import OTHER_KERNELS, Tolerance
@@ -42,11 +44,13 @@ class FastPath(Enum):
 
     TILED_HEAD = "tiled head"
     FUSED_LAYERS = "fused layers"
+    RECOMPUTED_ACTIVATION = "recomputed activation"
     ONEDNN = "oneDNN"
     PACKING = "packing"
     FLASH_ATTENTION = "flash attention"
     BLOCK_ATTENTION = "block attention"
     SHARED_PROMPTS = "shared prompts"
+    COMPILED_KERNELS = "compiled kernels"
 
 
 NEED_PACKING = (FastPath.FLASH_ATTENTION, FastPath.BLOCK_ATTENTION, FastPath.SHARED_PROMPTS)
@@ -93,6 +97,9 @@ def choose_fast_paths(
 
     if find_fault(paths) is not None:
         paths = add_one_by_one(paths, find_fault)
+    # A failure of the compiler raises nothing, since other ranks may wait in the middle of a pass.
+    if any(all_gather(compiler.has_failed)):
+        paths = [path for path in paths if path is not FastPath.COMPILED_KERNELS]
     switches.set(paths)
     return paths
 
@@ -150,17 +157,21 @@ class Switches:
         is_available = {
             FastPath.TILED_HEAD: True,
             FastPath.FUSED_LAYERS: device.type == "cuda" or cpu_dtype == torch.bfloat16,
+            FastPath.RECOMPUTED_ACTIVATION: device.type == "cuda",
             FastPath.ONEDNN: cpu_dtype == torch.float32 and has_slow_mkl(),
             FastPath.PACKING: bool(self.packed),
             FastPath.FLASH_ATTENTION: bool(self.packed) and device.type == "cuda",
             FastPath.BLOCK_ATTENTION: bool(self.packed) and cpu_dtype == torch.bfloat16,
             FastPath.SHARED_PROMPTS: SHARED_PROMPTS in self.packed.values(),
+            FastPath.COMPILED_KERNELS: device.type == "cuda" and compiler.is_available,
         }
         return [path for path in FastPath if is_available[path]]
 
     def set(self, paths: Collection[FastPath]) -> None:
         """Turns on the optimizations in `paths`, and turns off all others."""
+        compiler.is_on = FastPath.COMPILED_KERNELS in paths
         for module in self.modules:
+            recompute_activations(module, FastPath.RECOMPUTED_ACTIVATION in paths)
             use_flash_attention(module, FastPath.FLASH_ATTENTION in paths)
             use_block_attention(module, FastPath.BLOCK_ATTENTION in paths)
             use_onednn(module, FastPath.ONEDNN in paths)
@@ -214,8 +225,11 @@ class Comparison:
                 return f"{name} are not finite"
         return None
 
-    def set_actual(self, paths: Collection[FastPath]) -> None:
+    def set_actual(self, paths: Collection[FastPath]) -> str | None:
         self.actual = self.run(paths)
+        if self.probe.state_crosses_rows():
+            return f"the recurrent state of {self.family} passes from one row to the next"
+        return None
 
     def repeat_plain_pass(self) -> list[float]:
         return list(self.probe.differences(self.run([]), self.expected).values())

@@ -61,7 +61,7 @@ def fuse_layers(model: nn.Module) -> None:
                 module.register_forward_pre_hook(cast_input, with_kwargs=True)
     for family in families_of(model):
         if all(has_code(getattr(family, name, None), code) for name, code in ROTARY.items()):
-            owner, name = place_of_rotation(family)
+            owner, name = place_of_function(family, "apply_rotary_pos_emb")
             if not is_partial_of(original := getattr(owner, name), rotary):
                 setattr(owner, name, partial(rotary, original))
 
@@ -77,7 +77,7 @@ def unfuse_layers(model: nn.Module) -> None:
                 del module._forward_pre_hooks[key]
                 del module._forward_pre_hooks_with_kwargs[key]
     for family in families_of(model):
-        owner, name = place_of_rotation(family)
+        owner, name = place_of_function(family, "apply_rotary_pos_emb")
         if is_partial_of(getattr(owner, name, None), rotary):
             setattr(owner, name, getattr(owner, name).args[0])
 
@@ -92,16 +92,16 @@ def use_bfloat16_norms(model: nn.Module, enabled: bool) -> None:
             vars(module)["fuses_bfloat16"] = enabled
 
 
-def place_of_rotation(family: Any) -> tuple[Any, str]:
-    """Returns (object, attribute name) for patching a model family's rotary embedding.
+def place_of_function(family: Any, name: str) -> tuple[Any, str]:
+    """Returns (object, attribute name) for patching a function in a model family's Python module.
 
     If the package `kernels` has wrapped the function in a module, that module's `forward` is
     patched. The module itself must stay in place, because pickled models refer to it.
     """
-    function = getattr(family, "apply_rotary_pos_emb", None)
+    function = getattr(family, name, None)
     if isinstance(function, nn.Module):
         return function, "forward"
-    return family, "apply_rotary_pos_emb"
+    return family, name
 
 
 def families_of(model: nn.Module) -> set[Any]:

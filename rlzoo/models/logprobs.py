@@ -26,6 +26,7 @@ from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.gather import as_forward, run_as_forward
 from rlzoo.models.images import ImageBackbone, image_pass
 from rlzoo.models.kernel_defaults import kernel_defaults
+from rlzoo.models.packed_recurrence import separate_rows
 from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
     PLAIN,
@@ -226,6 +227,8 @@ def packed_hidden(
             nothing.
         images: the backbone for rows with images, or None for text.
     """
+    # This happens in every pass, because the model may have been unpickled in a new process.
+    separate_rows(policy)
     positions = torch.arange(input_ids.shape[1], device=lengths.device).expand_as(input_ids)
     in_row = positions < lengths[:, None]
     computed = in_row if shared is None else in_row & (positions >= shared[0][:, None])

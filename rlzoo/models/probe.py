@@ -20,10 +20,11 @@ from torch.utils.checkpoint import checkpoint
 from transformers import GradientCheckpointingLayer, PreTrainedModel
 
 from rlzoo.models.attention import is_packed, shares_prompts
-from rlzoo.models.checks import random_tokens, replaced_attribute, short_window
+from rlzoo.models.checks import random_tokens, replaced_attribute, short_window, with_nan_first
 from rlzoo.models.gather import gather_parameters, is_partitioned, trial_passes
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.logprobs import TokenScores, response_hidden, token_scores, use_tiles
+from rlzoo.models.packed_recurrence import delta_families
 from rlzoo.models.rounding import changed_output, same_random_state, typical_error, uniform
 from rlzoo.models.vocabulary import has_float32_output, transform_of, use_float32_output
 from rlzoo.types import BatchRow, RolloutBatch, collate
@@ -111,6 +112,24 @@ class Probe:
             is_by_token = name == "gradients of the embeddings"
             results[name] = [total[part] for part in self.parts] if is_by_token else [total[None]]
         return results
+
+    @torch.no_grad()
+    def state_crosses_rows(self) -> bool:
+        """Returns whether the recurrent state of one packed row reaches the next.
+
+        A state decays, so rounding could hide that in `run`. Here the first row is NaN. All ranks
+        must call it if the model is sharded.
+        """
+        if not (is_packed(self.model) and delta_families(self.model)):
+            return False
+        with (
+            trial_passes(self.model),
+            repeatable(self.model),
+            changed_output(self.model.get_input_embeddings(), with_nan_first),
+            self.precision(),
+        ):
+            hidden = response_hidden(self.model, self.batch(self.rows))
+        return bool(hidden[self.num_scored :].isnan().any())
 
     def run_pass(self, rows: Sequence[Row], head: nn.Module) -> dict[str, Tensor]:
         """Runs the model on some test sequences; returns log-probs, entropies and gradients.
