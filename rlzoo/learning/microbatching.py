@@ -2,6 +2,7 @@
 
 import heapq
 from collections.abc import Mapping, Sequence
+from itertools import zip_longest
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
@@ -23,6 +24,11 @@ PARTS_OF_RANK = 32
 # The default number of tokens per microbatch. rlzoo may choose another number after it has
 # estimated the run's memory use.
 AUTO_TOKENS = 16384
+# A further pass is assumed to cost as much as this many tokens of padding, for launching its
+# kernels and gathering sharded weights.
+PASS_TOKENS = 1024
+# Each size of padded microbatches that is tried is this fraction of the one before it.
+SHRINK = 0.85
 
 
 class TokenWeights(NamedTuple):
@@ -166,14 +172,17 @@ def pack(
     Args:
         budget: tokens of a microbatch. A group that is larger gets a microbatch for itself.
         padded: whether rows are padded to the longest of their microbatch. The budget then includes
-            the padding, and rows of similar length are put together.
+            the padding; see `pack_with_little_padding`.
 
     Returns:
         For each rank its microbatches, each as indices into `sizes`; one may be empty.
     """
     shares = balance([size.tokens for size in sizes], ranks)
-    pack_share = pack_by_length if padded else pack_balanced
-    split = [pack_share([sizes[i] for i in share], budget) for share in shares]
+    sizes_by_rank = [[sizes[i] for i in share] for share in shares]
+    if padded:
+        split = pack_with_little_padding(sizes_by_rank, budget)
+    else:
+        split = [pack_balanced(of_rank, budget) for of_rank in sizes_by_rank]
     count = max(map(len, split))
     # A rank that has fewer microbatches than the others splits its rollouts more finely, so that it
     # does not have to run empty microbatches.
@@ -204,6 +213,34 @@ def pack_balanced(sizes: Sequence[Size], budget: int) -> list[list[int]]:
         if max(sum(tokens[i] for i in part) for part in parts) <= limit:
             return parts
         count = min(count + 1 + count // 64, len(tokens))
+
+
+def pack_with_little_padding(
+    sizes_by_rank: Sequence[Sequence[Size]], budget: int
+) -> list[list[list[int]]]:
+    """Splits each rank's items into padded microbatches of at most `budget` tokens.
+
+    A large microbatch has rows of very different lengths, and so much padding. Smaller ones are
+    therefore tried too, and the split with the lowest `padded_cost` is returned.
+    """
+    splits = [[pack_by_length(sizes, budget) for sizes in sizes_by_rank]]
+    while (budget := int(SHRINK * budget)) >= PASS_TOKENS:
+        splits.append([pack_by_length(sizes, budget) for sizes in sizes_by_rank])
+    return min(splits, key=lambda split: padded_cost(sizes_by_rank, split))
+
+
+def padded_cost(sizes_by_rank: Sequence[Sequence[Size]], split: list[list[list[int]]]) -> int:
+    """Returns the time of all passes in tokens. A pass takes as long as its slowest rank."""
+    tokens = [
+        [padded_tokens([sizes[i] for i in part]) for part in parts]
+        for sizes, parts in zip(sizes_by_rank, split, strict=True)
+    ]
+    return sum(PASS_TOKENS + max(of_pass) for of_pass in zip_longest(*tokens, fillvalue=0))
+
+
+def padded_tokens(sizes: Sequence[Size]) -> int:
+    """Returns the tokens of a microbatch whose rows are padded to the longest."""
+    return sum(size.rows for size in sizes) * max((size.longest for size in sizes), default=0)
 
 
 def pack_by_length(sizes: Sequence[Size], budget: int) -> list[list[int]]:

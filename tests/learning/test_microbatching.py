@@ -1,3 +1,4 @@
+import numpy as np
 import pytest
 import torch
 from hypothesis import given
@@ -104,6 +105,20 @@ def test_the_number_of_microbatches_is_nearly_minimal(tokens, ranks):
 def test_padded_microbatches_have_rows_of_similar_length():
     sizes = [group_size([n]) for n in (100, 10, 90, 10, 10, 10)]
     assert pack(sizes, 1, 200, padded=True) == [[[0, 2], [1, 3, 4, 5]]]
+
+
+@pytest.mark.parametrize("budget", [8192, 65536])
+@pytest.mark.parametrize(
+    ("ranks", "num_rows", "median"), [(1, 256, 400), (1, 64, 400), (1, 64, 3000), (8, 512, 3000)]
+)
+def test_padding_is_small_however_large_the_budget(ranks, num_rows, median, budget):
+    """The lengths are log-normal, and a pass takes as long as its slowest rank."""
+    logs = np.random.default_rng(0).normal(0, 0.6, num_rows)
+    tokens = np.minimum(median * np.exp(logs), 3 * median).astype(int)
+    packed = pack([group_size([n]) for n in tokens.tolist()], ranks, budget, padded=True)
+    computed = np.array([[len(x) * max(tokens[x], default=0) for x in parts] for parts in packed])
+    assert ranks * computed.max(0).sum() < 1.2 * tokens.sum()
+    assert computed.mean() > 2 * microbatching.PASS_TOKENS
 
 
 def test_packing_long_rollouts_takes_few_attempts(monkeypatch):
