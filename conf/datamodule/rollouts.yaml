@@ -21,5 +21,5 @@ val_temperature: null    # temperature of validation; 0 is greedy; null: that of
 val_top_p: null          # top_p of validation; null: that of training
 val_top_k: null          # top_k of validation; null: that of training
 val_max_response_tokens: null  # tokens after which a response of validation is cut off; null: as in training
-offload_trainer: auto    # move the trainer's models and optimizer states to host memory while the engine generates: true, false; auto: if the run fits its GPU only that way, or if vLLM's larger cache makes it clearly faster
+offload_trainer: auto    # move the optimizer's states, and models that are not sharded, to host memory while the engine generates: true, false; auto: if the run fits its GPU only that way, or if vLLM's larger cache makes it clearly faster
 replay: ${replay}

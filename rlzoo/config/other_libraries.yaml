@@ -180,7 +180,7 @@ Model and hardware:
   - {trl: load_in_4bit, to: model.quantization, values: {"true": nf4}, note: "with `model.lora`", python: 'quantization='}
   - {trl: load_in_8bit, note: "not supported: `model.quantization=nf4` is the closest"}
   - {trl: deepspeed fsdp, verl: actor.strategy, to: strategy, values: {fsdp: fsdp, fsdp2: fsdp}, note: "`ddp`, `fsdp`, `deepspeed_zero2`, ..."}
-  - {verl: actor.fsdp_config.param_offload actor.fsdp_config.optimizer_offload ref.fsdp_config.param_offload, to: datamodule.offload_trainer, values: {"true": auto, "false": "false"}, note: "models and optimizer states wait in host memory while the engine generates, if that helps. It needs one process or `strategy=ddp`: shards stay on their GPUs"}
+  - {verl: actor.fsdp_config.param_offload actor.fsdp_config.optimizer_offload ref.fsdp_config.param_offload, to: datamodule.offload_trainer, values: {"true": auto, "false": "false"}, note: "models and optimizer states wait in host memory while the engine generates, if that helps. Under FSDP and ZeRO, the models stay on their GPUs"}
   - {verl: actor.fsdp_config.offload_policy, to: strategy, values: {"true": deepspeed_zero3_offload}, note: "this strategy keeps weights and optimizer in host memory, and updates them on the CPU"}
   - {verl: actor.ulysses_sequence_parallel_size ref.ulysses_sequence_parallel_size actor.fsdp_config.fsdp_size, note: not supported}
   - {verl: trainer.n_gpus_per_node, to: trainer.devices=VALUE}

@@ -10,7 +10,7 @@ from rlzoo.engines.base import Engine
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, is_out_of_memory
 from rlzoo.logs.ledger import vllm_bytes
-from rlzoo.memory.offload import Offload, offload_obstacle
+from rlzoo.memory.offload import Offload, could_wake_engine, offload_obstacle
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.allocator import USE_EXPANDABLE, has_expandable_segments
 
@@ -24,7 +24,7 @@ def is_gpu_full(error: RuntimeError, engine: Engine) -> bool:
 def cannot_wake(run: Run, trainer: Trainer) -> UserError:
     return UserError(
         f"The engine cannot wake, since the GPU is out of memory. {describe_memory()}"
-        f" {advice(run, trainer)}"
+        f" {advice(run, trainer, could_wake_engine(trainer.lightning_module))}"
     )
 
 
@@ -40,9 +40,9 @@ def will_not_wake(run: Run, trainer: Trainer, missing_bytes: int) -> UserError:
     )
 
 
-def advice(run: Run, trainer: Trainer) -> str:
+def advice(run: Run, trainer: Trainer, offloading_helps: bool = True) -> str:
     obstacle = offload_obstacle(trainer_hardware(trainer), run.prefetches)
-    could_offload = obstacle is None and not isinstance(run.offload, Offload)
+    could_offload = offloading_helps and obstacle is None and not isinstance(run.offload, Offload)
     return f"Set {', or '.join(helpful_settings(run.engine, could_offload))}."
 
 

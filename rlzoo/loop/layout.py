@@ -15,7 +15,7 @@ from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.loop.out_of_memory import MemoryGuard
 from rlzoo.memory.forecast import Forecast
-from rlzoo.memory.inputs import MemoryInputs, with_tensor_parallel
+from rlzoo.memory.inputs import with_tensor_parallel
 from rlzoo.memory.layouts import layout_of
 from rlzoo.memory.offload import NoOffload, Offload
 from rlzoo.memory.reductions import leeway_of
@@ -24,11 +24,14 @@ from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.ranks import all_gather
 
 
-def describe_layout(inputs: MemoryInputs) -> str:
+def describe_layout(forecast: Forecast) -> str:
     """Returns, as text, the memory settings that determine a rank's collective operations."""
+    inputs = forecast.inputs
     text = str(layout_of(inputs))
     if inputs.setting.sharding in ("zero3", "fsdp"):
         text += f" model.gradient_checkpointing={str(inputs.setting.recompute).lower()}"
+        # A rank that offloads needs more weight syncs, and these gather weights from all ranks.
+        text += f" offload_trainer={str(forecast.offloaded > 0).lower()}"
     return text
 
 
@@ -42,7 +45,7 @@ def check_same_layout(forecast: Forecast | None) -> None:
     setting = forecast.inputs.setting
     if setting.device != "cuda" or setting.nodes == 1:
         return
-    layouts = dict.fromkeys(all_gather(describe_layout(forecast.inputs)))
+    layouts = dict.fromkeys(all_gather(describe_layout(forecast)))
     if len(layouts) > 1:
         raise UserError(
             "The machines differ in their GPUs, their memory or their packages, so auto has chosen"

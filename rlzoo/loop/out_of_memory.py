@@ -23,7 +23,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, first_line, is_out_of_memory
-from rlzoo.memory.offload import Offload, check_supported
+from rlzoo.memory.offload import Offload, check_supported, could_wake_engine
 from rlzoo.memory.reductions import (
     Leeway,
     Reductions,
@@ -156,7 +156,8 @@ class MemoryGuard:
 
         It is the remedy for a weight sync that runs out of memory.
         """
-        return Reductions(offload_trainer=True) if self.can_offload else None
+        helps = self.can_offload and could_wake_engine(self.algo)
+        return Reductions(offload_trainer=True) if helps else None
 
     @property
     def lacks_checkpointing(self) -> bool:

@@ -73,8 +73,9 @@ def rehearse(guard: MemoryGuard, engine_bytes: int = 0) -> None:
         free_cached_memory()
     if has_room or isinstance(guard.run.offload, Offload):
         return
-    if offloading := guard.offloading():
-        guard.reduce(offloading, "The run's engine does not fit beside the optimizer's states")
+    if guard.can_offload:
+        problem = "The run's engine does not fit beside the optimizer's states"
+        guard.reduce(Reductions(offload_trainer=True), problem)
     else:
         check_engine_fits(guard, engine_bytes + certain_states)
 

@@ -117,7 +117,7 @@ def trainer_changes(inputs: MemoryInputs) -> dict[str, dict[str, Any]]:
     """Returns memory-saving changes to the training settings, keyed by their CLI overrides."""
     setting = inputs.setting
     changes: dict[str, dict[str, Any]] = {"": {}}
-    if setting.ranks > 1 and not setting.quantized and not inputs.offload_trainer:
+    if setting.ranks > 1 and not setting.quantized:
         half = "half" if setting.compute_dtype == "autocast" else setting.compute_dtype
         for sharding, name in {"zero2": "deepspeed_zero2", "fsdp": "fsdp"}.items():
             if sharding not in inputs.refused_shardings:
@@ -158,9 +158,6 @@ def smaller_trainers(inputs: MemoryInputs) -> Iterator[tuple[str, MemoryInputs]]
     setting = setting._replace(recompute=inputs.can_recompute)
     for text, change in trainer_changes(inputs).items():
         smaller = inputs._replace(setting=setting._replace(**change))
-        if "sharding" in change:
-            # A sharded trainer stays on the GPUs while the engine generates.
-            smaller = smaller._replace(can_offload=False)
         if smaller.setting.quantized and holds_whole_copy(inputs):
             # engine=transformers shares the trainer's 4-bit weights instead of holding a full copy.
             text += "engine=transformers "

@@ -145,7 +145,8 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
 def offloading_seconds(forecast: Forecast) -> float:
     """Returns the estimated seconds that `offload_trainer` adds to a rollout step."""
     engine = forecast.inputs.engine
-    weights = engine.parallel * engine.weights
+    # A sharded trainer keeps its weights on the GPUs, and sends them to the engine from there.
+    weights = engine.parallel * engine.weights if forecast.inputs.setting.sharding == "ddp" else 0
     return moving_seconds(forecast.offloaded, weights) if forecast.offloaded else 0
 
 
@@ -191,10 +192,11 @@ def forecast_phases(inputs: MemoryInputs, offloads: bool) -> Forecast:
     concurrent = 0 if engine.sleeps else sum(train.values()) - rest
     offloaded = formulas.offloaded_bytes(shape, setting) if offloads else 0
     resident = rest - offloaded + (engine.shared if offloads else 0)
-    # With the trainer offloaded, a weight sync can use the engine's working memory, which is idle
+    # With the weights offloaded, a weight sync can use the engine's working memory, which is idle
     # until the next prefill. `lent` is the number of bytes shared in this way, which must not be
     # counted twice.
-    lent = min(engine.work, ENGINE_WORK, parameter) if offloads else 0
+    moves_weights = offloads and setting.sharding == "ddp"
+    lent = min(engine.work, ENGINE_WORK, parameter) if moves_weights else 0
     available = tensor_bytes(inputs) - resident - (parameter - lent) - concurrent
     share = engine.share
     rows = engine.rows
@@ -388,10 +390,12 @@ def check_host_memory(forecast: Forecast, hardware: Hardware) -> None:
     """Raises a UserError if host memory cannot hold what this machine's ranks offload."""
     needed = hardware.devices * forecast.offloaded
     if needed and needed > machine_bytes():
+        is_sharded = forecast.inputs.setting.sharding != "ddp"
+        spread = "more machines" if is_sharded else "strategy=fsdp on several GPUs"
         raise UserError(
             f"The engine needs the GPU's memory, so the trainer moves {gb(needed)} GB to host"
             f" memory (offload_trainer), but this machine has {gb(machine_bytes())}. Use a machine"
-            " with more memory, a smaller model, or strategy=fsdp on several GPUs."
+            f" with more memory, a smaller model, or {spread}."
         )
 
 
@@ -425,8 +429,9 @@ def offload_note(forecast: Forecast) -> str:
 
     If the trainer is offloaded to save time, the note also gives the estimated times.
     """
+    part = "trainer" if forecast.inputs.setting.sharding == "ddp" else "optimizer"
     note = (
-        f"While the engine generates, {gb(forecast.offloaded)} GB of the trainer move from each GPU"
+        f"While the engine generates, {gb(forecast.offloaded)} GB of the {part} move from each GPU"
         " to host memory (offload_trainer)."
     )
     times = forecast.offload_times

@@ -23,7 +23,11 @@ from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.engines.transformers.states import num_layers_without_keys, state_elements
+from rlzoo.engines.transformers.states import (
+    num_layers_without_keys,
+    num_state_parts,
+    state_elements,
+)
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 from rlzoo.types import NormOf
 
@@ -74,6 +78,8 @@ class Shape(NamedTuple):
     row_states: int = 0
     # number of layers that have no KV cache
     state_layers: int = 0
+    # The recurrent layers split into this many equal parts. 0 sets no limit.
+    state_parts: int = 0
     experts: int = 0  # parameters of the routed experts of a mixture of experts
     expert_share: float = 1.0  # share of the routed experts that a token uses
 
@@ -204,6 +210,7 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
         tied=getattr(output, "weight", None) is getattr(embedding, "weight", None),
         row_states=state_elements(model),
         state_layers=num_layers_without_keys(config),
+        state_parts=num_state_parts(config),
         experts=sum(weight.numel() for weight in routed),
         expert_share=min(1.0, chosen / len(routed[0])) if routed and chosen else 1.0,
     )
@@ -405,18 +412,29 @@ def idle_bytes(shape: Shape, setting: Setting) -> float:
     Gradients are freed after each update unless they are in communication buffers.
     """
     parts = module_states(shape, setting) | frozen_models(shape, setting)
-    if setting.ranks == 1 or setting.sharding not in ("ddp", "zero2", "zero3"):
+    if not keeps_gradients(setting):
         del parts["gradients"]
     return sum(parts.values())
+
+
+def keeps_gradients(setting: Setting) -> bool:
+    """Returns whether buffers for gradients may stay allocated while the engine generates."""
+    return setting.ranks > 1 and setting.sharding in ("ddp", "zero2", "zero3")
 
 
 def offloaded_bytes(shape: Shape, setting: Setting) -> float:
     """Returns the bytes that `offload_trainer` moves to host memory between updates.
 
     They are a part of `idle_bytes`. DDP's gradient buckets and the scales of 4-bit weights stay on
-    the GPU.
+    the GPU. Under FSDP and ZeRO, all models stay.
     """
     parts = module_states(shape, setting) | frozen_models(shape, setting)
+    if setting.sharding != "ddp":
+        optimizer = parts["optimizer"]
+        if setting.sharding == "zero3" and setting.compute_dtype == "float32":
+            # ZeRO-3's float32 copy of the weights is then the weights themselves.
+            optimizer *= setting.moments / (setting.moments + 4)
+        return optimizer + (parts["gradients"] if keeps_gradients(setting) else 0)
     scales = setting.models * SCALE_BYTES * shape.linear if setting.quantized else 0
     return sum(parts.values()) - parts["gradients"] - scales
 

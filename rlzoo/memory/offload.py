@@ -4,6 +4,8 @@ A weight sync first moves the trainer's models and optimizer states to host memo
 gets its weights from there. They return to the GPU when the engine sleeps, before Lightning's
 callback hooks or `on_boundary` run. Reward models stay on the GPU, since they score during
 generation. DDP's gradient buckets stay too.
+
+Under FSDP and ZeRO the models stay, and only the optimizer moves; `host_shards.py` says why.
 """
 
 import logging
@@ -17,6 +19,8 @@ from lightning import Trainer
 from rlzoo.engines.base import Engine
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, first_line
+from rlzoo.logs.ledger import vllm_bytes
+from rlzoo.memory.host_shards import HostShards, movable_storages
 from rlzoo.memory.host_state import HostState
 from rlzoo.memory.workload import Hardware, trainer_hardware
 from rlzoo.models.allocator import USE_EXPANDABLE, has_expandable_segments
@@ -41,11 +45,8 @@ def offload_obstacle(hardware: Hardware, prefetch: bool) -> str | None:
         return "the policy trains on the CPU, so it is in host memory already"
     if hardware.is_integrated:
         return "this GPU shares its memory with the host, so moving the trainer frees none"
-    if hardware.sharding != "ddp":
-        return (
-            "FSDP and DeepSpeed manage the memory of their shards themselves; it needs one process"
-            " or strategy=ddp"
-        )
+    if hardware.offload:
+        return "with strategy.offload=true the optimizer's states are in host memory already"
     if prefetch:
         return "with pipeline=one_step the policy trains while the engine generates"
     return None
@@ -76,6 +77,8 @@ class NoOffload:
 class Offload(NoOffload):
     """Moves an algorithm's models and optimizer states between its GPU and host memory.
 
+    Sharded models stay on the GPU.
+
     Args:
         algo: a `PolicyAlgorithm` with its Trainer.
         prefetch: whether the engine generates during training.
@@ -88,7 +91,10 @@ class Offload(NoOffload):
         check_supported(algo.trainer, engine, prefetch)
         self.algo = algo
         self.engine = engine
-        self.state = HostState()
+        self.is_sharded = trainer_hardware(algo.trainer).sharding != "ddp"
+        self.state = HostShards() if self.is_sharded else HostState()
+        # This is True even if the rank had nothing to move, so that all engines sleep together.
+        self.is_offloaded = False
         self.warn_once = WarnOnce(log)
         # engine=transformers starts out on the GPU, so it is put to sleep to free that memory.
         engine.sleep()
@@ -98,8 +104,9 @@ class Offload(NoOffload):
 
         Does nothing if the trainer is already offloaded.
         """
-        if self.state.moved:
+        if self.is_offloaded:
             return
+        self.is_offloaded = True
         with self.algo.ledger.phase("offload"):
             torch.cuda.empty_cache()
             before = torch.cuda.memory_reserved()
@@ -121,27 +128,32 @@ class Offload(NoOffload):
             gaps = "" if has_expandable_segments() else f" Or set {USE_EXPANDABLE}."
             self.warn_once(
                 f"offload_trainer moved {moved / 1e9:.3g} GB to host memory, but the GPU got only"
-                f" {freed / 1e9:.3g} back. Something else refers to the weights, such as a"
-                f" state_dict that a callback keeps: copy it to the CPU.{gaps}",
+                f" {freed / 1e9:.3g} back. Something else refers to the weights or the optimizer's"
+                f" states, such as a state_dict that a callback keeps: copy it to the CPU.{gaps}",
                 kind="held",
             )
 
     def bring_back(self) -> None:
         """Moves an offloaded trainer back to the GPU, after putting the engine to sleep."""
-        if not self.state.moved:
+        if not self.is_offloaded:
             return
         self.engine.sleep()
         if not capabilities(self.engine).asleep:
             raise cannot_offload(f"{type(self.engine).__name__}.sleep frees no GPU memory")
         with self.algo.ledger.phase("offload"):
             self.state.bring_back()
+        self.is_offloaded = False
 
     @contextmanager
     def trainer_on_device(self) -> Iterator[None]:
         """Temporarily hands the GPU from the inference engine back to the trainer.
 
-        The engine sleeps meanwhile. On exit it wakes up and gets its weights again.
+        The engine sleeps meanwhile. On exit it wakes up and gets its weights again. Nothing
+        happens if the models are sharded, since they have not left the GPU.
         """
+        if self.is_sharded:
+            yield
+            return
         version = self.engine.version
         self.bring_back()
         yield
@@ -167,9 +179,23 @@ class Offload(NoOffload):
             # would hide that error.
             log.warning(f"The trainer could not be moved to host memory: {first_line(error)}")
         self.state.bring_back(torch.device("cpu"))
-        # The old `HostState` must be replaced: its host buffers now hold the model's actual
-        # weights, and must not be reused.
-        self.state = HostState()
+        self.is_offloaded = False
+        # The host buffers now hold the actual weights and states, and must not be reused.
+        self.state.host_buffers.clear()
+
+
+def could_wake_engine(algo: Any) -> bool:
+    """Returns whether offloading could make room for an engine that has just failed to wake.
+
+    It cannot if the models are sharded, and their optimizer holds less than the engine lacks. That
+    is common with LoRA, and before the first update.
+    """
+    if trainer_hardware(algo.trainer).sharding == "ddp":
+        return True
+    cached = torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+    missing = vllm_bytes(asleep=True) - torch.cuda.mem_get_info()[0] - cached
+    storages = movable_storages([algo], algo.trainer.optimizers)
+    return sum(storage.nbytes() for storage in storages) > max(0, missing)
 
 
 def check_supported(trainer: Trainer, engine: Engine, prefetch: bool) -> None:

@@ -163,8 +163,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             response continues in the next step. With None, every step waits for its longest
             response.
         offload_trainer: whether the trainer's models and optimizer states move to host memory while
-            the engine generates. "auto" does so if the run fits only that way, or is clearly
-            faster.
+            the engine generates. Under FSDP and ZeRO, the models stay. "auto" offloads if the run
+            fits only that way, or is clearly faster.
         replay: a file or folder of recorded rollouts to train on instead of generating.
         seed: seeds the order of prompts and the sampling; None takes the seed of `seed_everything`,
             or 0.

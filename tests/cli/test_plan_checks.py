@@ -58,7 +58,8 @@ CASES = {  # settings, and a part of each refusal
         ["at most 4096 tokens", "12 attention heads", "temperature=3"],
     ),
     "shards": (
-        "strategy=fsdp offload_trainer=true callbacks.checkpoint.asynchronous=true",
+        "strategy=deepspeed_zero3_offload offload_trainer=true"
+        " callbacks.checkpoint.asynchronous=true",
         ["offload_trainer=true", "asynchronous=true"],
     ),
     "sizes_follow_the_data": ("responses_per_step=48", []),

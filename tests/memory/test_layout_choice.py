@@ -130,12 +130,6 @@ CASES = {  # A model, its settings, its machine, the layout, and a part of the r
 }
 REFUSED = {
     "asynchronous": ("7B", ("callbacks.checkpoint.asynchronous=true",), "ddp", "asynchronous"),
-    "offload": (
-        "7B",
-        ("datamodule.offload_trainer=true",),
-        "ddp",
-        "offload_trainer=true needs DDP",
-    ),
     "averaging": ("70B", (NODES, AVERAGING), "zero2", "no layout fits"),
     "norms": ("70B", (NODES, "sampler=gvm", "sampler.norm_of=full"), "zero2", "no layout fits"),
     "one_node": ("70B", (), "fsdp", "no layout fits"),

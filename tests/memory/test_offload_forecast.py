@@ -15,6 +15,7 @@ from rlzoo.config.assembly.memory import forecast_resumed, with_speed
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import forecast as forecasts
+from rlzoo.memory.speed import HOST_BANDWIDTH
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.gpu_specs import GPUS, Gpu
 from tests.config.composed import compose
@@ -136,11 +137,40 @@ def test_buckets_of_ddp_stay_on_the_gpu(model):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    ("strategy", "moved", "staying"),  # bytes per parameter on each of 8 GPUs, with a reference
+    [
+        ("fsdp", 8 / 8, (4 + 2) / 8),
+        ("deepspeed_zero1", 12 / 8, 2 + 2),
+        ("deepspeed_zero2", 16 / 8, 2 + 2),
+        ("deepspeed_zero3", 16 / 8, (2 + 2) / 8),
+    ],
+)
+def test_sharded_trainer_moves_only_its_optimizer(strategy, moved, staying, model):
+    inputs = foreseen(model, "trainer=gpu8", f"strategy={strategy}", "algo.kl_coef=0.1").inputs
+    resident, offloaded = (forecasts.forecast_phases(inputs, x) for x in (False, True))
+    parameters = inputs.shape.parameters
+    assert offloaded.offloaded == pytest.approx(moved * parameters)
+    assert offloaded.sampling["trainer"] == pytest.approx(staying * parameters)
+    assert offloaded.available - resident.available == pytest.approx(offloaded.offloaded)
+    seconds = 2 * offloaded.offloaded / HOST_BANDWIDTH
+    assert forecasts.offloading_seconds(offloaded) == pytest.approx(seconds)
+
+
+@pytest.mark.slow
+def test_auto_offloads_shards_if_the_engine_needs_the_room(model):
+    options = ("trainer=gpu8", "strategy=fsdp", "engine=vllm", "engine.kv_cache_gb=45")
+    needed = foreseen(model, *options)
+    assert needed.offloaded > 0 and forecasts.exceeding_phase(needed) is None
+    assert forecasts.exceeding_phase(foreseen(model, *options, "datamodule.offload_trainer=false"))
+    assert not foreseen(model, *options, "engine.kv_cache_gb=40").offloaded
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
     ("options", "reason"),
     [
         (["trainer.accelerator=cpu"], "trains on the CPU"),
-        (["trainer.devices=2", "strategy=fsdp"], "FSDP and DeepSpeed"),
-        (["trainer.devices=2", "strategy=deepspeed_zero2"], "FSDP and DeepSpeed"),
+        (["trainer.devices=2", "strategy=deepspeed_zero3_offload"], "in host memory already"),
         (["engine=vllm_server", "pipeline=one_step"], "pipeline=one_step"),
         (["engine=vllm_server"], "does not generate on the trainer's GPU"),
         (["engine=transformers", "engine.device=cpu"], "does not generate on the trainer's GPU"),

@@ -27,6 +27,7 @@ GPU_FILES = (
     "rlzoo/loop/engine_memory.py",
     "rlzoo/loop/rehearsal.py",
     "rlzoo/memory/host_state.py",
+    "rlzoo/memory/host_shards.py",
     "rlzoo/memory/offload.py",
     "rlzoo/models/allocator.py",
     "rlzoo/utils/thread_device.py",

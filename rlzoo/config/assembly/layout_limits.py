@@ -36,7 +36,6 @@ def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> di
     options = workload.policy_options
     lora = options.get("lora")
     has_expert_adapters = lora is not None and lora_settings(lora).get("experts")
-    offloads = workload.generation is not None and workload.generation.offload_trainer is True
     norm_of = workload.generation and workload.generation.norm_of
     has_backward_norms = norm_of not in (None, "head")
     is_elementwise = optimizer_name(algo) in ELEMENTWISE_OPTIMIZERS
@@ -44,7 +43,6 @@ def strategy_obstacles(cfg: Node, workload: Workload, has_deepspeed: bool) -> di
     rules: list[tuple[object, tuple[Sharding, ...], str]] = [
         (options.get("quantization"), SHARDED, "model.quantization needs DDP"),
         (workload.hardware.saves_asynchronously, SHARDED, "asynchronous checkpoints need DDP"),
-        (offloads, SHARDED, "offload_trainer=true needs DDP"),
         (not has_deepspeed, ZERO, "DeepSpeed is not installed"),
         (hooks, ZERO, f"DeepSpeed refuses the algorithm's own {' and '.join(hooks)}"),
         (not is_elementwise, ZERO, "DeepSpeed flattens weights, which this optimizer may not take"),

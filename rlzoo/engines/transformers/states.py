@@ -7,6 +7,7 @@ an earlier token.
 
 import importlib.util
 import logging
+import math
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Self
@@ -47,11 +48,27 @@ STATE_SHAPES = (
     ("intermediate_size", "ssm_state_size"),  # Mamba
     ("num_heads", "head_dim", "head_dim"),  # Kimi's delta attention
 )
+# These keys of config.json count the heads of a recurrent layer, or the groups of its heads.
+STATE_HEADS = (
+    *("linear_num_key_heads", "linear_num_value_heads"),  # Gated DeltaNet
+    *("mamba_num_heads", "mamba_n_heads", "n_groups", "mamba_n_groups"),  # Mamba 2
+)
 
 
 def has_states(config: PretrainedConfig) -> bool:
     """Returns whether transformers caches a recurrent or convolution state for any layer."""
     return any(issubclass(kind, LinearAttentionLayer) for kind in cache_layer_kinds(config))
+
+
+def num_state_parts(config: PretrainedConfig) -> int:
+    """Returns into how many equal parts the heads of the recurrent layers can be split.
+
+    Tensor parallelism must divide it. The result is 0, which every number divides, if there are no
+    such heads. A single group is no limit, since vLLM gives each GPU a copy of it.
+    """
+    text = config.get_text_config()
+    counts = (getattr(text, name, None) for name in STATE_HEADS)
+    return math.gcd(*(count for count in counts if isinstance(count, int) and count > 1))
 
 
 def num_layers_without_keys(config: PretrainedConfig) -> int:
