@@ -54,6 +54,7 @@ from rlzoo.memory.forecast import (
     offload_times_note,
     quantization_note,
     queue_note,
+    routes_note,
 )
 from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import GenerationWork, float32_experts_factor, responses_at_once
@@ -389,7 +390,8 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield f"The trainer stays on the GPU (offload_trainer). {offload_times_note(times)}"
     if forecast.inputs.step is not None and exceeding_phase(forecast) is None:
         yield batch_note(forecast, forecast.inputs.step)
-    notes = (note(forecast.inputs) for note in (queue_note, average_note, quantization_note))
+    host_notes = (queue_note, routes_note, average_note, quantization_note)
+    notes = (note(forecast.inputs) for note in host_notes)
     yield from filter(None, notes)
     for assumption in assumptions(forecast.inputs):
         subject = "Memory and hours are" if assumption == UNKNOWN_TEACHER else "Memory is"

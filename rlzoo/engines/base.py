@@ -75,9 +75,11 @@ class Response(NamedTuple):
     # The number of tokens for which sampling was nearly tied, so that a rounding error could have
     # selected another token. vLLM engines always report 0.
     near_ties: int
-    # Extra tensors of shape [L], with one value per response token. Each key names the `Rollouts`
-    # field that will store the tensor.
+    # Extra tensors of shape [L, ...], with one entry per response token. Each key names the
+    # `Rollouts` field that will store the tensor.
     per_token: Mapping[str, Tensor] = {}
+    # [P, layers, k], the experts that processed the prompt; see `with_routes`.
+    prompt_routes: Tensor | None = None
 
 
 # A callback that gets (request index, index of the response within that request, response).
@@ -113,6 +115,23 @@ def cut_at_stop(response: Response, stop: StopStrings | None) -> Response:
         logprobs=response.logprobs[:end],
         truncated=False,
         per_token={name: values[:end] for name, values in response.per_token.items()},
+    )
+
+
+def with_routes(response: Response, routes: Tensor, prompt_length: int) -> Response:
+    """Returns the response with the experts that the engine chose; see `rlzoo.types.routes`.
+
+    Args:
+        routes: [tokens, layers, k] for the prompt, and at least all tokens of the response but its
+            last.
+    """
+    end = prompt_length + len(response.token_ids) - 1
+    if len(routes) < end:
+        raise RuntimeError(f"The engine has read {end} tokens, but has routes for {len(routes)}.")
+    response_routes = torch.cat([routes[prompt_length:end], torch.zeros_like(routes[:1])])
+    return response._replace(
+        per_token={**response.per_token, "routes": response_routes},
+        prompt_routes=routes[:prompt_length].clone(),
     )
 
 

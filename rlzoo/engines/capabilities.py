@@ -33,6 +33,8 @@ class Capabilities(NamedTuple):
         follow: a method that is called with the policy before the engine starts.
         use_float32_head: a method that is told, before the engine starts, whether the output head
             should return its logits in float32.
+        use_routes: a method that is told, before the engine starts, whether responses to training
+            requests should have their experts; see `rlzoo.engines.base.with_routes`.
         start_early: a method that starts the engine's processes while the models load. All ranks
             must call it.
         reserve_context: a method that is called, before the engine starts, with the length in
@@ -58,6 +60,7 @@ class Capabilities(NamedTuple):
     reserve_context: Callable[[int], None] | None = None
     takes_follow_ups: bool = True
     class_name: str = "Engine"
+    use_routes: Callable[[bool], None] | None = None
 
 
 def capabilities(engine: object) -> Capabilities:

@@ -360,6 +360,11 @@ sections:
         logprob_gap/p99: {panel: Log-prob mismatch of engine and trainer, label: p99, position: 2}
     - names: [logprob_gap/far, logprob_gap/not_finite]
       meaning: share of these differences above 0.1, and number of those that are NaN or infinite
+    - names: [routing/differing]
+      meaning: >-
+        with [`algo.routing_replay`](engines.md#replay-the-engines-choice-of-experts): the share of
+        choices, one for each token and layer with a router, in which the trainer would have taken
+        other experts than the engine. It covers the step's scoring and training passes
     - names: [lag/...]
       meaning: >-
         with `pipeline=one_step`: `lag/updates` counts the optimizer steps between generation and

@@ -45,6 +45,7 @@ class EngineControl:
         All ranks must call it.
         """
         loop = self.loop
+        self.request_routes()
         start_early = capabilities(loop.data.engine).start_early
         if start_early is None:
             return
@@ -62,6 +63,11 @@ class EngineControl:
         """Makes the engine compute its logits in the algorithm's `head_dtype`."""
         if use_float32_head := capabilities(self.loop.data.engine).use_float32_head:
             use_float32_head(has_float32_head(self.loop.algo))
+
+    def request_routes(self) -> None:
+        """Tells the engine whether the algorithm replays its choices of experts."""
+        if use_routes := capabilities(self.loop.data.engine).use_routes:
+            use_routes(self.loop.algo.routing_replay)
 
     def start(self, checks: EngineChecks) -> None:
         """Starts the engine with the policy's weights, and checks it against the trainer.

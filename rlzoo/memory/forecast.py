@@ -137,7 +137,7 @@ def forecast_memory(inputs: MemoryInputs) -> Forecast:
         offloaded=step_generation_seconds(offloaded, inputs.gpu),
         moving=offloading_seconds(offloaded),
     )
-    taken = inputs.queued + formulas.host_average(inputs.shape, inputs.setting)
+    taken = inputs.queued + inputs.routes + formulas.host_average(inputs.shape, inputs.setting)
     offloads = times.is_clear_gain and offloaded.offloaded + taken <= inputs.spare_host
     return (offloaded if offloads else resident)._replace(offload_times=times)
 
@@ -458,6 +458,16 @@ def queue_note(inputs: MemoryInputs) -> str:
     )
 
 
+def routes_note(inputs: MemoryInputs) -> str:
+    """Returns a log note on the host memory that routes take, or "" if it is negligible."""
+    if inputs.routes < MIN_PART:
+        return ""
+    return (
+        f"The engine's choices of experts take up to {gb(inputs.routes)} GB of host memory in each"
+        " process (algo.routing_replay)."
+    )
+
+
 def average_note(inputs: MemoryInputs) -> str:
     """Returns a log note on the host memory that an EMA teacher takes, or "" if negligible."""
     size = formulas.host_average(inputs.shape, inputs.setting)
@@ -520,7 +530,8 @@ def forecast_line(forecast: Forecast) -> str:
     if "planning" in phases:
         texts.append(f"setting budgets {gb(phases['planning'])}")
     offloading = offload_note(forecast) if forecast.offloaded else ""
-    notes = [offloading, queue_note(inputs), average_note(inputs), quantization_note(inputs)]
+    host_notes = (queue_note, routes_note, average_note, quantization_note)
+    notes = [offloading, *(note(inputs) for note in host_notes)]
     return " ".join(filter(None, [", ".join(texts) + ".", *notes]))
 
 

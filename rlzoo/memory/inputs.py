@@ -24,6 +24,7 @@ from rlzoo.memory.offload import (
     cannot_offload,
     offload_obstacle,
 )
+from rlzoo.memory.routes import route_bytes
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
 from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
 from rlzoo.models.cpu import MIN_WIDTH
@@ -177,6 +178,7 @@ class MemoryInputs(NamedTuple):
     # Responses that are generated early wait in host memory until they are trained on. They take at
     # most this many bytes per rank.
     queued: float = 0
+    routes: float = 0  # the most bytes of host memory per rank for `algo.routing_replay`
     is_integrated: bool = False  # see `Hardware`
     # The length in tokens of the longest validation sequence (prompt plus response).
     longest_validated: int = 0
@@ -258,6 +260,9 @@ def memory_inputs(
         inputs = inputs._replace(tower=size_of_tower * setting.bytes_per_weight)
     if workload.generation is None:
         return inputs
+    if algo.routing_replay:
+        sizes = (shape.layers, workload.generation, longest, setting.ranks)
+        inputs = inputs._replace(routes=route_bytes(model.config, *sizes))
     return with_generation(inputs, workload.generation, workload, vllm, size)
 
 

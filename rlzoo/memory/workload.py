@@ -60,6 +60,7 @@ class Generation(NamedTuple):
     # lists the values that `auto` may choose from.
     tensor_parallel: int = 1
     parallel_sizes: tuple[int, ...] = (1,)
+    pilots: int = 0  # the most pilot responses that the sampler generates at once
 
 
 class ScoringPasses(Protocol):
@@ -77,6 +78,7 @@ class Trainable(Described, Protocol):
     optimizer_factory: OptimizerFactory
     has_auto_microbatches: bool
     tokens_per_microbatch: int
+    routing_replay: bool
 
     @property
     def extends_rollouts(self) -> bool: ...

@@ -11,6 +11,7 @@ optimizations that give wrong results on a device.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -27,6 +28,7 @@ from rlzoo.models.gather import as_forward, run_as_forward
 from rlzoo.models.images import ImageBackbone, image_pass
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.packed_recurrence import separate_rows
+from rlzoo.models.routing_replay import replaying_routes
 from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
     PLAIN,
@@ -46,6 +48,7 @@ from rlzoo.models.vocabulary import (
     transform_of,
 )
 from rlzoo.types import BatchRow, RolloutBatch, collate
+from rlzoo.types.routes import Routes, agreeing_tokens
 
 # `plain_scores` never limits a block to fewer tokens than this, because each block reads the output
 # head's whole weight matrix.
@@ -213,6 +216,7 @@ def packed_hidden(
     wanted: tuple[Tensor, Tensor],
     shared: tuple[Tensor, Tensor] | None = None,
     images: ImageBackbone | None = None,
+    routes: Sequence[Routes | None] = (),
 ) -> Tensor:
     """Runs one padding-free forward pass; returns last hidden states at M positions.
 
@@ -226,6 +230,7 @@ def packed_hidden(
             indices of those other rows. A prefix is computed only in the other row. None shares
             nothing.
         images: the backbone for rows with images, or None for text.
+        routes: see `replaying_routes`.
     """
     # This happens in every pass, because the model may have been unpickled in a new process.
     separate_rows(policy)
@@ -242,7 +247,8 @@ def packed_hidden(
     longest, total = torch.stack([sizes.amax(1), sizes.sum(1)]).tolist()
     indices = computed.flatten().nonzero()[:, 0]
     backbone = backbone_of(policy) if images is None else images.packed(indices)
-    outputs = backbone(
+    run_backbone = partial(
+        backbone,
         input_ids=input_ids.flatten()[indices][None],
         position_ids=positions.flatten()[indices][None],
         # Given a 4-dimensional mask, transformers builds none itself. `packed_attention` ignores
@@ -255,19 +261,26 @@ def packed_hidden(
         max_length_k=longest[1],
         **({} if total[0] == total[1] else {"row_tokens": tokens[in_row]}),
     )
-    hidden: Tensor = outputs.last_hidden_state[0]
+    with replaying_routes(policy, routes, input_ids, indices):
+        hidden: Tensor = run_backbone().last_hidden_state[0]
     return hidden[tokens[wanted]]
 
 
 def shared_lengths(batch: RolloutBatch) -> Tensor:
     """Returns, per sequence, how many prompt tokens it can reuse from an earlier sequence.
 
-    That is its prompt length if an earlier sequence has the same prompt, and otherwise 0. The shape
-    is [Q].
+    That is its prompt length if an earlier sequence has the same prompt, and otherwise 0. With
+    routes, sharing ends at the first token for which the engine chose other experts. The shape is
+    [Q].
     """
     sequences = batch.read_sequences()
     rows = torch.arange(len(sequences.starts), device=sequences.starts.device)
-    return sequences.prompt_lengths * (sequences.prompt_rows != rows)
+    lengths = sequences.prompt_lengths * (sequences.prompt_rows != rows)
+    if not batch.routes:
+        return lengths
+    others = [batch.routes[row] for row in sequences.prompt_rows.tolist()]
+    agreeing = [*map(agreeing_tokens, batch.routes, others, sequences.prompt_lengths.tolist())]
+    return lengths.minimum(lengths.new_tensor(agreeing))
 
 
 def sequence_inputs(batch: RolloutBatch) -> tuple[Tensor, tuple[Tensor, Tensor]]:
@@ -303,11 +316,12 @@ def _response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
     images = image_pass(policy, input_ids, batch.prompt_images)
     if not is_packed(policy):
         backbone = backbone_of(policy) if images is None else images
-        hidden: Tensor = backbone(input_ids=input_ids, use_cache=False).last_hidden_state
+        with replaying_routes(policy, batch.routes, input_ids):
+            hidden: Tensor = backbone(input_ids=input_ids, use_cache=False).last_hidden_state
         return hidden[wanted]
     sequences = batch.read_sequences()
     shared = (shared_lengths(batch), sequences.prompt_rows) if shares_prompts(policy) else None
-    return packed_hidden(policy, input_ids, sequences.lengths, wanted, shared, images)
+    return packed_hidden(policy, input_ids, sequences.lengths, wanted, shared, images, batch.routes)
 
 
 def response_scores(

@@ -12,6 +12,7 @@ from rlzoo.compatibility import renamed_attribute
 from rlzoo.errors import UserError
 from rlzoo.types.images import Images
 from rlzoo.types.prompts import InputKey
+from rlzoo.types.routes import Routes
 from rlzoo.types.turns import Span
 
 if TYPE_CHECKING:
@@ -39,6 +40,17 @@ class BatchRow(NamedTuple):
     # prompt and response form a single sequence.
     spans: tuple[Span, ...] = ()
     images: Images | None = None  # the prompt's images
+    routes: Routes | None = None  # the experts that the engine chose
+
+    @property
+    def fitting_routes(self) -> Routes | None:
+        """The routes, cut to the response's length. None if the prompt has since been changed.
+
+        A teacher's prompt has a hint, for example, with which the engine has chosen no experts.
+        """
+        if self.routes is None or len(self.routes.prompt) != len(self.prompt_ids):
+            return None
+        return self.routes._replace(response=self.routes.response[: len(self.response_ids)])
 
     @property
     def input_key(self) -> InputKey:
@@ -173,6 +185,8 @@ class RolloutBatch:
     sampler_logprobs = renamed_attribute("engine_logprobs")
     # The images of each row's prompt, [B]. Empty if no row has an image.
     prompt_images: Sequence[Images | None] = ()
+    # The experts that the engine chose for each row, [B], on the CPU. Empty if no row has routes.
+    routes: Sequence[Routes | None] = ()
 
     def __init__(self, tensors: dict[str, Tensor], divisor: float) -> None:
         self.__dict__.update(tensors)
@@ -264,6 +278,14 @@ class RolloutBatch:
         batch = type(self)(old | new, self.divisor)
         if self.prompt_images:
             batch.prompt_images = self.prompt_images
+        if self.routes:
+            batch.routes = self.routes
+        return batch
+
+    def without_routes(self) -> RolloutBatch:
+        """Returns a copy of the microbatch on which a model chooses its own experts."""
+        batch = self.replaced()
+        batch.routes = ()
         return batch
 
 
@@ -381,6 +403,8 @@ def collate(
     batch = RolloutBatch(tensors, divisor)
     if any(row.images for row in rows):
         batch.prompt_images = [row.images for row in rows]
+    if any(routes := [row.fitting_routes for row in rows]):
+        batch.routes = routes
     return batch
 
 

@@ -309,6 +309,19 @@ class ObjectPerResponse(Declaration):
         return [self.type_(*x) if isinstance(x, tuple | list) else x for x in saved]
 
 
+@dataclass(frozen=True)
+class TensorPerResponse(ObjectPerResponse):
+    """A list field that holds a tensor of any shape and type, or None, for each response.
+
+    Checkpoints keep it, but rollout files and stored responses do not.
+    """
+
+    type_: type[Any] = object
+    _: KW_ONLY
+    key: str | None = None
+    column: str | None = None
+
+
 class TuplePerResponse(ObjectPerResponse):
     """A list field that holds a tuple of NamedTuples, or None, for each response.
 

@@ -20,6 +20,7 @@ from rlzoo.types.fields import (
     PerTokenOrResponse,
     StepSet,
     StepTotal,
+    TensorPerResponse,
     TuplePerResponse,
     read_declarations,
 )
@@ -189,6 +190,11 @@ class RolloutFields:
     attached: Annotated[frozenset[str], StepSet()] = frozenset()
     # The rollouts as they were before `extend_rollouts` ran; see `without_added`.
     before_extension: Annotated[Self | None, PerStep(temporary=True)] = None
+
+    # With `algo.routing_replay`, these are the experts that the engine chose for each response,
+    # N x [L, layers, k], and for its prompt, N x [P, layers, k]; see `rlzoo.types.routes`.
+    routes: Annotated[Sequence[Tensor | None], TensorPerResponse()] = ()
+    prompt_routes: Annotated[Sequence[Tensor | None], TensorPerResponse()] = ()
 
     def __post_init__(self) -> None:
         for name, declared in FIELDS.items():

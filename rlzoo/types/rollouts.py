@@ -16,6 +16,7 @@ from rlzoo.types.batches import BatchRow
 from rlzoo.types.episodes import Episode as Episode
 from rlzoo.types.joining import check_joinable, merge_groups, with_tensors
 from rlzoo.types.rollout_fields import FIELDS, RolloutFields
+from rlzoo.types.routes import Routes
 from rlzoo.types.stored import StoredResponse, restore_responses, store_response
 from rlzoo.types.turns import Span, sequence_spans
 
@@ -259,6 +260,12 @@ class Rollouts(RolloutFields):
         lengths = [x.stop - (first if x.context is None else x.context) for x in self.spans(i)]
         return lengths or [self.num_tokens(i)]
 
+    def routes_of(self, i: int) -> Routes | None:
+        """Returns the experts that the engine chose for rollout i, if it has recorded them."""
+        prompt = self.prompt_routes[i]
+        response = self.routes[i]
+        return None if prompt is None or response is None else Routes(prompt, response)
+
     def rows(self, indices: Iterable[int] | None = None) -> list[BatchRow]:
         """Converts the rollouts at `indices` (default: all) to input rows for `collate`.
 
@@ -272,5 +279,6 @@ class Rollouts(RolloutFields):
             generated = None if self.generated is None else self.generated[i]
             ids = self.prompt_ids(i), self.responses[i]
             spans = self.spans(i)
-            rows.append(BatchRow(*ids, tokens, generated, prompt.media_hash, spans, prompt.images))
+            row = BatchRow(*ids, tokens, generated, prompt.media_hash, spans, prompt.images)
+            rows.append(row._replace(routes=self.routes_of(i)))
         return rows

@@ -47,6 +47,7 @@ TESTED_ELSEWHERE = (
     "max_skipped_updates",
     "max_logprob_gap",
     "head_dtype",
+    "routing_replay",
     "teachers",
     "teacher",
     "teacher_column",

@@ -35,6 +35,7 @@ from rlzoo.types.fields import (
     PerToken,
     StepSet,
     StepTotal,
+    TensorPerResponse,
     TuplePerResponse,
     read_declarations,
 )
@@ -99,6 +100,10 @@ def made_up(declared, default, sizes, rng):
             return [numbers(size) for size in sizes]
         case PerResponse():
             return numbers(len(sizes))
+        case TensorPerResponse():
+            shapes = [(size, 2, 2) for size in sizes[1:]]
+            tensors = [torch.full(shape, rng.randrange(99), dtype=torch.uint8) for shape in shapes]
+            return [None, *tensors] if sizes else []
         case TuplePerResponse():
             turns = [made_up_turns(size, rng) for size in sizes]
             return [None, *turns[1:]] if turns else []

@@ -24,6 +24,8 @@ from rlzoo.learning.scoring import (
 from rlzoo.learning.traits import kl_in_reward, updates_per_step
 from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.gather import run_as_forward
+from rlzoo.models.routing_check import check_routes
+from rlzoo.models.routing_replay import counting_choices
 from rlzoo.types import Credit, RolloutBatch, Rollouts
 from rlzoo.types.conversion import as_named
 from rlzoo.utils.warn_once import WarnOnce
@@ -210,7 +212,8 @@ class LogprobPasses:
 
     def forward_scores(self, batch: RolloutBatch) -> dict[str, Tensor]:
         """Calls `policy_scores` on a microbatch, with the hooks that gather sharded weights."""
-        result = run_as_forward(self.algo.policy, self.algo.policy_scores, batch)
+        with counting_choices(self.algo.policy):
+            result = run_as_forward(self.algo.policy, self.algo.policy_scores, batch)
         source = f"{type(self.algo).__name__}.policy_scores returned"
         scores = dict(as_named(result, source))
         scores["logprobs"] = as_token_scores(scores.get("logprobs"), "logprobs", source)
@@ -231,7 +234,9 @@ class LogprobPasses:
         counting = self.counting_extra(batch, algo.frozen.passes(names))
         with counting, self.logging_for(batch), algo.trainer.precision_plugin.forward_context():
             batch = batch.to(algo.device)
-            scores = algo.frozen.scores(names, algo.policy, batch, algo.temperature)
+            # The reference chooses its own experts, also if it is the policy without its adapters.
+            unrouted = batch.without_routes()
+            scores = algo.frozen.scores(names, algo.policy, unrouted, algo.temperature)
             source = f"{type(algo).__name__}.score_batch returned"
             for name, values in as_named(algo.score_batch(batch), source).items():
                 if name in names:
@@ -312,6 +317,7 @@ class LogprobPasses:
         if scores_old:
             names.insert(0, "old_logprobs")
         algo.mismatch.begin(rollouts)
+        check_routes(algo.policy, rollouts)
         if not names:
             return
         may_split = self.first_undeclared(SCORE_METHODS) is None

@@ -53,6 +53,7 @@ from rlzoo.models.logprobs import response_scores
 from rlzoo.models.lora.adapters import adapted_names, check_same_lora, lora_of
 from rlzoo.models.lora.default_layers import LORA_LAYERS
 from rlzoo.models.quantization import Quantization
+from rlzoo.models.routing_check import set_routing_replay
 from rlzoo.models.source import Policy
 from rlzoo.rewards.parts import soft_overlong_penalty
 from rlzoo.types import (
@@ -158,6 +159,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         tis_cap: TISCap | Literal["auto"] = "auto",
         tis_min: Annotated[Share, Needs("tis_mode", ("token_mask", "geometric_mask"))] = 0.0,
         tis_mode: TISMode = "token_truncate",
+        routing_replay: bool = False,
         overlong_buffer: OverlongBuffer = 0.0,
         overlong_penalty: Annotated[NonNegative, Needs("overlong_buffer")] = 1.0,
         overlong_filter: bool = False,
@@ -221,6 +223,8 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
             tis_mode: what happens to importance weights above `tis_cap`: token_truncate lowers a
                 token's weight to the cap, and token_mask sets it to 0. geometric_mask gives 0 to a
                 whole response if the geometric mean of its weights is above the cap.
+            routing_replay: in a mixture of experts, the trainer takes the experts that the engine
+                chose for each token (arXiv:2510.11370). The router still gets its gradient.
             overlong_buffer: the last fraction of the length limit, over which a length penalty
                 grows from 0 to `overlong_penalty`. DAPO uses 0.2.
             overlong_penalty: the penalty at the length limit, in units of reward.
@@ -283,6 +287,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.has_auto_tis_cap = tis_cap == "auto"
         self.tis_min = tis_min
         self.tis_mode = tis_mode
+        self.routing_replay = routing_replay
         self.overlong_filter = overlong_filter
         self.right_reward = right_reward
         self.overlong_buffer = overlong_buffer
@@ -632,6 +637,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         frozen = list(self.frozen.values())
         context = self.trainer.precision_plugin.forward_context
         choose_fast_paths(self, self.policy, frozen, context, self.entropy_gradient)
+        set_routing_replay(self.policy, self.routing_replay, context)
         if self.policy_source.reads_images:
             path = self.policy_source.find_path()
             vision("training").prepare_models(self, self.policy, self.frozen, context, path)

@@ -104,7 +104,9 @@ def teacher_hidden(
 
     def run(batch: RolloutBatch) -> Tensor:
         with algo.logprob_passes.counting_extra(batch, num_planned=0 if is_extra else 1):
-            return response_hidden(model, within_vocabulary(batch.to(algo.device), model))
+            # A teacher chooses its own experts, also if it is the policy.
+            unrouted = batch.to(algo.device).without_routes()
+            return response_hidden(model, within_vocabulary(unrouted, model))
 
     rows = inputs.rows
     if isinstance(rows, RolloutBatch):

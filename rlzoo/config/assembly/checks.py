@@ -40,6 +40,8 @@ def part_checks(
     for reward in rewards:
         yield partial(check_reward, algo, reward)
     yield partial(check_same_scale, algo, rewards)
+    if algo.routing_replay:
+        yield partial(check_routing_replay, algo, data)
     if algo.extends_rollouts and data.replay is None:
         yield partial(check_extension, algo, data)
     if data.partial_rollout_tokens is not None:
@@ -105,6 +107,29 @@ def check_extension(algo: Algorithm, data: AssembledData) -> None:
                 " whole, single responses of the current policy. Leave out that setting, or use an"
                 " algorithm without this hook, such as algo=grpo."
             )
+
+
+def check_routing_replay(algo: Algorithm, data: AssembledData) -> None:
+    """Raises a UserError if responses would reach the trainer without the engine's routes."""
+    obstacles = {
+        "replay=, whose files hold no routes": data.replay is not None,
+        "tools=, agent= or environment=": data.environment is not None,
+        "partial_rollout_tokens": data.partial_rollout_tokens is not None,
+        "max_staleness": data.max_staleness > 0,
+        "images": algo.policy_source.options.get("images") is True,
+        f"{type(algo).__name__}.extend_rollouts": algo.extends_rollouts,
+    }
+    for setting, is_set in obstacles.items():
+        if is_set:
+            raise UserError(
+                f"algo.routing_replay=true does not work with {setting}. Leave out one of the two."
+            )
+    engine = capabilities(data.engine)
+    if engine.runs_in_own_process or engine.use_routes is None:
+        raise UserError(
+            f"algo.routing_replay=true, but {engine.class_name} returns no routes. Set"
+            " engine=vllm or engine=transformers, or algo.routing_replay=false."
+        )
 
 
 def check_reward(algo: Algorithm, reward: WeightedReward) -> None:

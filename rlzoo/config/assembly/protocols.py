@@ -80,6 +80,7 @@ class Algorithm(Trainable, ModelOwner, Protocol):
     old_logprobs: Literal["auto", "trainer", "engine"]
     tis_cap: float | None
     has_auto_tis_cap: bool
+    routing_replay: bool
     # A `Teachers` object or None. It is typed as Any because distillation is an optional part of
     # rlzoo.
     teachers: Any

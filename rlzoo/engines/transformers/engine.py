@@ -15,6 +15,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
 from typing import Annotated, Literal, NamedTuple
 
@@ -43,11 +44,13 @@ from rlzoo.engines.stop_strings import StopSearch, StopStrings
 from rlzoo.engines.transformers.decoding import (
     CachedDecoder,
     CpuDecoder,
+    RecomputingDecoder,
     cast_buffers_if_needed,
     choose_decoder,
     packed_weights,
     takes_cpu_decoder,
 )
+from rlzoo.engines.transformers.routes import RouteRecorder
 from rlzoo.engines.transformers.shared_weights import drop_adapters, empty_copy, share_weights
 from rlzoo.engines.transformers.states import has_states, optional_kernels, suggest_kernels
 from rlzoo.errors import UserError, is_out_of_memory
@@ -58,6 +61,8 @@ from rlzoo.models.loading import prefill_batches
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import DequantizedFactory, without_lora
 from rlzoo.models.quantization import quantization_of
+from rlzoo.models.routers import Router, find_routers, unsupported_family
+from rlzoo.models.routing_check import probe_hidden
 from rlzoo.models.vocabulary import Head, transform_of, use_float32_output, vocabulary_size
 from rlzoo.types import PolicyFactory
 from rlzoo.types.images import SMALLER_IMAGES
@@ -331,6 +336,9 @@ class TransformersEngine(BaseEngine):
         self.tower: object = None
         self.has_model = False
         self.has_float32_head = False
+        self.returns_routes = False
+        # The routers of the engine's model. They are found when routes are first needed.
+        self.routers: Sequence[Router] = ()
         # For a 4-bit policy, building the model is deferred to the first weight sync. Only then is
         # it known whether the engine can share the trainer's weights.
         if isinstance(self.model_factory, DequantizedFactory):
@@ -362,6 +370,7 @@ class TransformersEngine(BaseEngine):
             self.decoder = CpuDecoder
         use_float32_output(self.model.get_output_embeddings(), self.has_float32_head)
         self.has_model = True
+        self.routers = ()
         self.shapes = {name: weight.shape for name, weight in self.weights.items()}
         self.dtype = str(next(self.model.parameters()).dtype).removeprefix("torch.")
 
@@ -389,6 +398,10 @@ class TransformersEngine(BaseEngine):
         self.has_float32_head = enabled
         if self.has_model:
             use_float32_output(self.model.get_output_embeddings(), enabled)
+
+    def use_routes(self, enabled: bool) -> None:
+        """Sets whether responses to training requests have the experts that the model chose."""
+        self.returns_routes = enabled
 
     @property
     def weights(self) -> dict[str, Tensor]:
@@ -458,13 +471,23 @@ class TransformersEngine(BaseEngine):
         The error is dropped here, since its traceback would keep the KV cache in memory.
         """
         try:
-            for pending, response in self._generate(backlog, params):
-                backlog.finish(pending, response)
+            recorder = self._new_recorder(backlog.requests)
+            for pending, response in self._generate(backlog, params, recorder):
+                backlog.finish(pending, recorder.finish(pending.request, pending, response))
         except RuntimeError as error:
             if not is_out_of_memory(error) or backlog.is_in_callback:
                 raise
             return False
         return True
+
+    def _new_recorder(self, requests: Sequence[Request]) -> RouteRecorder:
+        if not (self.returns_routes and any(request.is_training for request in requests)):
+            return RouteRecorder(self.model, ())
+        if self.decoder is RecomputingDecoder:
+            raise unsupported_family(self.model, "engine=transformers decodes it without a cache")
+        if not self.routers:
+            self.routers = find_routers(self.model, partial(probe_hidden, self.model))
+        return RouteRecorder(self.model, self.routers)
 
     def _lower_max_rows(self, backlog: Backlog, params: SamplingParams) -> None:
         """Frees memory after an out-of-memory error, and halves the number of batch rows."""
@@ -489,7 +512,7 @@ class TransformersEngine(BaseEngine):
         )
 
     def _generate(
-        self, backlog: Backlog, params: SamplingParams
+        self, backlog: Backlog, params: SamplingParams, recorder: RouteRecorder
     ) -> Iterator[tuple[PendingResponse, Response]]:
         """Runs the decoding loop, and yields each response as it finishes.
 
@@ -501,7 +524,7 @@ class TransformersEngine(BaseEngine):
         queue = backlog.restart()
         rows = Rows(params.max_response_tokens, self.stop_ids)
         reduction = max(1, self.initial_max_rows // self.max_rows)
-        prompts = PromptCache(backlog.requests, self._new_decoder, reduction)
+        prompts = PromptCache(backlog.requests, self._new_decoder, recorder, reduction)
         decoder = self._new_decoder()
         polls = is_interruptible(backlog.follow_ups)
         num_steps = 0
@@ -542,7 +565,8 @@ class TransformersEngine(BaseEngine):
                     started.clear()
                     yield from self._sample(hidden, new_rows, rows, params)
             if rows.num_active:
-                hidden = decoder.step(rows.last_tokens, rows.active)
+                step = partial(decoder.step, rows.last_tokens, rows.active)
+                hidden = recorder.step(step, rows.pending, rows.active)
                 active = rows.active_rows()
                 yield from self._sample(hidden[active], active, rows, params)
                 num_steps += 1
@@ -590,6 +614,7 @@ class PromptCache:
 
     requests: Sequence[Request]  # all requests of one call of `generate`
     new_decoder: Callable[[], CachedDecoder]  # makes a decoder without rows
+    recorder: RouteRecorder
     reduction: int = 1  # The token budget of a prefill pass is divided by this factor.
     # A prefilled prompt that is kept for the next response in the queue. It is set if other
     # responses to the same prompt have already started.
@@ -654,8 +679,10 @@ class PromptCache:
             decoder = self.new_decoder()
             images = [self.requests[requests[i]].images for i in batch]
             rows = [prompts[i] for i in batch]
-            hidden = decoder.prefill(rows, images) if any(images) else decoder.prefill(rows)
-            yield PrefilledPrompts(decoder, hidden, [requests[i] for i in batch])
+            inputs = (rows, images) if any(images) else (rows,)
+            lengths = {requests[i]: len(prompts[i]) for i in batch}
+            hidden = self.recorder.prefill(partial(decoder.prefill, *inputs), lengths)
+            yield PrefilledPrompts(decoder, hidden, [*lengths])
 
     def _batches(self, sequences: Sequence[Sequence[int]]) -> Iterator[list[int]]:
         """Splits sequences into prefill passes, and yields the indices for each pass."""

@@ -25,6 +25,7 @@ from rlzoo.engines.transformers.engine import (
     sample_tokens,
 )
 from rlzoo.engines.transformers.kv_cache import KVCache
+from rlzoo.engines.transformers.routes import RouteRecorder
 from rlzoo.models import loading
 from rlzoo.models.logprobs import response_scores, sequence_logprobs
 from rlzoo.types import BatchRow, Prompt, Rollouts, collate
@@ -451,7 +452,8 @@ def test_long_reply_beside_a_long_conversation_fits_the_context():
     tokens = tuple(range(25))
     decoder = CachedDecoder(model, 0)
     decoder.prefill([tokens[:24], tokens[:3]])
-    cache = PromptCache([Request(tokens, (0, 1))], lambda: CachedDecoder(model, 0))
+    recorder = RouteRecorder(model, ())
+    cache = PromptCache([Request(tokens, (0, 1))], lambda: CachedDecoder(model, 0), recorder)
     started = cache.resume(decoder, {row: PendingResponse(0, row, row, None) for row in (0, 1)})
     expected = CachedDecoder(model, 0).prefill([tokens, tokens])
     torch.testing.assert_close(torch.cat([part.hidden for part in started]), expected)
