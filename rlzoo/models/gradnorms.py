@@ -186,7 +186,8 @@ def gram_norms(head: Head, hidden: Sequence[Tensor], tokens: Sequence[Tensor]) -
             tile = part.tile(states[rows])
             index = TokenIndex.of(ids[rows], columns)
             slope = part.slope(tile.values)
-            weights, decay = softmax.add(rows, tile, index)
+            weights, decay = softmax.add(rows, tile, index, needs_weights=True)
+            assert weights is not None
             if isinstance(slope, Tensor):
                 weights *= slope
             sizes = [lengths[i] for i in members]

@@ -4,6 +4,10 @@ rlzoo calls backbone and head separately, so that the [tokens, V] logits need no
 They are computed in tiles: blocks of m tokens and v vocabulary entries. Some families transform the
 output of the head: Gemma 2 caps it, and Cohere and Granite scale it. Their config.json declares the
 transform, and `rlzoo.models.checks` compares the result with the model's own `forward`.
+
+On a GPU, the two passes over a tile are compiled; see `rlzoo.models.compiled`. Uncompiled code is
+fastest if it changes tiles in place, and compiled code if it does not. `Tile.minus`, `times` and
+`TokenIndex.write` have both forms.
 """
 
 import math
@@ -14,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel
 
+from rlzoo.models.compiled import kernel
 from rlzoo.models.cpu import MIN_WIDTH, onednn_linear, prefers_onednn
 from rlzoo.models.gather import HALF, full_shape
 
@@ -31,6 +36,8 @@ UNUSED = {"mpt": ("logit_scale",)}
 # The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
 # a GPU busy.
 TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
+# The compiled passes are tuned for a tile of this many tokens and vocabulary entries.
+TYPICAL_TILE = (4096, 8192)
 # The logits may be stored for the backward pass if there are at most this many (1 GiB). If there
 # are more, they are never stored.
 MAX_STORED_LOGITS = 2**28
@@ -139,6 +146,8 @@ class Tile(NamedTuple):
 
         The result is [positions, vocabulary slice]. It may overwrite `self.values`.
         """
+        if torch.compiler.is_compiling():
+            return self.scaled(self.values) - offsets[:, None]
         out = self.values if overwrite and self.values.dtype == offsets.dtype else None
         return torch.add(-offsets[:, None], self.values, alpha=self.scale, out=out)
 
@@ -318,6 +327,8 @@ def times(tile: Tensor, factor: Tensor | float, dtype: torch.dtype) -> Tensor:
 
     It takes a single kernel.
     """
+    if torch.compiler.is_compiling():
+        return (tile * factor).to(dtype)
     if not isinstance(factor, Tensor) and factor == 1:
         return tile.to(dtype)
     out = tile if tile.dtype == dtype else torch.empty_like(tile, dtype=dtype)
@@ -348,26 +359,46 @@ def square_blocks(tokens: Tensor) -> list[slice]:
 class TokenIndex(NamedTuple):
     """The column of each sampled token in a tile of logits."""
 
-    column: Tensor  # [positions, 1] the token's column, clamped to the tile's range
-    inside: Tensor  # [positions, 1] bool, whether the token is in the tile
+    column: Tensor  # [positions] the token's column, clamped to the tile's range
+    inside: Tensor  # [positions] bool, whether the token is in the tile
 
     @classmethod
     def of(cls, tokens: Tensor, columns: slice) -> Self:
-        offset = tokens[:, None] - columns.start
+        offset = tokens - columns.start
         column = offset.clamp(0, columns.stop - columns.start - 1)
         return cls(column, column == offset)
 
     def read(self, tile: Tensor) -> Tensor:
         """Returns the tile's value at each sampled token, [positions]; 0 if outside the tile."""
-        return torch.where(self.inside, tile.gather(1, self.column), 0)[:, 0]
+        return torch.where(self.inside, tile.gather(1, self.column[:, None])[:, 0], 0)
 
-    def write(self, tile: Tensor, values: Tensor | float) -> None:
-        """Sets each position's entry for its sampled token, if the tile includes that token.
+    def write(self, tile: Tensor, values: Tensor | float) -> Tensor:
+        """Returns the tile with `values` at the sampled tokens that it includes.
 
-        `values` is [positions, 1] or a scalar.
+        `values` is [positions, 1] or a scalar. The tile may be overwritten.
         """
-        current = tile.gather(1, self.column)
-        tile.scatter_(1, self.column, torch.where(self.inside, values, current).to(tile.dtype))
+        column = self.column[:, None]
+        inside = self.inside[:, None]
+        if torch.compiler.is_compiling():
+            is_token = inside & (torch.arange(tile.shape[1], device=tile.device) == column)
+            return torch.where(is_token, values, tile).to(tile.dtype)
+        entries = torch.where(inside, values, tile.gather(1, column))
+        return tile.scatter_(1, column, entries.to(tile.dtype))
+
+
+@kernel(*TYPICAL_TILE)
+def tile_sums(
+    tile: Tile, index: TokenIndex, previous_max: Tensor, overwrite: bool, needs_weights: bool
+) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
+    """Returns the new `max_logit` of a `RunningSoftmax`, and a tile's `others` and `moment`.
+
+    The fourth result is that of `RunningSoftmax.add`.
+    """
+    max_logit = torch.maximum(previous_max, tile.scaled(tile.values.amax(-1)))
+    logits = tile.minus(max_logit, overwrite)
+    weights = index.write(logits.exp(), 0.0)
+    moment = logits.mul_(weights).sum(-1)
+    return max_logit, weights.sum(-1), moment, weights if needs_weights else None
 
 
 class RunningSoftmax:
@@ -391,29 +422,34 @@ class RunningSoftmax:
         self.max_logit = torch.full_like(zeros, torch.finfo(torch.float32).min)
 
     def add(
-        self, rows: slice, tile: Tile, index: TokenIndex, overwrite: bool = True
-    ) -> tuple[Tensor, Tensor]:
+        self,
+        rows: slice,
+        tile: Tile,
+        index: TokenIndex,
+        overwrite: bool = True,
+        needs_weights: bool = False,
+    ) -> tuple[Tensor | None, Tensor]:
         """Updates the running softmax sums of the positions `rows` with one tile of logits.
 
         Args:
             overwrite: whether the tile's memory may be reused.
+            needs_weights: whether to return the weights. Compiled code otherwise never stores them.
 
         Returns:
-            [m, v] exp(logit - max_logit), with 0 at each sampled token; and the [m] factor that
-            rescales the sums of earlier tiles to the new `max_logit`.
+            The [m, v] weights exp(logit - max_logit), with 0 at each sampled token, or None; and
+            the [m] factor that rescales the sums of earlier tiles to the new `max_logit`.
         """
         previous = self.max_logit[rows]
         others = self.others[rows]
         moment = self.moment[rows]
-        max_logit = torch.maximum(previous, tile.scaled(tile.values.amax(-1)))
+        self.token_logits[rows] += tile.scaled(index.read(tile.values))
+        max_logit, tile_others, tile_moment, weights = tile_sums(
+            tile, index, previous, overwrite, needs_weights
+        )
         shift = previous - max_logit
         decay = shift.exp()
-        self.token_logits[rows] += tile.scaled(index.read(tile.values))
-        logits = tile.minus(max_logit, overwrite)
-        weights = logits.exp()
-        index.write(weights, 0.0)
-        self.moment[rows] = decay * (moment + shift * others) + logits.mul_(weights).sum(-1)
-        self.others[rows] = decay * others + weights.sum(-1)
+        self.moment[rows] = decay * (moment + shift * others) + tile_moment
+        self.others[rows] = decay * others + tile_others
         self.max_logit[rows] = max_logit
         return weights, decay
 
@@ -457,8 +493,11 @@ def softmax_of(
                 tiles.append(tile)
             slope = 1.0 if others_mean is None else part.slope(tile.values)
             index = TokenIndex.of(tokens[rows], columns)
-            weights, decay = softmax.add(rows, tile, index, overwrite=tiles is None)
+            weights, decay = softmax.add(
+                rows, tile, index, overwrite=tiles is None, needs_weights=others_mean is not None
+            )
             if others_mean is not None:
+                assert weights is not None
                 others_mean[rows] *= decay[:, None]
                 add_product(others_mean[rows], times(weights, slope, head.dtype), part.weight)
     if others_mean is not None:
@@ -500,19 +539,40 @@ def logit_gradient(
         grad_logprobs, grad_entropy: [m] gradient of the loss with respect to each token's score.
     """
     slope = head.slope(tile.values)
+    slopes = slope if isinstance(slope, Tensor) else None
+    return tile_gradient(
+        tile, index, slopes, log_norm, grad_logprobs, grad_entropy, entropy, head.dtype
+    )
+
+
+@kernel(*TYPICAL_TILE)
+def tile_gradient(
+    tile: Tile,
+    index: TokenIndex,
+    slopes: Tensor | None,
+    log_norm: Tensor,
+    grad_logprobs: Tensor,
+    grad_entropy: Tensor | None,
+    entropy: Tensor | None,
+    dtype: torch.dtype,
+) -> Tensor:
+    """Computes `logit_gradient`.
+
+    Args:
+        slopes: [m, v] `Head.slope` of soft-capped logits. That of other logits is `tile.scale`.
+    """
     pull = grad_logprobs[:, None]
     logprobs = tile.minus(log_norm)
     if grad_entropy is not None and entropy is not None:
         pull = pull + grad_entropy[:, None] * (logprobs + entropy[:, None])  # [m, v]
     probs = logprobs.exp_()
-    prob, token_pull = (x.expand_as(probs).gather(1, index.column) for x in (probs, pull))
+    column = index.column[:, None]
+    prob, token_pull = (x.expand_as(probs).gather(1, column) for x in (probs, pull))
     # The gradient at the sampled token is computed in float32, because it is the difference of two
     # nearly equal terms.
     at_token = grad_logprobs[:, None] - prob * token_pull
-    if isinstance(slope, Tensor):
-        probs = probs.mul_(slope)
-        at_token = at_token * slope.gather(1, index.column)
-        slope = 1.0
-    gradient = times(probs, pull * -slope, head.dtype)
-    index.write(gradient, at_token * slope)
-    return gradient
+    if slopes is not None:
+        probs = probs.mul_(slopes)
+        at_token = at_token * slopes.gather(1, column)
+    gradient = times(probs, pull * -tile.scale, dtype)
+    return index.write(gradient, at_token * tile.scale)

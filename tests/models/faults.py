@@ -6,7 +6,7 @@ from unittest import mock
 
 import torch
 
-from rlzoo.models import attention, fused, logprobs
+from rlzoo.models import attention, fused, gated_mlp, logprobs
 
 KINDS = ("forward", "backward", "error in forward", "error in backward")
 
@@ -52,6 +52,7 @@ PLACES = {  # the path that must be switched off; the faulty function; the calls
     "head": ("tiled head", logprobs.Scored, "apply", always),
     "norm": ("fused layers", fused, "rms_norm", always),
     "rotation": ("fused layers", fused.Rotation, "apply", always),
+    "activation": ("recomputed activation", gated_mlp.GatedActivation, "apply", always),
     "packing": ("packing", logprobs, "packed_hidden", always),
     "sharing": ("shared prompts", logprobs, "packed_hidden", has_shared_prompts),
     "kernel": ("flash attention", attention, "flash_attention", always),

@@ -158,5 +158,7 @@ def test_a_run_keeps_every_fast_path(dtype, device, caplog):
     paths = choose_fast_paths(policy, policy, [], autocast)
     unfuse_layers(policy)  # the rotation is shared with the models of other tests
     on_a_gpu = {*FastPath} - {FastPath.ONEDNN, FastPath.BLOCK_ATTENTION}
+    if torch._dynamo.config.disable:  # as on the simulated GPU
+        on_a_gpu.remove(FastPath.COMPILED_KERNELS)
     assert len(paths) == {"cpu": 3, "cuda": len(on_a_gpu)}[device], caplog.text
     assert "are not checked" not in caplog.text

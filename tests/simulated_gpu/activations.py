@@ -25,6 +25,7 @@ from rlzoo.errors import UserError, one_line
 from rlzoo.memory.activations import layers_of, measure_activations
 from rlzoo.memory.formulas import ComputeDtype, Setting, shape_of
 from rlzoo.models.fused import fuse_layers, unfuse_layers
+from rlzoo.models.gated_mlp import recompute_activations
 from rlzoo.models.loading import load_config
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.policy import load_policy
@@ -125,6 +126,7 @@ def counted_bytes(folder: Path, case: Case) -> float:
     )
     policy.cuda().train()
     fuse_layers(policy)
+    recompute_activations(policy, True)
     for weight in policy.parameters():  # as in the second microbatch of an update
         weight.grad = torch.zeros_like(weight) if weight.requires_grad else None
     gc.collect()  # or tensors of an earlier case may be freed during a pass

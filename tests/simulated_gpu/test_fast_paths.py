@@ -43,7 +43,9 @@ def test_faults_beyond_short_rows_are_noticed(tmp_path):
 
 def check_rare_faults(folder):
     path = str(saved(folder, "mistral", sliding_window=4096, max_position_embeddings=8192))
-    on_a_gpu = [x for x in FastPath if x not in (FastPath.ONEDNN, FastPath.BLOCK_ATTENTION)]
+    # The simulated GPU turns the compiler off.
+    missing = (FastPath.ONEDNN, FastPath.BLOCK_ATTENTION, FastPath.COMPILED_KERNELS)
+    on_a_gpu = [x for x in FastPath if x not in missing]
     assert choose(load_policy(path).to("cuda"), precision=AUTOCAST) == (on_a_gpu, [])
     for place in RARE:
         with planted(place, "backward"):
