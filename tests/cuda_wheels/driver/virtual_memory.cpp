@@ -61,11 +61,15 @@ void explain_fault(int signal, siginfo_t* info, void* /*context*/) {
   if (!is_access) raise(signal);
 }
 
+// This is repeated, because TVM's FFI takes the signal when vLLM imports it. The handler that
+// follows stays the first one, Python's faulthandler.
 void install_fault_handler() {
+  static std::once_flag once;
+  std::call_once(once, [] { sigaction(SIGSEGV, nullptr, &previous_action); });
   struct sigaction action = {};
   action.sa_sigaction = explain_fault;
   action.sa_flags = SA_SIGINFO | SA_ONSTACK;
-  sigaction(SIGSEGV, &action, &previous_action);
+  sigaction(SIGSEGV, &action, nullptr);
 }
 
 }  // namespace
@@ -128,8 +132,7 @@ EXPORT CUresult standin_cuMemSetAccess(char* address, size_t size) {
 
 EXPORT CUresult standin_cuMemUnmap(char* address, size_t size) {
   // Installed this late, the handler runs before Python's faulthandler.
-  static std::once_flag once;
-  std::call_once(once, install_fault_handler);
+  install_fault_handler();
 
   Lock lock(mutex);
   auto entry = mappings.find(address);
