@@ -128,14 +128,24 @@ def test_the_engine_gets_what_the_trainer_leaves(large):
     forecasts.check_memory(awake)
 
 
-def test_resumed_run_keeps_the_microbatches_of_a_released_version(large):
-    options = ("trainer=gpu", "model.gradient_checkpointing=true")
-    new = foreseen(large["1.5B"], *options, total=40e9)
-    released = 14_336  # what 93b21e86 chose
-    assert new.tokens > released
-    for recorded, expected in [(released, released), (new.tokens, new.tokens), (4096, new.tokens)]:
-        record = {"algo": {"tokens_per_microbatch": recorded}}
-        assert memory.forecast_resumed(new.inputs, record).tokens == expected
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_resumed_run_keeps_its_microbatches_if_they_fit(checkpointing, large):
+    options = ("trainer=gpu", f"model.gradient_checkpointing={checkpointing}")
+    new = foreseen(large["1.5B"], *options, total=48e9)
+    assert 4096 < new.tokens < forecasts.MAX_TOKENS["cuda"]
+    for recorded in (4096, new.tokens - 1024, new.tokens, 2 * new.tokens):
+        resumed = forecast_resumed(new.inputs, {"algo": {"tokens_per_microbatch": recorded}})
+        assert resumed.tokens == min(recorded, new.tokens)
+        assert resumed.inputs.tokens is None
+
+
+def test_resumed_run_keeps_gradient_checkpointing(large):
+    inputs = foreseen(large["1.5B"], "trainer=gpu").inputs
+    assert not inputs.setting.recompute
+    fresh = inputs._replace(setting=inputs.setting._replace(recompute=True))
+    for recorded in (True, False):
+        resumed = forecast_resumed(fresh, {"model": {"gradient_checkpointing": recorded}})
+        assert resumed.inputs.setting.recompute == recorded
 
 
 def test_vllm_caches_states_in_place_of_keys_in_recurrent_layers():
@@ -186,18 +196,6 @@ def test_averaged_teacher_counts_beside_the_reference(large):
     assert averaged.training["teacher"] == averaged.training["reference"] > 3e9
     assert averaged.training["logits"] > sampled.training["logits"] + 1e9
     assert "teacher also takes up to 6.2 GB of host memory" in forecasts.forecast_line(averaged)
-
-
-@pytest.mark.slow
-def test_resumed_run_keeps_microbatches_from_without_divergence(large):
-    inputs = foreseen(large["1.5B"], "trainer=gpu", "algo=opsd_paper", total=42e9).inputs
-    uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
-    sizes = {forecasts.forecast_memory(x).tokens for x in (inputs, uncounted)}
-    assert len(sizes) == 2
-    for tokens in sizes:
-        assert (
-            forecast_resumed(inputs, {"algo": {"tokens_per_microbatch": tokens}}).tokens == tokens
-        )
 
 
 @pytest.mark.slow

@@ -15,7 +15,6 @@ from rlzoo.config.assembly.memory import (
     forecast_resumed,
     read_inputs,
     resolve_layout,
-    with_unfused_norms,
 )
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -100,7 +99,7 @@ class OwnSetup(GRPO):
 AVERAGING = "+callbacks.average._target_=lightning.pytorch.callbacks.WeightAveraging"
 CASES = {  # A model, its settings, its machine, the layout, and a part of the reason
     "small": ("1.5B", (), {}, ("ddp", 1), "DDP fits"),
-    "large": ("7B", (), {}, ("zero2", 1), "DDP does not fit"),
+    "large": ("7B", (), {}, ("zero3", 1), "DDP does not fit"),
     "few_responses": ("7B", FEW, {}, ("zero2", 4), "a step an estimated"),
     "two_nodes": (
         "7B",
@@ -192,10 +191,6 @@ def test_sharded_run_leaves_a_fifth_free_without_checkpointing(large):
     for recorded in (True, False):
         resumed = forecast_resumed(fresh, {"model": {"gradient_checkpointing": recorded}})
         assert resumed.inputs.setting.recompute == recorded
-    released = forecast_memory(with_unfused_norms(fresh._replace(auto_recompute=False, total=20e9)))
-    stored = {"algo": {"tokens_per_microbatch": released.tokens}}
-    assert forecast_resumed(fresh._replace(total=20e9), {}).tokens != released.tokens
-    assert forecast_resumed(fresh._replace(total=20e9), stored).tokens == released.tokens
     policy = SimpleNamespace(supports_gradient_checkpointing=True, is_gradient_checkpointing=False)
     algo = SimpleNamespace(policy=policy, tokens_per_microbatch=forecast.tokens)
     guard = MemoryGuard(algo, SimpleNamespace(engine_name=None, record={}), None, forecast)
@@ -206,7 +201,8 @@ def test_sharded_run_leaves_a_fifth_free_without_checkpointing(large):
 
 @pytest.mark.slow
 def test_slow_link_keeps_large_microbatches(large):
-    forecast, _ = start(large["1.5B"], "strategy=deepspeed_zero3", gpu="h100_pcie")
+    machine = {"gpu": "h100_pcie", "device_bytes": 64e9}
+    forecast, _ = start(large["1.5B"], "strategy=deepspeed_zero3", **machine)
     assert forecast.inputs.setting.recompute
     assert not forecast_memory(forecast.inputs._replace(gpu=GPUS["h100"])).inputs.setting.recompute
     resumed = forecast_resumed(forecast.inputs, {"model": {"gradient_checkpointing": False}})
@@ -214,7 +210,7 @@ def test_slow_link_keeps_large_microbatches(large):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("strategy", "total"), [("ddp", 48e9), ("deepspeed_zero3", 24e9)])
+@pytest.mark.parametrize(("strategy", "total"), [("ddp", 48e9), ("deepspeed_zero3", 22e9)])
 def test_resumed_run_keeps_small_microbatches_that_fit(strategy, total, large):
     sizes = ("responses_per_step=32", "max_response_tokens=512", "max_prompt_tokens=256")
     settings = ["algo=treerl", f"strategy={strategy}", *(f"datamodule.{x}" for x in sizes)]

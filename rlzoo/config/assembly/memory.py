@@ -41,13 +41,13 @@ from rlzoo.memory.forecast import (
     check_host_memory,
     check_memory,
     device_bytes,
-    fitting_tokens,
+    exceeding_phase,
     forecast_memory,
     forecast_phases,
     replace_auto,
     resolve_recompute,
 )
-from rlzoo.memory.inputs import SLACK, MemoryInputs, memory_inputs
+from rlzoo.memory.inputs import MemoryInputs, memory_inputs
 from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
 from rlzoo.models.gpu_specs import Gpu, installed_gpu
@@ -95,18 +95,8 @@ def fit_memory(
     workload, line = resolve_layout(cfg, given, workload, model, machine, resumed)
     if line and is_first():
         log.info(line)
-
-    def forecast_for(size: DataSize | None) -> Forecast:
-        inputs = read_inputs(workload, model, machine._replace(data_size=size))
-        return forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
-
-    forecast = forecast_for(size)
-    if resumed and size and workload.has_suites and not has_microbatches_of(resumed, forecast):
-        # Repeat the memory estimate of earlier rlzoo versions, so that a resumed run keeps its
-        # microbatch size. In runs with evaluation benchmarks, those versions sized microbatches for
-        # `max_prompt_tokens` instead of the longest prompt.
-        released = forecast_for(size._replace(longest=None))
-        forecast = released if has_microbatches_of(resumed, released) else forecast
+    inputs = read_inputs(workload, model, machine)
+    forecast = forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
     check_host_memory(forecast, workload.hardware)
     if given.algo is None or given.algo.policy_source.path is not None:
         check_memory(forecast)
@@ -211,10 +201,6 @@ def has_layouts(workload: Workload, machine: Assumptions) -> bool:
     return machine.gpu is not None and hardware.devices * hardware.num_nodes > 1
 
 
-def has_microbatches_of(resumed: Mapping[str, Any], forecast: Forecast) -> bool:
-    return bool(value_at(resumed, "algo.tokens_per_microbatch") == forecast.tokens)
-
-
 def with_gpu(workload: Workload, gpu: Gpu | None) -> Workload:
     is_integrated = gpu is not None and gpu.is_integrated
     return workload._replace(hardware=workload.hardware._replace(is_integrated=is_integrated))
@@ -238,27 +224,17 @@ def with_speed(
 def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
     """Estimates the memory of a resumed run, keeping the memory settings that it started with.
 
-    These are the engine's memory share, the microbatch size and gradient checkpointing. They are
-    kept even if an earlier rlzoo version chose them by different rules.
+    These are the engine's memory share, the microbatch size and gradient checkpointing. `auto`
+    chooses the microbatch size again only if the recorded one does not fit.
     """
     inputs = keep_recomputing(inputs, resumed)
-    forecast = forecast_with_share(inputs, resumed)
     tokens = value_at(resumed, "algo.tokens_per_microbatch")
-    may_be_unfused = inputs.layers.fuses_bfloat16_norms and inputs.setting.device == "cuda"
-    if may_be_unfused and isinstance(tokens, int) and tokens != forecast.tokens:
-        released = forecast_resumed(with_unfused_norms(inputs), resumed)
-        if released.tokens == tokens:
-            return released
-    if inputs.tokens is None and tokens == released_tokens(forecast.inputs):
-        return forecast._replace(tokens=tokens)
-    # Earlier rlzoo versions did not count the memory of a loss that uses the whole vocabulary
-    # distribution. If the saved microbatch size differs from the new estimate, estimate again
-    # without that memory.
-    if inputs.setting.distributions and tokens != forecast.tokens:
-        uncounted = inputs._replace(setting=inputs.setting._replace(distributions=False))
-        released = forecast_resumed(uncounted, resumed)
-        return released if released.tokens == tokens else forecast
-    return forecast
+    if inputs.tokens is None and isinstance(tokens, int):
+        kept = forecast_with_share(inputs._replace(tokens=tokens), resumed)
+        if exceeding_phase(kept) is None:
+            # The size stays `auto`, so that the run may still halve it if memory runs out.
+            return kept._replace(inputs=kept.inputs._replace(tokens=None))
+    return forecast_with_share(inputs, resumed)
 
 
 def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
@@ -286,8 +262,9 @@ def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Memory
     if not inputs.setting.recompute:
         return inputs
     is_sharded = inputs.setting.sharding != "ddp"
-    if value_at(resumed, "model.gradient_checkpointing") is not False:
-        return inputs._replace(auto_recompute=False) if is_sharded else inputs
+    recorded = value_at(resumed, "model.gradient_checkpointing")
+    if recorded is not False:
+        return inputs._replace(auto_recompute=False) if recorded is True or is_sharded else inputs
     if is_sharded:
         inputs = inputs._replace(gpu=None)
     tokens = value_at(resumed, "algo.tokens_per_microbatch")
@@ -302,18 +279,6 @@ def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
     Unfused norm layers used more memory.
     """
     return inputs._replace(layers=replace(inputs.layers, fuses_bfloat16_norms=False))
-
-
-def released_tokens(inputs: MemoryInputs) -> int:
-    """Returns the value that earlier rlzoo versions chose for `algo.tokens_per_microbatch=auto`.
-
-    They counted autocast's copies of all trained weights even with gradient checkpointing.
-    """
-    setting = inputs.setting
-    counted = setting if setting.adapters is not None else setting._replace(recompute=False)
-    excess = formulas.casts(inputs.shape, counted) - formulas.casts(inputs.shape, setting)
-    total = inputs.total - setting.models * excess / (1 - SLACK[setting.device])
-    return fitting_tokens(inputs._replace(total=total))
 
 
 def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> None:
@@ -431,4 +396,5 @@ def describe_generation(cfg: Settings, given: Given) -> Generation:
         max_staleness=data.get("max_staleness", 0),
         max_oversampling=sampler.max_oversampling,
         responses_per_prompt=data.responses_per_prompt,
+        pilots=sampler.pilots * data.prompts_per_epoch,
     )
