@@ -2,6 +2,7 @@
 
 import copy
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.types import BatchRow, collate
 from tests.engines.transformers.state_models import FAMILIES
+from tests.helpers.devices import on_each_device
 from tests.models.families import saved
 from tests.models.packed_batches import batch, scores_and_gradient
 from tests.models.path_choices import AUTOCAST, choose
@@ -65,6 +67,15 @@ def test_packed_rows_equal_padded_rows(tmp_path, family, seed, checkpointing):
     assert error < 1e-5
 
 
+@pytest.mark.slow
+@on_each_device
+def test_installed_kernels_pass_the_check_of_fast_paths(tmp_path, device):
+    policy = load_policy(save(tmp_path)).to(device)
+    autocast = partial(torch.autocast, device, torch.bfloat16)
+    assert choose(policy, precision=autocast)[1] == []
+    assert is_packed(policy)
+
+
 def test_copy_in_a_new_process_keeps_its_rows_apart(tmp_path, monkeypatch):
     policy = load_policy(save(tmp_path))
     expected = response_scores(policy, batch(), 1.0).logprobs
@@ -81,8 +92,6 @@ def test_microbatch_without_rows_has_a_backward_pass(tmp_path):
 @pytest.mark.parametrize("function", packed_recurrence.WRAPPERS)
 def test_kernel_that_ignores_the_rows_falls_back_to_padding(tmp_path, function, monkeypatch):
     policy = load_policy(save(tmp_path))
-    assert choose(policy, precision=AUTOCAST)[1] == []
-    assert is_packed(policy)
 
     def ignore_rows(original, *arguments, **options):
         return original(*arguments, **options)

@@ -177,7 +177,7 @@ def test_installed_kernels_get_no_tensors_of_a_cpu(tmp_path, monkeypatch):
     lengths = ("datamodule.max_prompt_tokens=16", "datamodule.max_response_tokens=16")
     assert foreseen(model, "trainer=gpu", *lengths).inputs.activations.is_measured
     policy = load_policy(str(tmp_path))
-    assert not is_packed(policy)
+    assert is_packed(policy)
     with pytest.raises(ValueError, match="Triton"):
         policy(torch.tensor([[1, 2]]))
 
