@@ -27,8 +27,19 @@ SIZES: dict[str, tuple[Any, ...]] = {
     "Qwen/Qwen2.5-Math-1.5B": (*QWEN_1_5B, 4096, True),
     "Qwen/Qwen2.5-Math-7B": ("qwen2", 152064, 3584, 18944, 28, 28, 4, 4096, False),
     "Qwen/Qwen3.5-4B": ("qwen3_5", 248320, 2560, 9216, 32, 16, 4, 262144, True),
+    "Qwen/Qwen3-30B-A3B": ("qwen3_moe", 151936, 2048, 6144, 48, 32, 4, 40960, False),
     "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B": (*QWEN_1_5B, 131072, False),
     "meta-llama/Llama-3.2-3B-Instruct": ("llama", 128256, 3072, 8192, 28, 24, 8, 131072, True),
+}
+# Further fields of the mixtures of experts in SIZES.
+MIXTURES = {
+    "Qwen/Qwen3-30B-A3B": {
+        "head_dim": 128,
+        "num_experts": 128,
+        "num_experts_per_tok": 8,
+        "moe_intermediate_size": 768,
+        "norm_topk_prob": True,
+    },
 }
 # The vision towers of those models that have one. SIZES then describes the language model.
 TOWERS = {
@@ -50,7 +61,7 @@ def read_config(
     """
     if path not in SIZES:
         return load_config(path, trust_remote_code, key)
-    sizes = dict(zip(KEYS, SIZES[path], strict=True))
+    sizes = dict(zip(KEYS, SIZES[path], strict=True)) | MIXTURES.get(path, {})
     family = sizes.pop("model_type")
     if path in TOWERS:
         is_tied = sizes["tie_word_embeddings"]

@@ -33,6 +33,7 @@ PARAMETERS = {  # of the model's safetensors, as its page on the hub counts them
     "Qwen/Qwen2.5-Math-1.5B": 1_543_714_304,
     "Qwen/Qwen2.5-Math-7B": 7_615_616_512,
     "Qwen/Qwen3.5-4B": 4_205_751_296,  # its language model
+    "Qwen/Qwen3-30B-A3B": 30_532_122_624,
     "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B": 1_777_088_000,
     "meta-llama/Llama-3.2-3B-Instruct": 3_212_749_824,
 }

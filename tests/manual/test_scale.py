@@ -13,7 +13,8 @@ from tests.manual.short_steps import SETTINGS, STEP
 
 pytestmark = pytest.mark.slow
 ON_GPUS = [
-    command
+    # The plan of a large mixture takes half a minute.
+    pytest.param(command, marks=[pytest.mark.heavy] if "30B" in command else [])
     for block in read_blocks("docs/scale.md", "docs/engines.md")
     for command in split_commands(block.code)
     if block.needs_gpu and command.startswith("rlzoo run")
@@ -33,6 +34,6 @@ def test_command_fits_its_gpu(command, tmp_path):
     gpu = "t4" if "model.dtype=float16" in command else "h100"
     output = Reader(tmp_path).run(f"{command} plan={gpu}")
     assert "It fits." in output
-    if "Qwen3.5" in command:
+    if "Qwen3.5" in command or "30B" in command:
         answer = "".join(output[output.index("Qwen/") :].splitlines(keepends=True)[:5])
         assert f"```text\n{answer}```" in (ROOT / "docs/scale.md").read_text()

@@ -30,6 +30,7 @@ SOLUTIONS = "\n".join([ADD, *(prompt.answer for prompt in CodePrompts().load("tr
 PROGRAMS = (f"```python\n{SOLUTIONS}\n```", "```python\nprint(int(input()) ** 2)\n```")
 FAMILY_SETTINGS = {
     "olmoe": {"num_experts": 4, "num_experts_per_tok": 2},
+    "qwen3_moe": {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": WIDTH},
     "qwen3_vl": {"rope_parameters": {"rope_type": "default", "mrope_section": [4, 2, 2]}},
     "qwen3_5_text": {
         "num_hidden_layers": 2,
@@ -57,6 +58,7 @@ MODELS = {
     "Qwen/Qwen2.5-7B-Instruct": Model("qwen2", 32768, chats.QWEN_INSTRUCT, False, WITH_TOOL, 32),
     "Qwen/Qwen2.5-Coder-0.5B-Instruct": Model("qwen2", 32768, chats.QWEN_INSTRUCT, True, PROGRAMS),
     "Qwen/Qwen3-1.7B": Model("qwen3", 40960, chats.QWEN3, True),
+    "Qwen/Qwen3-30B-A3B": Model("qwen3_moe", 40960, chats.QWEN3, False),
     "Qwen/Qwen3-VL-4B-Instruct": Model("qwen3_vl", 262144, chats.QWEN3_VL, True),
     "Qwen/Qwen3.5-4B": Model("qwen3_5_text", 262144, chats.QWEN3, True),
     "deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B": Model("qwen2", 131072, chats.R1, False, THOUGHTS),
