@@ -20,6 +20,7 @@ from rlzoo_bench.runs import trial
 from rlzoo_bench.training import mfu, old_logprobs
 from rlzoo_bench.versions import main_job, start
 from tests.helpers import forked, warm
+from tests.simulated_gpu.replays import save_family
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forked_commands")]
 
@@ -160,6 +161,15 @@ def test_half_precision(capsys):
     found = figures("half_precision", capsys, "--model", "tiny", "--seeds", "0", "--tokens", "4")
     assert found["float32"]["passes"] == found["rounded"]["passes"]
     assert found["float32"]["first_kl"] == [0] and 0 < found["float32"]["gap"][0] < 0.1
+
+
+@pytest.mark.heavy
+def test_routing_replay(capsys, tmp_path):
+    options = ("--model", str(save_family(tmp_path / "model", "granitemoe")), "--seeds", "0")
+    gaps = figures("routing_replay", capsys, "gap", *options, "--tokens", "4")["0"]
+    assert gaps["replayed"] < 0.1 and gaps["differing"] < 0.1
+    steps = figures("routing_replay", capsys, "training", *options, "--steps", "1")["0"]
+    assert len(steps["reward"]) == len(steps["routing/differing"]) == 1
 
 
 def test_allocators(capsys):

@@ -433,6 +433,10 @@
 - [vLLM gets a cache that a tiny policy cannot fill, EngineMemory.auto_share, "CONTEXT['cuda']", "total + CONTEXT['cuda']", tests/memory/test_forecast.py]
 - [an engine on the CPU takes a part of the GPU, transformers_memory, on_cpu and setting.device == 'cuda', "False", tests/memory/test_forecast.py]
 - [an offloaded trainer leaves its reference on the GPU, Offload.move_to_host, "[algo, *algo.frozen.values()]", "[algo]", tests/simulated_gpu/test_offload.py -k callbacks_find]
+- [a kept view misses the updates of offloaded shards, HostShards.bring_back, original() if device is None else None, "None", tests/simulated_gpu/test_sharded_offload.py -k view]
+- [ZeRO's moments stay on the GPU after a fit, movable_storages, "[*shards, *bases]", shards, tests/simulated_gpu/test_sharded_offload.py -k after_fit]
+- [offloading is advised although it frees nothing, MemoryGuard.offloading, self.can_offload and could_wake_engine(self.algo), self.can_offload, tests/simulated_gpu/test_sharded_offload.py -k full_gpu]
+- [the forecast moves sharded weights, offloaded_bytes, setting.sharding != 'ddp', "False", tests/memory/test_offload_forecast.py -k sharded]
 - [an error leaves offloaded parameters empty, Offload.release, "self.state.bring_back(torch.device('cpu'))", pass, tests/simulated_gpu/test_offload.py -k error]
 - [nobody waits for the longest response, decoding_seconds, "max(0, min(work.longest, work.segment or work.longest) - steps.total())", "0", tests/cli/test_plan.py]
 - [preempted tokens are never computed again, Scheduler.admit, "max(0, self.generated(index) - self.reusable)", "0", tests/memory/test_step_time.py]
@@ -449,6 +453,9 @@
 - [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layout_choice.py]
 
 # rlzoo/models
+- [recomputed layers choose their own experts, ReplayedPass.checkpoint, "routers if self.has_ended else ()", "()", tests/models/test_routing_replay.py]
+- [a router gets no gradient from replayed experts, ReplayedPass.choose, "scores.gather(-1, indices)", "scores.detach().gather(-1, indices)", tests/models/test_routing_replay.py]
+- [a prompt is shared although its routes differ, logprobs.shared_lengths, "lengths.minimum(lengths.new_tensor(agreeing))", lengths, tests/models/test_routing_replay.py]
 - [the top k are at a temperature of 1, _response_top_k, "reduce_distributions(policy, hidden, temperature, split, shape=(2, k))", "reduce_distributions(policy, hidden, 1.0, split, shape=(2, k))", tests/models/test_top_k.py]
 - [all logits of the top k exist at once, distributions.block_slices, "max(1, tile_elements(head.weight.device) // vocabulary)", "10**9", tests/models/test_top_k.py]
 - [the float32 head rounds its logits, Head.output, "self.float32_output and self.dtype in HALF", "False", tests/models/test_float32_head.py]
