@@ -430,11 +430,7 @@ def offloaded_bytes(shape: Shape, setting: Setting) -> float:
     """
     parts = module_states(shape, setting) | frozen_models(shape, setting)
     if setting.sharding != "ddp":
-        optimizer = parts["optimizer"]
-        if setting.sharding == "zero3" and setting.compute_dtype == "float32":
-            # ZeRO-3's float32 copy of the weights is then the weights themselves.
-            optimizer *= setting.moments / (setting.moments + 4)
-        return optimizer + (parts["gradients"] if keeps_gradients(setting) else 0)
+        return parts["optimizer"] + (parts["gradients"] if keeps_gradients(setting) else 0)
     scales = setting.models * SCALE_BYTES * shape.linear if setting.quantized else 0
     return sum(parts.values()) - parts["gradients"] - scales
 

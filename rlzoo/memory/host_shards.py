@@ -97,9 +97,12 @@ def movable_storages(
     """Maps each GPU storage that only the optimizers use to the tensors that are views of it."""
     tensors = (x for optimizer in optimizers for x in optimizer_tensors(optimizer))
     storages: dict[UntypedStorage, list[Tensor]] = {}
-    for shard in gpu_shards(tensors):
-        storages.setdefault(shard.untyped_storage(), []).append(shard)
-    # In float32, ZeRO-3 updates the weights themselves instead of a copy.
+    shards = list(gpu_shards(tensors))
+    # A view keeps the tensor from which it was taken alive, even if nothing else holds that.
+    bases = gpu_shards(shard._base for shard in shards)
+    for view in dict.fromkeys([*shards, *bases]):
+        storages.setdefault(view.untyped_storage(), []).append(view)
+    # An optimizer may hold the weights themselves, as ZeRO-3 is allowed to in float32.
     for shard in gpu_shards(x for module in modules for x in module.parameters()):
         storages.pop(shard.untyped_storage(), None)
     return storages
@@ -136,7 +139,6 @@ def zero2_tensors(optimizer: Any) -> Iterator[object]:
     These stages hold gradients only between the rehearsal and the first update.
     """
     for gradients in (*optimizer.averaged_gradients.values(), *optimizer.all_grad_tensors.values()):
-        yield getattr(gradients, "flat_partition", None)
         yield from gradients or ()
     for group in optimizer.bit16_groups:
         # A parameter has no mapping if all of it belongs to other ranks.

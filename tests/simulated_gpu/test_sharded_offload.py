@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 from unittest import mock
 
 import pytest
@@ -16,19 +16,21 @@ import torch
 from lightning import Callback, Trainer
 from safetensors.torch import load_file
 
+from rlzoo import GRPO, DeepSpeed, RolloutDataModule
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.memory import offload
 from rlzoo.memory.host_shards import HostShards
 from rlzoo.models.checkpoints import full_weights
-from rlzoo.models.gather import local_shard
+from rlzoo.models.gather import full_shape, local_shard
 from tests.helpers import forked, warm
 from tests.helpers.torchrun import variables_of_rank
 from tests.helpers.toy_runs import LAST
+from tests.loop.out_of_memory import column, fail, saved_reductions
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.commands import run_forked
 from tests.simulated_gpu.replays import TRAINING, save_start
-from tests.simulated_gpu.short_runs import SMALL_VLLM, scale_to_tiny_policy
+from tests.simulated_gpu.short_runs import SMALL_VLLM, by_parity, scale_to_tiny_policy, short_rows
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +40,7 @@ STRATEGIES = {
     "zero3": ("strategy=deepspeed_zero3",),
 }
 FLOAT32 = "trainer.precision=32-true"
-# In float32, ZeRO keeps its gradients and its copy of the weights in other tensors.
+# In float32, ZeRO-2 keeps its gradients in other tensors, and ZeRO-3 may not copy the weights.
 VARIANTS = STRATEGIES | {
     "zero1": ("strategy=deepspeed_zero1",),
     "zero2_float32": (*STRATEGIES["zero2"], FLOAT32),
@@ -105,7 +107,7 @@ class WatchesMoves(Callback):
 
 
 def settings(folder: Path, name: str, *overrides: str) -> tuple[str, ...]:
-    """Returns the settings of the run "resident" or "offloaded", which has three updates."""
+    """Returns the settings of a run of three updates. It offloads if `name` is "offloaded"."""
     return (
         *(*TRAINING, "trainer=gpu", "trainer.devices=2", f"model.path={folder.parent / 'start'}"),
         *("limits.max_updates=3", "algo.kl_coef=0.01", "val_every=1", "callbacks.export=null"),
@@ -125,7 +127,9 @@ def assert_equal_weights_and_forecast_bytes(folder: Path) -> None:
     # ZeRO-2 holds both gradients and moments only in the first step after a resume.
     freed = [max(map(int, (folder / f"freed.{rank}.txt").read_text().split())) for rank in (0, 1)]
     print(f"{folder.name}: the ranks freed {freed} bytes, and the forecast has {estimated:.0f}.")
-    assert freed == pytest.approx([estimated, estimated], rel=0.01)
+    # In float32, it holds the whole gradient of a weight that is split between the ranks.
+    split = max(x.nbytes for x in start.values()) if folder.name == "zero2_float32" else 0
+    assert all(estimated <= size <= 1.001 * estimated + split for size in freed)
 
 
 @pytest.mark.heavy
@@ -173,6 +177,71 @@ def while_offloaded(save: Callable[..., None]) -> Callable[..., None]:
         save(trainer, *args, **kwargs)
 
     return move_and_save
+
+
+# --- running out of memory, and a program's Trainer -----------------------------------------------
+
+
+@pytest.mark.heavy
+def test_full_gpu_leads_to_offloading_only_if_that_frees_memory(tmp_path):
+    save_start(tmp_path / "start", num_layers=1)
+    run_on_simulated_gpu(fail_to_wake, tmp_path / "fsdp")
+
+
+def fail_to_wake(folder: Path) -> None:
+    scale_to_tiny_policy()
+    folder.mkdir()
+    options = ("engine=transformers", "strategy=fsdp", "trainer.devices=1", "offload_trainer=auto")
+    command = (folder / "run", *settings(folder, "auto", *options))
+    load = TransformersEngine.load_weights
+
+    def advice_if_full_at(update: int) -> str:
+        def load_or_fail(engine: TransformersEngine, weights: Any, version: int) -> None:
+            (fail if version == update else load)(engine, weights, version)
+
+        with mock.patch.object(TransformersEngine, "load_weights", load_or_fail):
+            return warm.refused(*command, small=False)
+
+    # Before the first update, FSDP's optimizer has no states.
+    assert "offload_trainer" not in advice_if_full_at(update=0)
+    assert "from the last checkpoint with offload_trainer=true" in advice_if_full_at(update=1)
+    warm.passed(*command, "ckpt_path=auto", small=False)
+    assert saved_reductions(folder / "run") == {"offload_trainer": True}
+    assert column(folder / "run", "time/offload")[-1] > 0
+
+
+@pytest.mark.heavy
+@pytest.mark.deepspeed
+@pytest.mark.parametrize("stage", [2, 3])
+def test_validation_after_fit_finds_no_states_on_the_gpu(stage, tmp_path):
+    run_on_simulated_gpu(fit_and_validate, stage, tmp_path)
+
+
+def fit_and_validate(stage: Literal[2, 3], folder: Path) -> None:
+    sizes = {"prompts_per_epoch": 4, "responses_per_prompt": 2, "responses_per_step": 4}
+    sizes |= {"max_response_tokens": 2, "val_responses": 1, "num_val": 2}
+    data = RolloutDataModule(
+        reward=by_parity, engine="transformers", offload_trainer=True, temperature=4, **sizes
+    )
+    trainer = Trainer(
+        accelerator="gpu",
+        devices=1,
+        strategy=DeepSpeed(stage, options={"reduce_bucket_size": 10_000}),
+        precision="bf16-mixed",
+        max_epochs=1,
+        logger=False,
+        enable_checkpointing=False,
+        default_root_dir=folder,
+    )
+    algo = GRPO("tiny", updates=1)
+    with short_rows():
+        trainer.fit(algo, datamodule=data)
+        assert algo.ledger.updates > 0
+        # Only the weights may be left, with 2 bytes each. Any state would add 4.
+        num_parameters = sum(full_shape(x).numel() for x in algo.parameters())
+        assert torch.cuda.memory_allocated() < 4 * num_parameters
+        trainer.save_checkpoint(folder / "fitted.ckpt")
+        assert trainer.validate(algo, datamodule=data, verbose=False)[0]
 
 
 # --- with vLLM on both GPUs -----------------------------------------------------------------------

@@ -38,7 +38,7 @@ from rlzoo_bench.families._vllm_models import save_model
 from rlzoo_bench.generation.sampling_bias import QUESTIONS
 from rlzoo_bench.gpu._gpu_hook import Alternating
 from rlzoo_bench.gpu._gpu_kernels import decoding_attention, head_sums, state_decoding
-from rlzoo_bench.gpu._gpu_layouts import layout_speed
+from rlzoo_bench.gpu._gpu_layouts import layout_speed, offloaded_shards
 from rlzoo_bench.gpu._gpu_speed import (
     engine_speed,
     norms,
@@ -775,6 +775,13 @@ ITEMS = {
         1200,
         "Set strategy and engine.tensor_parallel to a layout that passes, and report the message.",
         layout_speed,
+        gpus=2,
+    ),
+    33: Item(
+        "1.5B on all GPUs with FSDP, ZeRO-2 and ZeRO-3: the optimizer moves to host memory",
+        1200,
+        "Set offload_trainer=false meanwhile, and report the message.",
+        offloaded_shards,
         gpus=2,
     ),
 }

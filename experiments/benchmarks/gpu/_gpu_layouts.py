@@ -1,7 +1,9 @@
-"""The item of `gpu_check` that times the layout of `auto` beside the runner-up. Its figures are
+"""The items of `gpu_check` that time layouts on all GPUs, and offloaded shards. Their figures are
 those by which the constants of `rlzoo.memory.speed` and `rlzoo.memory.communication` can be set."""
 
 from __future__ import annotations
+
+import json
 
 from rlzoo.cli.plan import Plan, plan_run
 from rlzoo.config.composition import compose_config
@@ -9,7 +11,7 @@ from rlzoo.loop.launch.inputs import check_start
 from rlzoo.memory.layouts import layout_of
 from rlzoo.models.nvlink import has_nvlink
 from rlzoo_bench.gpu._gpu_speed import ONE_STEP
-from rlzoo_bench.gpu._gpu_workspace import ItemReport, Workspace, column
+from rlzoo_bench.gpu._gpu_workspace import GAP, GB, ItemReport, Workspace, column
 
 NUM_STEPS = 2  # Only the last one is timed, since the first also compiles and checks.
 PHASES = {  # For each column of metrics.csv, the phases of the plan that it covers.
@@ -33,6 +35,21 @@ def layout_speed(workspace: Workspace, report: ItemReport) -> None:
         return
     report.figures["runner_up"] = str(others[0])
     time_run(workspace, report, "runner_up", (*settings, *str(others[0]).split()))
+
+
+def offloaded_shards(workspace: Workspace, report: ItemReport) -> None:
+    """Trains with each sharded strategy while its optimizer waits in host memory for vLLM."""
+    for strategy in ("fsdp", "deepspeed_zero2", "deepspeed_zero3"):
+        settings = (*run_settings(workspace), f"strategy={strategy}", "offload_trainer=true")
+        rows = workspace.run(strategy, *settings)
+        forecast = json.loads((workspace.folder / strategy / "forecast.json").read_text())
+        report.figures[f"{strategy}_estimated_gb"] = forecast["offloaded_bytes"] / GB
+        report.figures[f"{strategy}_offload_s"] = column(rows, "time/offload")[-1]
+        gap = column(rows, "logprob_gap/mean")[-1]
+        report.expect(gap < GAP, f"{strategy}: the gap is {gap}, over {GAP} nats")
+        output = " ".join((workspace.folder / f"{strategy}.txt").read_text().split())
+        is_freed = "but the GPU got only" not in output
+        report.expect(is_freed, f"{strategy}: the GPU did not get back what was moved")
 
 
 def run_settings(workspace: Workspace) -> tuple[str, ...]:
