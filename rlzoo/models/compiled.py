@@ -17,7 +17,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
-from rlzoo.errors import is_out_of_memory, one_line
+from rlzoo.errors import first_line, is_out_of_memory
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ class Compiler:
             " Training goes on without it, and takes more time. To train without a compiler, set"
             " the environment variable TORCH_COMPILE_DISABLE=1.",
             type(error).__name__,
-            one_line(error)[:300],
+            first_line(error)[:300],
         )
 
 

@@ -7,7 +7,14 @@ from rlzoo.logs.progress import HEARTBEAT_SECONDS
 from tests.cuda_wheels.commands import run
 from tests.cuda_wheels.machine import Machine
 from tests.cuda_wheels.silence import Silences, read_file
-from tests.cuda_wheels.training import DOCTOR, RLZOO_RUN, RUN_DIR, assert_trained, engine_log
+from tests.cuda_wheels.training import (
+    DOCTOR,
+    RLZOO_RUN,
+    RUN_DIR,
+    assert_compiled,
+    assert_trained,
+    engine_log,
+)
 
 ATTENTION = {"H100": "_vllm_fa3_C::fwd", "A100": "_vllm_fa2_C::varlen_fwd"}
 PRETRAINED = (  # Only the amount of work and the reward differ from a user's run.
@@ -39,6 +46,7 @@ def test_pretrained_model_trains_and_resumes_with_the_defaults_of_vllm(tmp_path)
     assert_trained(tmp_path)
     assert "engine=auto takes engine=vllm" in first.output
     assert "a replayed graph" in first.calls["used"]
+    assert_compiled(first)
     print(silences.report())
     assert max(silences.of_engine) < HEARTBEAT_SECONDS + DELAY_SECONDS
     for misplaced in ("starting the engine", "Traceback", "Attempted to load weight"):

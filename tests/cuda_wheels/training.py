@@ -13,6 +13,9 @@ from tests.cuda_wheels.machine import Machine
 RLZOO_RUN = ("python", "-m", "rlzoo.run")
 RUN_DIR = "run"
 MAX_GAP = ENGINE_KERNELS["bfloat16"]  # nats
+# Inductor names a kernel after its operations. These tell the activation's backward pass and the
+# two passes over a tile of logits from the kernels of vLLM.
+COMPILED_KERNELS = (("silu_backward",), ("amax", "arange", "exp"), ("gather", "arange", "exp"))
 # The doctor's own limit expects a GPU's speed, and a processor that compiles for one run at a time.
 DOCTOR = ("rlzoo", "doctor", "--timeout", "1800")
 
@@ -56,6 +59,12 @@ def assert_trained(folder: Path, num_updates: int = NUM_UPDATES) -> None:
     assert summary["updates"] == num_updates
     assert gaps
     assert all(0 < gap < MAX_GAP for gap in gaps)
+
+
+def assert_compiled(outcome: Outcome) -> None:
+    """Asserts that the trainer's compiled kernels have run."""
+    for operations in COMPILED_KERNELS:
+        assert any(all(x in name for x in operations) for name in outcome.calls["triton"])
 
 
 def engine_log(folder: Path) -> str:
