@@ -56,6 +56,7 @@ from rlzoo.memory.forecast import (
     queue_note,
     routes_note,
 )
+from rlzoo.memory.loading import loading_note
 from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import GenerationWork, float32_experts_factor, responses_at_once
 from rlzoo.memory.workload import on_gpu
@@ -390,7 +391,7 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield f"The trainer stays on the GPU (offload_trainer). {offload_times_note(times)}"
     if forecast.inputs.step is not None and exceeding_phase(forecast) is None:
         yield batch_note(forecast, forecast.inputs.step)
-    host_notes = (queue_note, routes_note, average_note, quantization_note)
+    host_notes = (loading_note, queue_note, routes_note, average_note, quantization_note)
     notes = (note(forecast.inputs) for note in host_notes)
     yield from filter(None, notes)
     for assumption in assumptions(forecast.inputs):

@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -113,6 +114,44 @@ def reset_process_peak() -> None:
     # The kernel may not track a peak, or may forbid resetting it.
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_text("5")
+
+
+# --- files in memory ------------------------------------------------------------------------------
+
+
+class MemoryFileAddress(NamedTuple):
+    """Identifies a `MemoryFile` for the other processes of the machine."""
+
+    process: int
+    descriptor: int
+    name: str
+
+    def locate(self) -> Path:
+        """Returns the path that opens the file, or raises an OSError if there is none."""
+        path = Path(f"/proc/{self.process}/fd/{self.descriptor}")
+        # In another container, the same numbers may belong to another file.
+        if self.name not in str(path.readlink()):
+            raise FileNotFoundError(f"{path} is not {self.name}")
+        return path
+
+
+class MemoryFile:
+    """A file in memory, which other processes can open until its `stream` is closed.
+
+    Unlike a file in /dev/shm, it has no limit on its size in a container, and does not outlast the
+    processes that use it.
+
+    Raises:
+        OSError: the system has no such files, as macOS.
+    """
+
+    def __init__(self, name: str) -> None:
+        create = getattr(os, "memfd_create", None) if IS_LINUX else None
+        if create is None:
+            raise OSError("this system has no memfd_create")
+        self.stream = os.fdopen(create(name), "wb")
+        self.address = MemoryFileAddress(os.getpid(), self.stream.fileno(), name)
+        self.address.locate()
 
 
 # --- other processes ------------------------------------------------------------------------------

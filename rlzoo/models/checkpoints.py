@@ -334,14 +334,25 @@ def saved_weights(path: Path) -> dict[str, Tensor]:
             without_wildcards(path) as folder,
         ):
             full = zero.get_fp32_state_dict_from_zero_checkpoint(str(folder), tag=DEEPSPEED_TAG)
-        return {name: tensor.clone() for name, tensor in full.items()}
+        # Each tensor is freed once it is cloned, so that the weights are not held twice.
+        return {name: full.pop(name).clone() for name in list(full)}
     state = read_state(path)
     if kind == "fsdp":
-        from lightning.fabric.utilities.load import _load_distributed_checkpoint
-
         with libraries_load_safely(path, is_strict=True):
-            state = _load_distributed_checkpoint(path)
+            state = read_fsdp_weights(path) | state
     return state_dict_in(state, path)
+
+
+def read_fsdp_weights(path: Path) -> dict[str, Any]:
+    """Joins the shards of an FSDP checkpoint's `state_dict`, without the optimizer's states."""
+    from torch.distributed.checkpoint.default_planner import _EmptyStateDictLoadPlanner
+    from torch.distributed.checkpoint.filesystem import FileSystemReader
+    from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
+
+    state: dict[str, Any] = {}
+    planner = _EmptyStateDictLoadPlanner(keys={"state_dict"})  # type: ignore[no-untyped-call]
+    _load_state_dict(state, FileSystemReader(path), planner=planner, no_dist=True)
+    return state
 
 
 def state_dict_in(state: dict[str, Any], path: Path) -> dict[str, Tensor]:

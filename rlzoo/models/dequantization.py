@@ -122,6 +122,11 @@ def convert_weights(model: PreTrainedModel, dtype: torch.dtype) -> None:
         if weight.is_floating_point():
             needs_float32 = any(part in name for part in float32_parts)
             weight.data = weight.data.to(torch.float32 if needs_float32 else dtype)
+    set_config_dtype(model, dtype)
+
+
+def set_config_dtype(model: PreTrainedModel, dtype: torch.dtype) -> None:
+    """Records a dtype in a model's config, as `from_pretrained(dtype=...)` does."""
     sections = [getattr(model.config, key, None) for key in model.config.sub_configs]
     for section in filter(None, (model.config, *sections)):
         section.dtype = dtype

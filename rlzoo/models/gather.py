@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 import torch
 from lightning import Trainer
 from lightning.pytorch.plugins import MixedPrecision
+from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, distribute_tensor
@@ -380,6 +381,17 @@ def restore_buffers(module: nn.Module, buffers: dict[str, Tensor]) -> None:
             module.get_submodule(owner)._buffers[attribute] = buffers[name].to(buffer.device)
 
 
+def move_buffers(model: nn.Module, device: torch.device) -> None:
+    """Copies a model's buffers to a device, also to the CPU, so that none holds a mapped file."""
+    for module in model.modules():
+        for name, buffer in list(module.named_buffers(recurse=False, remove_duplicate=False)):
+            setattr(module, name, buffer.to(device, copy=True))
+
+
+def is_fsdp(trainer: Trainer | None) -> bool:
+    return trainer is not None and isinstance(trainer.strategy, ModelParallelStrategy)
+
+
 def match_policy_precision(model: PreTrainedModel, trainer: Trainer | None) -> None:
     """Converts a frozen model, in place, to the precision in which the policy computes.
 
@@ -392,14 +404,12 @@ def match_policy_precision(model: PreTrainedModel, trainer: Trainer | None) -> N
     dtype = DTYPES.get(name)
     if not trainer or not dtype:
         return
-    # Under ZeRO-3, DeepSpeed converts the parameters itself.
-    if any(map(is_partitioned, model.parameters())):
+    # ZeRO-3 and FSDP convert only their shards, so that no rank needs a whole copy of its own.
+    if is_fsdp(trainer) or any(map(is_partitioned, model.parameters())):
         return
     # Buffers are not converted; `float_buffers` explains why.
     parameters = list(model.parameters())
-    # FSDP gathers all weights in half precision, even with `*-mixed`.
-    is_sharded = hasattr(trainer.strategy, "device_mesh")
-    if kind != "true" and isinstance(trainer.precision_plugin, MixedPrecision) and not is_sharded:
+    if kind != "true" and isinstance(trainer.precision_plugin, MixedPrecision):
         # The embeddings keep their dtype, and so does an output head that is tied to them.
         embeddings = {id(p) for p in model.get_input_embeddings().parameters()}
         layers = [m for m in model.modules() if type(m) in (nn.Linear, Conv1D)]

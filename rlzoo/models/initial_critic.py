@@ -3,13 +3,16 @@
 import logging
 from pathlib import Path
 
+from torch import Tensor
+
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import is_checkpoint, policy_weights, weight_names
 from rlzoo.models.critic import Critic
-from rlzoo.models.gather import gather_parameters, load_full_state
+from rlzoo.models.gather import gather_parameters, has_shards, load_full_state
 from rlzoo.models.loading import explain_errors
 from rlzoo.models.lora.adapters import is_adapter, plain_name
 from rlzoo.models.quantization import quantization_of
+from rlzoo.models.shared_loading import current_loader, load_once, load_shared
 from rlzoo.models.source import PolicySource
 
 log = logging.getLogger(__name__)
@@ -51,13 +54,32 @@ def load_initial_critic(critic: Critic, source: PolicySource) -> None:
             f"{setting}: 4 bits would round most of the critic's training away. Leave out"
             " model.quantization or algo.load_critic."
         )
-    saved = policy_weights(Path(init_from).expanduser(), source.path, CRITIC)
-    weights = dict(saved.merged(saved.merged_dtype if saved.lora else None))
+    names = {plain_name(name): name for name in critic.state_dict()}
+    dtypes = {plain_name(name): parameter.dtype for name, parameter in critic.named_parameters()}
+
+    def read() -> dict[str, Tensor]:
+        saved = policy_weights(Path(init_from).expanduser(), source.path, CRITIC)
+        merged = saved.merged(saved.merged_dtype if saved.lora else None)
+        return {name: x.to(dtypes.get(name, x.dtype)) for name, x in merged}
+
+    weights = load_once(read) if has_shards(critic) else load_shared(setting, read)
     was_separate = any(name.startswith("backbone.") for name in weights)
     if was_separate != (critic.backbone is not None):
         kind = "separate" if was_separate else "shared"
         raise UserError(f"{setting}: its critic is {kind}. Set algo.critic={kind}.")
-    names = {plain_name(name): name for name in critic.state_dict()}
     state = {names.get(name, name): weight for name, weight in weights.items()}
     state.update(gather_parameters((n, p) for n, p in critic.named_parameters() if is_adapter(n)))
+    if current_loader.get() is not None:
+        adopt_weights(critic, state)
     explain_errors(setting, lambda: load_full_state(critic, state))
+
+
+def adopt_weights(critic: Critic, state: dict[str, Tensor]) -> None:
+    """Makes a critic use the shared tensors themselves, since copies would be this rank's own."""
+    for name, parameter in critic.named_parameters():
+        weight = state.get(name)
+        if weight is not None and (weight.shape, weight.dtype) == (
+            parameter.shape,
+            parameter.dtype,
+        ):
+            parameter.data = weight

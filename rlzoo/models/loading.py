@@ -4,6 +4,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -30,6 +31,7 @@ from rlzoo.models.dequantization import (
     format_name,
     quantization_of_files,
     read_quantization,
+    set_config_dtype,
     set_quantization_aside,
     unreadable,
 )
@@ -42,6 +44,7 @@ from rlzoo.models.images import (
     tower_names,
 )
 from rlzoo.models.nesting import other_parts
+from rlzoo.models.partitioning import has_converted_weights, load_partitioned
 from rlzoo.models.paths import TINY as TINY
 from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
@@ -235,7 +238,10 @@ def load_model(
     }
     if stored is not None:
         check_not_requantized(stored, quantization, source)
-        policy = read_dequantized(directory, stored, source, images, **options)
+        check_format(stored, source)
+        log.info(f"Dequantizing the {format_name(stored)} weights of {source}.")
+        read = partial(read_dequantized, directory, stored, source, images, **options)
+        policy = read_converted(read, dtype)
     else:
         policy = read_unquantized(directory, quantization, source, images, **options)
     if images:
@@ -260,9 +266,24 @@ def read_unquantized(
     if is_deepspeed_zero3_enabled() or quantization:
         with without_partitioning():
             empty = read_model(directory, source, images, device_map="meta", **options)
+    if is_deepspeed_zero3_enabled() and has_converted_weights(empty):
+        read = partial(read_model, directory, source, images, **options)
+        return read_converted(read, options["dtype"])
     if quantization is not None:
         options |= quantizing_options(quantization, unquantized_modules(empty, images))
     return read_model(directory, source, images, **options)
+
+
+def read_converted(
+    read: Callable[..., PreTrainedModel], dtype: torch.dtype | str
+) -> PreTrainedModel:
+    """Calls `read(dtype=...)` for weights that transformers converts, also under ZeRO-3."""
+    if not is_deepspeed_zero3_enabled():
+        return read(dtype=dtype)
+    model = load_partitioned(read)
+    if isinstance(dtype, torch.dtype):
+        set_config_dtype(model, dtype)
+    return model
 
 
 def read_dequantized(
@@ -281,15 +302,11 @@ def read_dequantized(
     Args:
         stored: the quantization settings of the files.
     """
-    check_format(stored, source)
     options |= dequantizing_options(stored)
-    log.info(f"Dequantizing the {format_name(stored)} weights of {source}.")
     # transformers takes a model for quantized already only if its config says so.
     options["config"].quantization_config = dict(stored)
     try:
-        # transformers cannot dequantize into the shards of ZeRO-3, so each rank loads all weights.
-        with without_partitioning():
-            model = read_model(directory, source, images, dtype="auto", **options)
+        model = read_model(directory, source, images, dtype="auto", **options)
     except UserError as error:
         raise unreadable(stored, source, f"transformers cannot dequantize them: {error}") from error
     if isinstance(dtype, torch.dtype):

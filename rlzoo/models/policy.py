@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
+from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.declarations import Effect
@@ -15,6 +16,7 @@ from rlzoo.models.attention import PACKED
 from rlzoo.models.checkpoints import QUANTIZATION, is_checkpoint, policy_weights, read_state
 from rlzoo.models.checks import AUTO, check_after_placement
 from rlzoo.models.gather import (
+    has_shards,
     is_partitioned,
     load_full_state,
 )
@@ -26,6 +28,7 @@ from rlzoo.models.loading import (
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.paths import SETTINGS, training_settings
 from rlzoo.models.quantization import Quantization, check_quantization, quantize_like
+from rlzoo.models.shared_loading import load_once, load_shared
 from rlzoo.types import PolicyFactory
 from rlzoo.utils.values import PathText
 
@@ -107,6 +110,22 @@ def load_frozen(
     images: bool | Literal["auto"] = "auto",
 ) -> PreTrainedModel:
     """Loads a model for inference: like `load_policy`, but without adapters and in any dtype."""
+    arguments = (path, dtype, attention, trust_remote_code, init_from, quantization, images)
+    policy = load_shared(repr(arguments), lambda: read_weights(*arguments))
+    check_when_placed(policy, f"model.path={path}", attention)
+    return policy
+
+
+def read_weights(
+    path: PathText,
+    dtype: str,
+    attention: str,
+    trust_remote_code: bool,
+    init_from: str | None,
+    quantization: Quantization | None,
+    images: bool | Literal["auto"],
+) -> PreTrainedModel:
+    """Returns the model of `load_frozen`, before any check has run it."""
     from_checkpoint = init_from is not None and is_checkpoint(Path(init_from).expanduser())
     policy = load_model(
         path,
@@ -122,14 +141,17 @@ def load_frozen(
         source = f"init_from={init_from}"
         checkpoint = Path(init_from).expanduser().resolve()
         explain_errors(source, lambda: load_checkpoint(policy, checkpoint))
-    check_when_placed(policy, f"model.path={path}", attention)
     return policy
 
 
 def load_checkpoint(model: PreTrainedModel, checkpoint: Path) -> None:
     """Loads a checkpoint's weights, with adapters merged, into a model without adapters."""
-    weights = policy_weights(checkpoint, model.name_or_path)
-    state = dict(weights.merged(model.dtype if weights.lora else None))
+
+    def read() -> dict[str, Tensor]:
+        weights = policy_weights(checkpoint, model.name_or_path)
+        return dict(weights.merged(model.dtype if weights.lora else None))
+
+    state = load_once(read) if has_shards(model) else read()
     load_full_state(model, quantize_like(model, state))
 
 

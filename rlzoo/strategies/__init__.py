@@ -5,6 +5,7 @@ This file has DDP and FSDP, and `deepspeed.py` has ZeRO.
 
 import math
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,8 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.optim import Optimizer
 from transformers import PreTrainedModel
 
-from rlzoo.models.gather import local_shard
+from rlzoo.models.gather import DTYPES, local_shard, move_buffers
+from rlzoo.models.shared_loading import SharedLoader, loading_with
 from rlzoo.strategies.single_files import load_file_weights, read_single_file
 from rlzoo.utils.introspection import check_arguments, checked
 from rlzoo.utils.private_names import set_private
@@ -57,8 +59,8 @@ def ddp(timeout: Positive = 1800.0) -> DDPStrategy:
 class FSDP(ModelParallelStrategy):
     """PyTorch's FSDP2: weights, gradients and optimizer states are sharded (arXiv:2304.11277).
 
-    Each transformer block is gathered only for its own forward and backward pass. Models are
-    loaded into host memory, and only a rank's shards are copied to its GPU.
+    Each transformer block is gathered only for its own forward and backward pass. A model is
+    loaded into host memory once on each machine, and only a rank's shards are copied to its GPU.
 
     Args:
         timeout: seconds that a process waits for the others in a collective call.
@@ -67,29 +69,50 @@ class FSDP(ModelParallelStrategy):
     def __init__(self, timeout: Positive = 1800.0) -> None:
         self.timeout = timedelta(seconds=timeout)
         super().__init__(tensor_parallel_size=1, timeout=self.timeout)
+        # The loader exists from `setup_environment` until the models are sharded.
+        self.loader: SharedLoader | None = None
 
     def setup_environment(self) -> None:
         set_private(self, "_data_parallel_size", self.num_nodes * self.num_processes, "Lightning")
         super().setup_environment()
         # The mesh has made a process group of its own, with PyTorch's default timeout.
         self.device_mesh.get_group("data_parallel").set_timeout(self.timeout)
+        self.loader = SharedLoader()
+
+    @contextmanager
+    def model_sharded_context(self) -> Iterator[None]:
+        """Makes the ranks of a machine share the weights of the models that they load."""
+        with loading_with(self.loader):
+            yield
 
     def setup(self, trainer: Trainer) -> None:
+        if self.loader is not None:
+            self.loader.finish()
+            self.loader = None
         module = trainer.lightning_module
         policy = MixedPrecisionPolicy()
         if trainer.precision == "bf16-mixed":
             policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
-        elif trainer.precision == "bf16-true":
-            module = module.to(torch.bfloat16)
         mesh = self.device_mesh["data_parallel"]
-        for model in [*module.children(), *getattr(module, "frozen", {}).values()]:
-            shard(model, mesh, policy, self.root_device)
+        trained_dtype = torch.bfloat16 if trainer.precision == "bf16-true" else None
+        for model in module.children():
+            shard(model, mesh, policy, self.root_device, trained_dtype)
+        # A frozen model needs no weights that are more exact than its passes.
+        frozen_dtype = DTYPES.get(trainer.precision.partition("-")[0])
+        for model in getattr(module, "frozen", {}).values():
+            shard(model, mesh, policy, self.root_device, frozen_dtype)
         super().setup(trainer)
         # FSDP does not shard parameters that sit directly on the LightningModule or in a container,
         # and so does not average their gradients. Register a hook that averages them.
         for parameter in unsharded_parameters(module):
             if parameter.requires_grad:
                 parameter.register_hook(mean_over_ranks)
+
+    def teardown(self) -> None:
+        if self.loader is not None:
+            self.loader.close()
+            self.loader = None
+        super().teardown()
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Returns the optimizer state to save, without initializing an unused optimizer.
@@ -140,12 +163,19 @@ def mean_over_ranks(gradient: Tensor) -> Tensor:
 
 
 def shard(
-    model: nn.Module, mesh: DeviceMesh, policy: MixedPrecisionPolicy, device: torch.device
+    model: nn.Module,
+    mesh: DeviceMesh,
+    policy: MixedPrecisionPolicy,
+    device: torch.device,
+    dtype: torch.dtype | None = None,
 ) -> None:
     """Shards each transformer block of a model, then the rest of it, in place.
 
     `fully_shard` would first move the full weights to the device, so it is given parameters on the
     meta device, and the shards are filled afterwards.
+
+    Args:
+        dtype: the dtype of the shards of floating-point weights; None keeps theirs.
     """
     if isinstance(model, FSDPModule) or not any(True for _ in model.parameters()):
         # There is nothing to shard, or an earlier run of the same Trainer has already sharded the
@@ -155,13 +185,13 @@ def shard(
     if isinstance(model, containers) and type(model).forward is nn.Module.forward:
         # FSDP gathers a module's weights when it is called, and a container is never called.
         for child in model.children():
-            shard(child, mesh, policy, device)
+            shard(child, mesh, policy, device, dtype)
         return
     lists = (x._no_split_modules for x in model.modules() if isinstance(x, PreTrainedModel))
     # `_no_split_modules` lists the class names of a transformers model's blocks.
     names = {name for names in lists for name in names or ()}
     blocks = [module for module in model.modules() if type(module).__name__ in names]
-    weights = take_weights(model)
+    weights = take_weights(model, dtype)
     move_buffers(model, device)
     # A block within another block must be sharded first.
     for module in [*reversed(blocks), model]:
@@ -169,26 +199,23 @@ def shard(
     load_shards(model, weights, mesh, device)
 
 
-def take_weights(model: nn.Module) -> dict[str, nn.Parameter]:
+def take_weights(model: nn.Module, dtype: torch.dtype | None) -> dict[str, nn.Parameter]:
     """Replaces a model's parameters by ones on the meta device, and returns the originals.
 
     They are returned by name. Tied parameters stay tied.
     """
     weights = dict(model.named_parameters())
-    empty = {
-        weight: nn.Parameter(weight.new_empty(weight.shape, device="meta"), weight.requires_grad)
-        for weight in weights.values()
-    }
+    empty = {weight: meta_parameter(weight, dtype) for weight in weights.values()}
     for module in model.modules():
         for name, weight in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             setattr(module, name, empty[weight])
     return weights
 
 
-def move_buffers(model: nn.Module, device: torch.device) -> None:
-    for module in model.modules():
-        for name, buffer in list(module.named_buffers(recurse=False, remove_duplicate=False)):
-            setattr(module, name, buffer.to(device))
+def meta_parameter(weight: nn.Parameter, dtype: torch.dtype | None) -> nn.Parameter:
+    dtype = dtype if weight.is_floating_point() else None
+    empty = weight.new_empty(weight.shape, dtype=dtype, device="meta")
+    return nn.Parameter(empty, weight.requires_grad)
 
 
 @torch.no_grad()

@@ -50,7 +50,13 @@ from rlzoo.models.freeing import return_memory_when_freed
 from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.frozen import FrozenModels
 from rlzoo.models.fused import use_bfloat16_norms
-from rlzoo.models.gather import float_buffers, load_full_state, restore_buffers
+from rlzoo.models.gather import (
+    float_buffers,
+    has_shards,
+    is_fsdp,
+    load_full_state,
+    restore_buffers,
+)
 from rlzoo.models.images import expect_images
 from rlzoo.models.initial_critic import warn_of_dropped_critic
 from rlzoo.models.loading import has_trainable_tower
@@ -65,6 +71,7 @@ from rlzoo.models.quantization import (
     replaces_conv1d,
 )
 from rlzoo.models.serialization.saving import CheckpointPreparer, use_plain_lists
+from rlzoo.models.shared_loading import load_once
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature
@@ -405,13 +412,24 @@ class PolicyModule(lightning.LightningModule):
             return_memory_when_freed(self)
         self.frozen.freeze(self._trainer)
         self.float_buffers = float_buffers(self)
-        if self.restored_weights is not None:
-            load_full_state(self, self.restored_weights())
+        # The ranks of FSDP share the weights until they are sharded, and changing them would give
+        # each rank a whole copy. So `on_fit_start` restores them.
+        if not is_fsdp(self._trainer):
+            self._restore_weights()
         if self.loop is not None:
             # If the run offloads the training weights to the CPU, move them into ordinary CPU
             # tensors now, so that their GPU memory can be freed later. The Lightning strategy moves
             # them back to the GPU.
             self.loop.release_offload()
+
+    def _restore_weights(self) -> None:
+        """Loads `restored_weights`, unless that has been done."""
+        read = self.restored_weights
+        if read is None:
+            return
+        self.restored_weights = None
+        load_full_state(self, load_once(read) if has_shards(self.policy) else read())
+        self._update_float_buffers()
 
     # Hidden from type checkers: with `__getattr__` they would accept any attribute name.
     if not TYPE_CHECKING:
@@ -471,6 +489,7 @@ class PolicyModule(lightning.LightningModule):
         self.policy_origin = pretrained.policy_origin(self.policy_source, data)
         refuse_compiled(self.policy)
         restore_buffers(self, self.float_buffers)
+        self._restore_weights()
         self.frozen.prepare_fit(self.trainer)
         for model in self.frozen.values():
             model.to(self.device)  # type: ignore[arg-type]
