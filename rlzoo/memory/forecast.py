@@ -483,10 +483,10 @@ def quantization_note(inputs: MemoryInputs) -> str:
     """Returns a log note if quantization saves less memory than a user may expect, else ""."""
     if inputs.dequantized_from is not None:
         size = inputs.setting.bytes_per_weight * inputs.shape.parameters
-        return (
-            f"The model's {inputs.dequantized_from} weights are dequantized, and counted so: each"
-            f" process first loads {gb(size)} GB into host memory."
-        )
+        note = f"The model's {inputs.dequantized_from} weights are dequantized, and counted so"
+        if inputs.setting.sharding in ("fsdp", "zero3"):
+            return f"{note}."
+        return f"{note}: each process first loads {gb(size)} GB into host memory."
     engine = inputs.engine
     is_whole = engine.parallel * engine.weights >= 2 * inputs.shape.parameters
     if not (inputs.setting.quantized and is_whole):

@@ -22,7 +22,15 @@ SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
 # tested under each strategy in `SHARDINGS`, and so is resuming
 # (tests/simulated_gpu/test_tensor_parallel.py). If a run uses any other feature from
 # `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU per engine.
-RUN_WITH_TENSOR_PARALLELISM = {"LoRA", "a critic", "partial rollouts", "extend_rollouts"}
+RUN_WITH_TENSOR_PARALLELISM = {
+    "LoRA",
+    "a critic",
+    "partial rollouts",
+    "extend_rollouts",
+    "offload_trainer",
+    "experts",
+    "recurrent layers",
+}
 
 
 class Layout(NamedTuple):
@@ -68,10 +76,11 @@ def layout_of(inputs: MemoryInputs) -> Layout:
 def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
     """Returns the values that `tensor_parallel=auto` may choose from.
 
-    These are the powers of two that divide a machine's GPUs, the key-value heads and the MLP's
-    width.
+    These are the powers of two that divide a machine's GPUs, the key-value heads, the MLP's
+    width and the heads of recurrent layers.
     """
-    counts = (inputs.engine.max_parallel, inputs.shape.key_heads, inputs.shape.inner)
+    shape = inputs.shape
+    counts = (inputs.engine.max_parallel, shape.key_heads, shape.inner, shape.state_parts)
     sizes = (2**power for power in range(inputs.engine.max_parallel.bit_length()))
     return tuple(size for size in sizes if not any(count % size for count in counts))
 

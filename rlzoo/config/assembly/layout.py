@@ -30,6 +30,7 @@ from rlzoo.memory.forecast import (
 from rlzoo.memory.formulas import Sharding
 from rlzoo.memory.inputs import SLACK, MemoryInputs, with_tensor_parallel
 from rlzoo.memory.layouts import Candidate, Layout, layout_of
+from rlzoo.memory.loading import loading_bytes
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.workload import Workload
@@ -99,8 +100,7 @@ class LayoutSearch:
     def fitting(self, shardings: Iterable[Sharding], size: int | None) -> list[Forecast]:
         """Returns the memory estimates of those GPU layouts that fit into memory.
 
-        FSDP first loads the whole model in every process. It is skipped if that would exhaust host
-        memory, unless nothing else fits.
+        A layout is skipped if loading would exhaust host memory, unless nothing else fits.
 
         Args:
             size: the number of GPUs per engine. None tries every number that `auto` may choose.
@@ -235,7 +235,7 @@ class LayoutSearch:
         if self.sizes == (1,):
             return "no power of two splits both a machine's GPUs and the model evenly"
         if all(x.layout.engine_gpus == 1 for x in candidates):
-            return "auto takes no tensor parallelism with a trainer in host memory or with ZeRO-1"
+            return "auto takes no tensor parallelism with ZeRO-1 or with strategy.offload"
         return "tensor parallelism would gain too little"
 
 
@@ -249,25 +249,16 @@ def with_sharding(workload: Workload, sharding: Sharding) -> Workload:
 def has_run(forecast: Forecast) -> bool:
     """Returns whether rlzoo has ever been run with this sharding and tensor parallelism.
 
-    Tensor parallelism has not been run with ZeRO-1, or with a trainer offloaded to host memory.
+    Tensor parallelism has not been run with ZeRO-1, or with ZeRO's optimizer on the CPU.
     """
     inputs = forecast.inputs
-    is_offloaded = forecast.offloaded > 0 or inputs.setting.offload
-    is_usual = inputs.setting.sharding in layouts.SHARDINGS and not is_offloaded
+    is_usual = inputs.setting.sharding in layouts.SHARDINGS and not inputs.setting.offload
     return is_usual or inputs.engine.parallel == 1
 
 
 def fills_host(inputs: MemoryInputs, host_bytes: float) -> bool:
-    """Returns whether the ranks of a machine would exhaust its memory by loading the whole model.
-
-    They do so under FSDP, and under ZeRO-3 if the model must be dequantized.
-    """
-    setting = inputs.setting
-    loaded = setting.models * setting.bytes_per_weight * inputs.shape.parameters
-    devices = setting.ranks // setting.nodes
-    is_dequantized = inputs.dequantized_from is not None
-    loads_whole = setting.sharding == "fsdp" or (setting.sharding == "zero3" and is_dequantized)
-    return loads_whole and devices * loaded > (1 - SLACK["cpu"]) * host_bytes
+    """Returns whether loading the models would exhaust the memory of a machine."""
+    return loading_bytes(inputs) > (1 - SLACK["cpu"]) * host_bytes
 
 
 def needed_bytes(forecast: Forecast) -> float:

@@ -5,7 +5,7 @@ from typing import Any
 
 from transformers import PretrainedConfig
 
-from rlzoo.engines.transformers.states import has_states
+from rlzoo.engines.transformers.states import has_states, num_state_parts
 from rlzoo.engines.vllm.base import IMAGES_ALONE, VLLMBase
 from rlzoo.engines.vllm.overrides import with_float32_head
 from rlzoo.errors import UserError
@@ -129,6 +129,8 @@ def uneven_part(config: PretrainedConfig, size: int) -> str | None:
     # number of heads. The heads are then replicated.
     if key_heads % size and size % key_heads:
         return f"{key_heads} heads of keys and values"
+    if num_state_parts(config) % size:
+        return "recurrent layers"
     vocabulary = counts.get("vocab_size", 0)
     if VOCABULARY_PADDING * math.ceil(vocabulary / VOCABULARY_PADDING) % size:
         return f"vocabulary of {vocabulary} tokens"

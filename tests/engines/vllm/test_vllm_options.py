@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
-from transformers import Gemma4TextConfig, LlamaConfig, Qwen3MoeConfig
+from transformers import FalconH1Config, Gemma4TextConfig, LlamaConfig, Qwen3MoeConfig
 
 from rlzoo.config.components import compose
 from rlzoo.engines.base import SamplingParams
@@ -200,6 +200,13 @@ def test_engines_split_keys_vocabulary_and_mlp_evenly():
                 check_tensor_parallel(config, size, 12)
     check_tensor_parallel(Qwen3MoeConfig(intermediate_size=1), 4)
     check_tensor_parallel(Gemma4TextConfig(), 2)
+
+
+def test_engines_split_the_groups_of_recurrent_layers_evenly():
+    check_tensor_parallel(FalconH1Config(mamba_n_groups=1), 4)
+    check_tensor_parallel(FalconH1Config(mamba_n_groups=2), 2)
+    with pytest.raises(UserError, match="recurrent layers .* Set engine.tensor_parallel=2"):
+        check_tensor_parallel(FalconH1Config(mamba_n_groups=2), 4)
 
 
 def test_temperature_beyond_the_limit_of_vllm_is_explained():
