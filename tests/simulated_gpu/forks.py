@@ -12,6 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from rlzoo_bench.families._torchvision import enable_torchvision
 from tests.simulated_gpu.patches import constant
 
 VLLM_MODULES = (
@@ -58,6 +59,7 @@ def serve_with_vllm() -> None:
 
 def main(commands: list[str]) -> None:
     gc.disable()  # until `serve_from_here` has frozen what was imported
+    enable_torchvision()  # vLLM's Qwen3.5 imports it.
     from tests.helpers.forked_popen import ForkedLauncher
     from tests.simulated_gpu.short_runs import short_rows
 

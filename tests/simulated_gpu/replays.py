@@ -7,8 +7,10 @@ import pandas as pd
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM
 
 from rlzoo.models.checkpoints import full_weights
+from rlzoo_bench.families._tiny_models import tiny_model
 from tests.helpers import warm
 from tests.helpers.toy_runs import LAST, copy_of_tiny
 
@@ -55,6 +57,16 @@ def save_start(folder, num_layers=None):
     return folder
 
 
+def save_family(folder, family, **changes):
+    """Like `save_start`, for a small random model of a family with the tiny policy's tokenizer."""
+    copy_of_tiny(folder)
+    tiny = json.loads((folder / "config.json").read_text())
+    shared = ("vocab_size", "max_position_embeddings", "rlzoo_defaults")
+    model = tiny_model(family, **{name: tiny[name] for name in shared}, **changes)
+    model.bfloat16().float().save_pretrained(folder)
+    return folder
+
+
 def weight_change(run_dir, start):
     """Returns the change of the policy's float32 weights; with LoRA, of those that begin at 0."""
     trained = full_weights(run_dir / LAST)
@@ -77,7 +89,7 @@ def assert_agrees_with_replay(run_dir, start_dir, settings):
     replay = run_dir.with_name("replay")
     replaying = (f"replay={run_dir / 'rollouts'}", "sampler=uniform", "callbacks.validation=null")
     warm.passed(replay, *settings, *replaying, small=False)
-    start = load_file(start_dir / "model.safetensors")
+    start = AutoModelForCausalLM.from_pretrained(start_dir).state_dict()
     expected = weight_change(replay, start)
     error = (weight_change(run_dir, start) - expected).norm() / expected.norm()
     print(f"The change of the weights differs by {error:.1%} of its norm.")

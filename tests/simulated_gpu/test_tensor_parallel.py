@@ -1,7 +1,8 @@
 """Two GPUs share one engine of vLLM. With each strategy and feature, a run trains, resumes, and
 agrees with its replay on the CPU.
 
-Partial rollouts and `extend_rollouts` exclude each other, so a strategy has two runs.
+Partial rollouts and `extend_rollouts` exclude each other, so a strategy has two runs of the tiny
+policy. A mixture of experts and a hybrid with recurrent layers have one each.
 """
 
 import os
@@ -11,7 +12,14 @@ from unittest import mock
 import pytest
 
 from tests.simulated_gpu.commands import run_forked
-from tests.simulated_gpu.replays import GVM, TRAINING, assert_agrees_with_replay, logged, save_start
+from tests.simulated_gpu.replays import (
+    GVM,
+    TRAINING,
+    assert_agrees_with_replay,
+    logged,
+    save_family,
+    save_start,
+)
 from tests.simulated_gpu.short_runs import SMALL_VLLM
 
 pytestmark = [pytest.mark.slow, pytest.mark.vllm, pytest.mark.heavy]
@@ -24,8 +32,21 @@ class Features(NamedTuple):
     generation: tuple[str, ...]
     # Each of these metrics exceeds its value in some step if the features have an effect.
     minimums: dict[str, float]
+    # None is the tiny policy.
+    family: str | None = None
 
 
+FAMILIES = {
+    "qwen3_moe": {"num_hidden_layers": 1, "head_dim": 32},
+    "qwen3_5_text": {
+        "layer_types": ["linear_attention", "full_attention"],
+        "head_dim": 32,
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+        "linear_key_head_dim": 16,
+        "linear_value_head_dim": 16,
+    },
+}
 FEATURES = {
     "lora_partial_gvm": Features(
         shared=("algo=grpo", "algo.kl_coef=0.01", "+model.lora.r=4"),
@@ -41,6 +62,13 @@ FEATURES = {
         generation=("sampler=dynamic", "sampler.max_rounds=2"),
         minimums={"added/num_rollouts": 0, "rounds": 1},
     ),
+    "experts_offloaded": Features(
+        shared=("algo=grpo",),
+        generation=(*GVM, "datamodule.offload_trainer=true"),
+        minimums={"forward/planning": 0, "time/offload": 0},
+        family="qwen3_moe",
+    ),
+    "recurrent": Features(("algo=grpo",), GVM, {"forward/planning": 0}, "qwen3_5_text"),
 }
 STRATEGIES = {
     "ddp": ("strategy=ddp",),
@@ -48,12 +76,15 @@ STRATEGIES = {
     "zero3": ("strategy=deepspeed_zero3",),
     "fsdp": ("strategy=fsdp",),
 }
-OFFLOADED = ("ddp", "critic_extend_dynamic")
 CASES = [(strategy, features) for strategy in STRATEGIES for features in FEATURES]
 
 
+def start_of(folder, features):
+    return folder / (FEATURES[features].family or "start")
+
+
 def shared_settings(folder, features):
-    settings = (*TRAINING, *FEATURES[features].shared, f"model.path={folder / 'start'}")
+    settings = (*TRAINING, *FEATURES[features].shared, f"model.path={start_of(folder, features)}")
     # A later value of a key replaces an earlier one.
     return list({setting.partition("=")[0]: setting for setting in settings}.values())
 
@@ -71,7 +102,6 @@ def commands_of(folder, strategy, features):
         *FEATURES[features].generation,
         *STRATEGIES[strategy],
         *("trainer=gpu", "trainer.devices=2", *SMALL_VLLM, "engine.tensor_parallel=2"),
-        f"datamodule.offload_trainer={(strategy, features) == OFFLOADED}",
     )
     first = (*command, "limits.max_updates=1")
     resumed = (*command, f"limits.max_updates={UPDATES}", "ckpt_path=last")
@@ -84,6 +114,8 @@ def folder(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("tensor_parallel")
     # Most of the time goes into collective calls, of which each layer makes several.
     save_start(folder / "start", num_layers=1)
+    for family, changes in FAMILIES.items():
+        save_family(folder / family, family, **changes)
     cases = [item.callspec.params for item in request.session.items if item.path == request.path]
     commands = [command for case in cases for command in commands_of(folder, **case)]
     # The case `tensor_parallel` of test_vllm_training.py has vLLM's own kernels for sampling.
@@ -98,4 +130,5 @@ def test_resumed_run_agrees_with_replay_on_the_cpu(strategy, features, folder):
     assert logged(run_dir, "updates")[-1] == UPDATES
     for name, minimum in FEATURES[features].minimums.items():
         assert max(logged(run_dir, name)) > minimum, name
-    assert_agrees_with_replay(run_dir, folder / "start", shared_settings(folder, features))
+    start = start_of(folder, features)
+    assert_agrees_with_replay(run_dir, start, shared_settings(folder, features))

@@ -64,6 +64,32 @@ def normalize_in_pytorch(input_norm: ModuleType) -> None:
         input_norm.FusedMMInputNorm.forward_cuda = input_norm.FusedMMInputNorm.forward_native
 
 
+def recur_in_torch(gated_delta_net: ModuleType) -> None:
+    """The interpreter would take seconds for each prompt of a gated delta network."""
+    if is_quick():
+        gated_delta_net.fla_chunk_gated_delta_rule = prefill_delta_rule
+
+
+def prefill_delta_rule(q, k, v, g, beta, initial_state, cu_seqlens, **options):
+    """Takes packed rows, [1, tokens, heads, ...], and vLLM's states, [rows, heads, value, key]."""
+    from transformers.models.qwen3_5.modeling_qwen3_5 import torch_recurrent_gated_delta_rule
+
+    q, k = (x.repeat_interleave(v.shape[2] // x.shape[2], dim=2) for x in (q, k))
+    lengths = cu_seqlens.diff().tolist()
+    rows = zip(*(x.cpu().split(lengths, dim=1) for x in (q, k, v, g, beta)), strict=True)
+    results = [
+        torch_recurrent_gated_delta_rule(
+            *row,
+            initial_state=state.mT[None],
+            output_final_state=True,
+            use_qk_l2norm_in_kernel=options["use_qk_l2norm_in_kernel"],
+        )
+        for row, state in zip(rows, initial_state.cpu(), strict=True)
+    ]
+    outputs, states = zip(*results, strict=True)
+    return torch.cat(outputs, dim=1).to(v.device), torch.cat(states).mT.to(v.device)
+
+
 def gumbel_noise(seed: int, size: int) -> Tensor:
     generator = torch.Generator().manual_seed(seed)
     return -torch.empty(size, device="cpu").exponential_(generator=generator).log()
