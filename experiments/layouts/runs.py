@@ -7,7 +7,7 @@ from pathlib import Path
 from omegaconf import DictConfig
 from transformers import AutoConfig
 
-from rlzoo.cli.estimates import KEYS
+from rlzoo.cli.estimates import KEYS, read_config
 from rlzoo.config.composition import compose_config
 from rlzoo.loop.launch.inputs import check_start
 
@@ -24,6 +24,8 @@ MODELS = {
     "Qwen3-32B": ("qwen3", 151936, 5120, 25600, 64, 64, 8, 40960, False),
     "Llama-3.1-70B": ("llama", 128256, 8192, 28672, 80, 64, 8, 131072, False),
 }
+MIXTURE = "Qwen3-30B-A3B"
+LORA = ("model.lora={r: 16}", "model.dtype=bfloat16")
 COMMAND = ("algo=grpo", "sampler=gvm", "trainer=gpu8")
 LONG_RESPONSES = (
     *("responses_per_prompt=16", "responses_per_step=2048", "max_response_tokens=8192"),
@@ -33,7 +35,11 @@ LONG_RESPONSES = (
 
 def model_folder(name: str) -> Path:
     folder = FOLDER / name
-    AutoConfig.for_model(**dict(zip(KEYS, MODELS[name], strict=True))).save_pretrained(folder)
+    if name == MIXTURE:
+        config = read_config(f"Qwen/{name}")
+    else:
+        config = AutoConfig.for_model(**dict(zip(KEYS, MODELS[name], strict=True)))
+    config.save_pretrained(folder)
     return folder
 
 
