@@ -303,7 +303,7 @@ def test_7b_on_a_small_card_is_offered_qlora(card, options, advice, large):
 @pytest.mark.sweep("8")
 @pytest.mark.parametrize("devices", [7, 8])
 def test_advised_layouts_fit_and_split_the_model(devices, large):
-    run = ("trainer=gpu", f"trainer.devices={devices}")
+    run = ("trainer=gpu", f"trainer.devices={devices}", "datamodule.offload_trainer=false")
     message = refusal(foreseen(large["7B"], *run, total=36e9))
     layouts = re.findall(r"(?:with|or) (strategy=[^(]*) \(", message)
     assert bool(layouts) == (devices == 8) and "tensor_parallel=7" not in message
