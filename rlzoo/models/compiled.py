@@ -56,8 +56,7 @@ class Compiler:
         # Every rank warns for itself, since the compiler may fail on a single machine.
         log.warning(
             'The fast path "compiled kernels" is switched off: torch.compile raised %s: %s.'
-            " Training goes on without it, and takes more time. To train without a compiler, set"
-            " the environment variable TORCH_COMPILE_DISABLE=1.",
+            " Training goes on without it, and takes more time.",
             type(error).__name__,
             first_line(error)[:300],
         )

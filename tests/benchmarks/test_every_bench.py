@@ -6,7 +6,10 @@ from pathlib import Path
 from rlzoo_bench.__main__ import names
 
 FOLDER = Path(__file__).parent
-WITH_OWN_FILE = ("balance", "chat_templates", "published", "update", "verifier", "vllm_families")
+WITH_OWN_FILE = (
+    *("balance", "chat_templates", "compiled_kernels", "published", "update", "verifier"),
+    "vllm_families",
+)
 
 
 def test_every_bench_is_started_by_a_test():

@@ -1,0 +1,32 @@
+"""`rlzoo bench compiled_kernels` without a compiler. tests/cuda_wheels runs it with one."""
+
+import io
+import json
+from contextlib import redirect_stdout
+
+import pytest
+
+from rlzoo.errors import UserError
+from rlzoo_bench.training import compiled_kernels
+from tests.simulated_gpu import run_on_simulated_gpu
+
+
+def check_figures():
+    with redirect_stdout(io.StringIO()) as output:
+        compiled_kernels.main(["--microbatches", "2"])
+    figures = json.loads(output.getvalue())
+    assert "compiled kernels" not in figures["paths"] and figures["new_graphs"] == [0, 0]
+    traffic = figures["mb_per_token"]
+    assert 40 < traffic["plain"] < traffic["uncompiled"] == traffic["compiled"] < 50
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+def test_bench_counts_uncompiled_bytes():
+    run_on_simulated_gpu(check_figures)
+
+
+def test_bench_is_refused_without_a_gpu(monkeypatch):
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    with pytest.raises(UserError, match="needs a GPU"):
+        compiled_kernels.main([])
