@@ -108,8 +108,8 @@ def test_a_plan_is_printed_and_leaves_nothing_behind(tmp_path):
     assert lines >= {
         "rollout steps 300 300 300",
         "tokens generated 1,060,000,000 2,110,000,000 4,220,000,000",
-        "total hours 13 to 61 23 to 108 46 to 210",
-        "total 59.8 78.5 80.7",
+        "total hours 12 to 53 20 to 93 42 to 183",
+        "total 64.6 78.5 80.7",
     }, output
     assert output.splitlines()[:5] == [
         "Qwen/Qwen2.5-Math-7B on 8 x H100 of 85.0 GB, estimated: nothing is loaded.",

@@ -267,7 +267,7 @@ REFUSED = {
         "trainer=gpu",
         "model.gradient_checkpointing=false",
         "algo.tokens_per_microbatch=1024",
-        "datamodule.max_response_tokens=16384",
+        "datamodule.max_response_tokens=24576",
     ): ["An update does not fit", "gradient_checkpointing=true"],
 }
 

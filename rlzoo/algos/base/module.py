@@ -91,8 +91,8 @@ def refuse_compiled(policy: torch.nn.Module) -> None:
     if any(name.endswith("_orig_mod") for name, _ in policy.named_modules()):
         raise UserError(
             "The policy is wrapped by torch.compile, which renames its weights, so the inference"
-            " engine could not load them. Leave the policy as it is; torch.compile(algorithm)"
-            " works."
+            " engine could not load them. Remove the call of torch.compile: on a GPU, rlzoo"
+            " itself compiles the MLP's activation and the softmax (docs/models.md#fast-paths)."
         )
 
 
