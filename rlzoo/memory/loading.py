@@ -7,21 +7,18 @@ from rlzoo.memory.inputs import MemoryInputs
 def loading_bytes(inputs: MemoryInputs) -> float:
     """Returns the bytes of the whole models that the ranks of a machine share until they shard.
 
-    Pages that are mapped from a model's files do not count, since the system can drop them.
+    They need less if the model's files already have the dtype and the layout in which it is loaded,
+    since those files are then mapped.
     """
     setting = inputs.setting
+    sizes = [shape.parameters for shape in (inputs.shape, *setting.teachers)]
     if setting.sharding == "fsdp":
         # All models are loaded before any is sharded. Reference and critic share the policy's copy.
-        shapes = [inputs.shape, *setting.teachers]
-        return setting.bytes_per_weight * sum(shape.parameters for shape in shapes)
-    if setting.sharding != "zero3":
-        return 0
-    # ZeRO-3 shards each model at once, and holds it whole only if its weights are converted.
-    shapes = [shape for shape in (inputs.shape, *setting.teachers) if shape.experts]
-    if inputs.dequantized_from is not None:
-        shapes.append(inputs.shape)
-    bytes_per_weight = 4 if setting.compute_dtype == "float32" else 2
-    return bytes_per_weight * max((shape.parameters for shape in shapes), default=0)
+        return setting.bytes_per_weight * sum(sizes)
+    if setting.sharding == "zero3":
+        # Each model is loaded in the dtype of the passes, and sharded before the next one.
+        return (4 if setting.compute_dtype == "float32" else 2) * max(sizes)
+    return 0
 
 
 def loading_note(inputs: MemoryInputs) -> str:

@@ -31,11 +31,9 @@ from rlzoo.models.dequantization import (
     format_name,
     quantization_of_files,
     read_quantization,
-    set_config_dtype,
     set_quantization_aside,
     unreadable,
 )
-from rlzoo.models.gather import without_partitioning
 from rlzoo.models.images import (
     auto_class,
     check_takes_images,
@@ -44,7 +42,7 @@ from rlzoo.models.images import (
     tower_names,
 )
 from rlzoo.models.nesting import other_parts
-from rlzoo.models.partitioning import has_converted_weights, load_partitioned
+from rlzoo.models.partitioning import load_partitioned
 from rlzoo.models.paths import TINY as TINY
 from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
@@ -241,9 +239,9 @@ def load_model(
         check_format(stored, source)
         log.info(f"Dequantizing the {format_name(stored)} weights of {source}.")
         read = partial(read_dequantized, directory, stored, source, images, **options)
-        policy = read_converted(read, dtype)
     else:
-        policy = read_unquantized(directory, quantization, source, images, **options)
+        read = partial(read_unquantized, directory, quantization, source, images, **options)
+    policy = load_partitioned(read, dtype) if is_deepspeed_zero3_enabled() else read()
     if images:
         expect_images(policy, source)
     if quantization_of(policy) != quantization:
@@ -261,29 +259,12 @@ def read_unquantized(
     directory: str, quantization: Quantization | None, source: str, images: bool, **options: Any
 ) -> PreTrainedModel:
     """Loads a model from ordinary files, and quantizes it if `quantization` is given."""
-    # transformers does not check weight shapes under ZeRO-3 or quantization. To check them, the
-    # model is first loaded onto the meta device.
-    if is_deepspeed_zero3_enabled() or quantization:
-        with without_partitioning():
-            empty = read_model(directory, source, images, device_map="meta", **options)
-    if is_deepspeed_zero3_enabled() and has_converted_weights(empty):
-        read = partial(read_model, directory, source, images, **options)
-        return read_converted(read, options["dtype"])
     if quantization is not None:
+        # transformers does not check weight shapes under quantization. To check them, the model is
+        # first loaded onto the meta device.
+        empty = read_model(directory, source, images, device_map="meta", **options)
         options |= quantizing_options(quantization, unquantized_modules(empty, images))
     return read_model(directory, source, images, **options)
-
-
-def read_converted(
-    read: Callable[..., PreTrainedModel], dtype: torch.dtype | str
-) -> PreTrainedModel:
-    """Calls `read(dtype=...)` for weights that transformers converts, also under ZeRO-3."""
-    if not is_deepspeed_zero3_enabled():
-        return read(dtype=dtype)
-    model = load_partitioned(read)
-    if isinstance(dtype, torch.dtype):
-        set_config_dtype(model, dtype)
-    return model
 
 
 def read_dequantized(

@@ -1,8 +1,7 @@
-"""Loads a model under ZeRO-3 if transformers has to convert its weights.
+"""Loads a model under ZeRO-3: whole and once on each machine, and then into the ranks' shards.
 
-transformers fills the shards of ZeRO-3 from the model's files, which the ranks share. But every
-rank would first stack the experts of all layers in its own memory, and quantized files cannot be
-read that way at all. So such a model is loaded whole, once on each machine, and then partitioned.
+transformers' own loader for ZeRO-3 would stack the experts of all layers in each rank's memory. It
+also checks no shapes, and cannot read quantized files.
 """
 
 import os
@@ -11,9 +10,9 @@ from collections.abc import Callable
 import torch
 from torch import nn
 from transformers import PreTrainedModel
-from transformers.core_model_loading import WeightConverter
 from transformers.integrations.deepspeed import deepspeed_config
 
+from rlzoo.models.dequantization import set_config_dtype
 from rlzoo.models.gather import move_buffers, without_partitioning
 from rlzoo.models.malloc import return_freed_memory
 from rlzoo.models.shared_loading import load_once
@@ -22,15 +21,15 @@ from rlzoo.models.shared_loading import load_once
 HALF_PRECISIONS = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
-def has_converted_weights(model: PreTrainedModel) -> bool:
-    """Returns whether transformers has done more than rename a model's weights to load them."""
-    return any(isinstance(x, WeightConverter) for x in model._weight_conversions)
-
-
-def load_partitioned(read: Callable[..., PreTrainedModel]) -> PreTrainedModel:
+def load_partitioned(
+    read: Callable[..., PreTrainedModel], config_dtype: torch.dtype | str
+) -> PreTrainedModel:
     """Returns the model of `read(dtype=...)`, in the shards and the dtype of ZeRO-3.
 
     All ranks must call it, in the context in which transformers loads for ZeRO-3.
+
+    Args:
+        config_dtype: the dtype that the run has asked for, which the model's config records.
     """
     import deepspeed
 
@@ -39,6 +38,8 @@ def load_partitioned(read: Callable[..., PreTrainedModel]) -> PreTrainedModel:
     dtype = next(enabled, torch.float32)
     with without_partitioning():
         model = load_once(lambda: read(dtype=dtype))
+    if isinstance(config_dtype, torch.dtype):
+        set_config_dtype(model, config_dtype)
     device = torch.device(deepspeed.get_accelerator().device_name(os.environ["LOCAL_RANK"]))
     move_buffers(model, device)
     partition = None
