@@ -96,13 +96,14 @@ class Kernel(Generic[P, T]):
 
     @cached_property
     def compiled(self) -> Callable[..., T]:
-        return torch.compile(
+        compiled: Callable[..., T] = torch.compile(  # type: ignore[call-overload, unused-ignore]
             self.function,
             fullgraph=True,
             dynamic=False,
             options=dict(INDUCTOR_OPTIONS),
             recompile_limit=MAX_VERSIONS,
         )
+        return compiled
 
     def run_compiled(
         self, device: torch.device, args: tuple[Any, ...], kwargs: dict[str, Any]
