@@ -350,7 +350,7 @@ def read_fsdp_weights(path: Path) -> dict[str, Any]:
     from torch.distributed.checkpoint.state_dict_loader import _load_state_dict
 
     state: dict[str, Any] = {}
-    planner = _EmptyStateDictLoadPlanner(keys={"state_dict"})  # type: ignore[no-untyped-call]
+    planner = _EmptyStateDictLoadPlanner(keys={"state_dict"})
     _load_state_dict(state, FileSystemReader(path), planner=planner, no_dist=True)
     return state
 

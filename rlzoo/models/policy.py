@@ -28,7 +28,7 @@ from rlzoo.models.loading import (
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.paths import SETTINGS, training_settings
 from rlzoo.models.quantization import Quantization, check_quantization, quantize_like
-from rlzoo.models.shared_loading import load_once, load_shared
+from rlzoo.models.shared_loading import load_once, load_shared, unmap_weights
 from rlzoo.types import PolicyFactory
 from rlzoo.utils.values import PathText
 
@@ -112,6 +112,10 @@ def load_frozen(
     """Loads a model for inference: like `load_policy`, but without adapters and in any dtype."""
     arguments = (path, dtype, attention, trust_remote_code, init_from, quantization, images)
     policy = load_shared(repr(arguments), lambda: read_weights(*arguments))
+    if attention not in (AUTO, PACKED):
+        # transformers registers a kernel from the hub when it constructs a model, and only one rank
+        # of a machine may have constructed this one.
+        policy._check_and_adjust_attn_implementation(policy.config._attn_implementation)
     check_when_placed(policy, f"model.path={path}", attention)
     return policy
 
@@ -140,6 +144,7 @@ def read_weights(
     if init_from is not None and from_checkpoint:
         source = f"init_from={init_from}"
         checkpoint = Path(init_from).expanduser().resolve()
+        unmap_weights(policy)
         explain_errors(source, lambda: load_checkpoint(policy, checkpoint))
     return policy
 

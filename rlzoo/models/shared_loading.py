@@ -132,7 +132,7 @@ class SharedLoader:
 
     def wait_for(self, key: str) -> Outcome:
         """Returns the outcome of `read_and_share`, or None if it takes too long."""
-        timeout: timedelta = self.store.timeout
+        timeout: timedelta = self.store.timeout  # type: ignore[attr-defined]
         deadline = time.monotonic() + timeout.total_seconds()
         # The store's own `wait` could not be interrupted by a signal.
         while not self.store.check([key]):
@@ -158,8 +158,7 @@ class SharedLoader:
             return None
         tensors = pickler.tensors
         total = sum(tensor.nbytes for tensor in tensors)
-        # PyTorch can resize only the storages that it has allocated, and not the mapped ones.
-        allocated = sum(x.nbytes for x in tensors if x.untyped_storage().resizable())
+        allocated = sum(x.nbytes for x in tensors if not is_mapped(x))
         if allocated <= MIN_ALLOCATED_SHARE * total:
             return None
         files = [self.new_file()]
@@ -186,6 +185,21 @@ class SharedLoader:
         """Closes this rank's files. Each stays in memory as long as one of its tensors does."""
         while self.files:
             self.files.pop().stream.close()
+
+
+def is_mapped(tensor: Tensor) -> bool:
+    """Returns whether a tensor is mapped from a file. PyTorch cannot resize such a storage."""
+    return not tensor.untyped_storage().resizable()
+
+
+def unmap_weights(model: nn.Module) -> None:
+    """Copies the weights that are mapped from a model's files, before they are overwritten.
+
+    Their pages would become each rank's own, although `SharedLoader` takes them for shared ones.
+    """
+    for weight in model.parameters():
+        if is_mapped(weight):
+            weight.data = weight.data.clone()
 
 
 def read_sequentially(read: Callable[[], T]) -> T:
@@ -284,7 +298,7 @@ def map_tensor(record: TensorRecord, storage: torch.UntypedStorage) -> Tensor:
     # Each tensor gets a storage of its own, or a copy of the tensor would include the whole file.
     end = record.offset + record.shape.numel() * record.dtype.itemsize
     tensor = torch.empty(0, dtype=record.dtype, device="cpu")
-    tensor.set_(storage[record.offset : end], 0, record.shape)
+    tensor.set_(storage[record.offset : end], 0, record.shape)  # type: ignore[call-overload]
     if record.is_parameter:
         tensor = nn.Parameter(tensor, record.requires_grad)
     vars(tensor).update(record.attributes)
