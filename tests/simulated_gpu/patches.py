@@ -34,6 +34,7 @@ PATCHES = {  # a module, and the function of this package that gets it
     "vllm.v1.worker.gpu.sample.gumbel": "engine.shortcuts:sample_in_pytorch",
     "vllm.model_executor.layers.fusion.mm_input_norm": "engine.shortcuts:normalize_in_pytorch",
     "vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn": "engine.shortcuts:recur_in_torch",
+    "vllm.model_executor.models.qwen3_next": "engine.shortcuts:gate_in_pytorch",
     "vllm.v1.sample.ops.topk_topp_sampler": "engine.shortcuts:truncate_in_pytorch",
     "vllm.v1.sample.ops.topk_topp_triton": "engine.kernels:filter_in_pytorch",
     "vllm.model_executor.layers.rotary_embedding.common": "engine.kernels:rotate_in_pytorch",

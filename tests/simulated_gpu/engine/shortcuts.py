@@ -70,6 +70,13 @@ def recur_in_torch(gated_delta_net: ModuleType) -> None:
         gated_delta_net.fla_chunk_gated_delta_rule = prefill_delta_rule
 
 
+def gate_in_pytorch(qwen3_next: ModuleType) -> None:
+    """The interpreter would run the kernel of gated attention for each head of each token."""
+    if is_quick():
+        is_fused = property(constant(False), constant())
+        qwen3_next.Qwen3NextAttention.use_fused_qk_norm_rope_gate = is_fused
+
+
 def prefill_delta_rule(q, k, v, g, beta, initial_state, cu_seqlens, **options):
     """Takes packed rows, [1, tokens, heads, ...], and vLLM's states, [rows, heads, value, key]."""
     from transformers.models.qwen3_5.modeling_qwen3_5 import torch_recurrent_gated_delta_rule
