@@ -15,6 +15,7 @@ class SharedKwargs(TypedDict, total=False):
     tis_cap: float | None | Literal["auto"]
     tis_min: float
     tis_mode: Literal["token_truncate", "token_mask", "geometric_mask"]
+    routing_replay: bool
     overlong_buffer: float
     overlong_penalty: float
     overlong_filter: bool
@@ -478,6 +479,7 @@ class TrainKwargs(TypedDict, total=False):
     rollouts_every: Any
     rounded_references: Any
     rounding: Any
+    routing_replay: Any
     run_dir: Any
     sampler: Any
     save_dir: Any

@@ -323,6 +323,14 @@ def test_save_memory(capsys):
 
 
 @pytest.mark.heavy
+@pytest.mark.linux
+def test_load_memory(capsys):
+    """A mixture on each rank would take at least as many models as there are ranks."""
+    case = ("--strategies", "fsdp", "--families", "qwen3_moe", "--cases", "full")
+    assert 1 < figures("load_memory", capsys, *case)["fsdp qwen3_moe full"] <= 2
+
+
+@pytest.mark.heavy
 def test_pretrained(capsys):
     gaps = figures("pretrained", capsys, "tiny", "--engine", "transformers")
     assert max(gaps["engine"], gaps["policy"], gaps["adapter"]) < 1e-3 < gaps["untrained"]

@@ -116,7 +116,7 @@ def test_a_plan_is_printed_and_leaves_nothing_behind(tmp_path):
         "It fits.",
         "The layout is strategy=fsdp engine.tensor_parallel=1, because tensor parallelism would"
         " gain too little.",
-        "Expect 23 to 108 hours, if a mean response has 1,536 tokens.",
+        "Expect 20 to 93 hours, if a mean response has 1,536 tokens.",
         "The run ends at limits.max_responses=1,228,800.",
     ]
     assert not (tmp_path / "run").exists()

@@ -35,7 +35,7 @@ from rlzoo.models.checks import pack_if_supported
 from rlzoo.models.fast_paths import FastPath, Switches, choose_fast_paths
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.lora.adapters import add_lora
-from rlzoo.models.vocabulary import TILE_ELEMENTS, use_float32_output
+from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS, use_float32_output
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.empty_tensors import tensors_in
 
@@ -102,7 +102,7 @@ def counting_traffic() -> Iterator[Traffic]:
         for name, argument in zip(kernel.triton_meta["signature"], arguments, strict=False):
             if isinstance(argument, Tensor):
                 traffic.num_bytes += size_of(argument) * (2 if name.startswith("in_out") else 1)
-        return launch(kernel, *arguments, **options)
+        return launch(kernel, *arguments, **options)  # type: ignore[no-untyped-call]
 
     with Traffic() as traffic, mock.patch.object(CachingAutotuner, "run", count_and_launch):  # type: ignore[no-untyped-call]
         yield traffic
@@ -117,7 +117,7 @@ def small_7b(num_layers: int, lora: bool) -> PreTrainedModel:
         num_attention_heads=28,
         num_key_value_heads=4,
     )
-    policy: PreTrainedModel = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)  # type: ignore[no-untyped-call]
+    policy: PreTrainedModel = AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
     pack_if_supported(policy, "packed", "The model")
     if lora:
         add_lora(policy, {"r": 16 // SCALE})
@@ -201,6 +201,6 @@ def main(argv: list[str]) -> None:
     with (
         kernel_defaults(),
         mock.patch.dict(TILE_ELEMENTS, cuda=TILE_ELEMENTS["cuda"] // SCALE**2),
-        mock.patch.object(logprobs, "MAX_STORED_LOGITS", logprobs.MAX_STORED_LOGITS // SCALE**2),
+        mock.patch.object(logprobs, "MAX_STORED_LOGITS", MAX_STORED_LOGITS // SCALE**2),
     ):
         print(json.dumps(measure(args.microbatches, args.lora)))
