@@ -110,17 +110,19 @@ def commands_of(folder, strategy, features):
 
 @pytest.fixture(scope="module")
 def folder(request, tmp_path_factory):
-    """Makes the runs of the selected cases, which share their imports."""
+    """Makes the runs of the selected cases, of which those of a strategy share their imports."""
     folder = tmp_path_factory.mktemp("tensor_parallel")
     # Most of the time goes into collective calls, of which each layer makes several.
     save_start(folder / "start", num_layers=1)
     for family, changes in FAMILIES.items():
         save_family(folder / family, family, **changes)
     cases = [item.callspec.params for item in request.session.items if item.path == request.path]
-    commands = [command for case in cases for command in commands_of(folder, **case)]
     # The case `tensor_parallel` of test_vllm_training.py has vLLM's own kernels for sampling.
     with mock.patch.dict(os.environ, SIMULATED_GPU_QUICK="1"):
-        run_forked(*commands)
+        # All cases together would come close to the time limit of a call.
+        for strategy in {case["strategy"] for case in cases}:
+            own = [case for case in cases if case["strategy"] == strategy]
+            run_forked(*(command for case in own for command in commands_of(folder, **case)))
     return folder
 
 
