@@ -30,9 +30,8 @@ def describe_layout(forecast: Forecast) -> str:
     text = str(layout_of(inputs))
     if inputs.setting.sharding in ("zero3", "fsdp"):
         text += f" model.gradient_checkpointing={str(inputs.setting.recompute).lower()}"
-        # A rank that offloads needs more weight syncs, and these gather weights from all ranks.
-        text += f" offload_trainer={str(forecast.offloaded > 0).lower()}"
-    return text
+    # A rank that offloads needs more weight syncs, in which all ranks must take part.
+    return f"{text} offload_trainer={str(forecast.offloaded > 0).lower()}"
 
 
 def check_same_layout(forecast: Forecast | None) -> None:

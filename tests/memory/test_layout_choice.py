@@ -249,9 +249,12 @@ def test_forecast_counts_added_responses(large):
 def test_machines_with_different_layouts_are_refused(large, monkeypatch):
     forecast, _ = start(large["1.5B"], "trainer.num_nodes=2")
     loop_layout.check_same_layout(forecast)
-    monkeypatch.setattr(loop_layout, "all_gather", lambda text: [text, "strategy=fsdp"])
-    with pytest.raises(UserError, match="strategy=ddp engine.tensor_parallel=1; strategy=fsdp"):
-        loop_layout.check_same_layout(forecast)
+    offloading = loop_layout.describe_layout(forecast._replace(offloaded=1e9))
+    for other in ("strategy=fsdp", offloading):
+        monkeypatch.setattr(loop_layout, "all_gather", lambda text, other=other: [text, other])
+        own = "strategy=ddp engine.tensor_parallel=1 offload_trainer=false"
+        with pytest.raises(UserError, match=f"{own}; {other}"):
+            loop_layout.check_same_layout(forecast)
 
 
 @pytest.mark.slow
