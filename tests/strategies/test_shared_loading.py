@@ -215,8 +215,8 @@ def assert_loads_as_alone(algo: PolicyModule, expected: dict, strategy: str, pre
     parameters |= {f"ref.{name}" for x in algo.frozen.values() for name, _ in x.named_parameters()}
     for name in parameters:
         dtype = shard_dtype(name, strategy, precision, lora_of(algo.policy) is not None)
-        # The default dtype of bf16-true changes how adapters are drawn.
-        if "lora_A" not in name or precision != "bf16-true":
+        # peft rounds a new adapter to the dtype of its layer.
+        if "lora_A" not in name or precision == "32-true":
             assert_equal(actual[name], expected[name].to(dtype))
 
 
