@@ -32,7 +32,7 @@ def always(*arguments):
     return True
 
 
-def has_shared_prompts(policy, ids, lengths, wanted, shared, images):
+def has_shared_prompts(policy, ids, lengths, wanted, shared, *others):
     return shared is not None
 
 
