@@ -432,16 +432,25 @@ def count_frozen(model: PreTrainedModel, names: frozenset[str]) -> int:
 
 
 def optimizer_arguments(algo: Trainable) -> dict[str, Any]:
-    factory = algo.optimizer_factory
-    return factory.keywords if isinstance(factory, partial) else {}
+    return without_partials(algo.optimizer_factory)[1]
+
+
+def without_partials(factory: object) -> tuple[object, dict[str, Any]]:
+    """Returns the function within any number of partials, and all of their keywords.
+
+    Python merges nested partials, but not those of Hydra, which are of a subclass.
+    """
+    if not isinstance(factory, partial):
+        return factory, {}
+    function, keywords = without_partials(factory.func)
+    return function, keywords | factory.keywords
 
 
 def optimizer_name(algo: Trainable) -> str:
     """Returns the name of the optimizer's class, or "" if `configure_optimizers` is overridden."""
     if overrides(algo, "configure_optimizers"):
         return ""
-    factory = algo.optimizer_factory
-    return getattr(factory.func if isinstance(factory, partial) else factory, "__name__", "")
+    return getattr(without_partials(algo.optimizer_factory)[0], "__name__", "")
 
 
 def optimizer_moments(algo: Trainable) -> int | None:

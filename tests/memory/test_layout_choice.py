@@ -267,3 +267,4 @@ def test_plan_names_a_much_faster_layout():
     assert text.count(settings) == 2  # It is in the table too.
     copied = plan.plan_run(compose(*run, *settings.replace("engine.", "engine.vllm.").split()))
     assert not copied.refusals and copied.middle_hours == copied.layouts[0].hours
+    assert {x.layout.sharding for x in copied.layouts} >= {"zero2", "zero3", "fsdp"}
