@@ -3,7 +3,6 @@
 
 They are for a machine without a usable GPU.:
   - "experiments/benchmarks/gpu/_gpu_items.py::environment: (report.left_out"
-  - "experiments/benchmarks/training/compiled_kernels.py::main: raise"
   - "rlzoo/cli/doctor_checks.py::gpus: has_gpu"
   - 'rlzoo/cli/doctor_checks.py::gpus: return Finding("FIX"'
   - "rlzoo/engines/servers/command.py::ServerSettings.check: raise"
