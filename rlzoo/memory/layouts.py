@@ -66,6 +66,8 @@ class Candidate(NamedTuple):
     layout: Layout
     # seconds of the whole rollout step, including generation
     step: float
+    # Whether the layout fits only if the trainer moves to host memory during generation.
+    needs_offload: bool = False
 
 
 def layout_of(inputs: MemoryInputs) -> Layout:
@@ -88,16 +90,18 @@ def parallel_sizes(inputs: MemoryInputs) -> tuple[int, ...]:
 def choose(candidates: Sequence[Candidate], has_nvlink: bool) -> Candidate:
     """Returns the simplest GPU layout, unless another one is clearly faster.
 
-    An engine gets several GPUs only if it does not fit on one, or if they have NVLink and make
-    the whole rollout step much faster.
+    An engine gets several GPUs only if it does not fit on one, or if they make the whole rollout
+    step much faster. The latter needs NVLink, unless one GPU has no room for engine and trainer.
     """
-    if not any(x.layout.engine_gpus == 1 for x in candidates):
+    unsplit = [x for x in candidates if x.layout.engine_gpus == 1]
+    if not unsplit:
         return simplest(candidates)
+    may_split = has_nvlink or all(x.needs_offload for x in unsplit)
 
     def is_eligible(candidate: Candidate) -> bool:
         if candidate.layout.engine_gpus == 1:
             return True
-        return has_nvlink and step_gain(candidate, candidates) >= MIN_STEP_GAIN
+        return may_split and step_gain(candidate, candidates) >= MIN_STEP_GAIN
 
     return simplest([*filter(is_eligible, candidates)])
 

@@ -67,6 +67,15 @@ def test_choice_follows_the_rules():
     assert len(outcomes) == 18
 
 
+def test_engine_without_room_on_one_gpu_is_split_without_nvlink():
+    split = Candidate(Layout("fsdp", 2), 4.0)
+    offloaded = Candidate(Layout("zero3", 1), 5.0, needs_offload=True)
+    resident = Candidate(Layout("fsdp", 1), 6.0)
+    assert choose([split, offloaded], has_nvlink=False) == split
+    assert choose([split, offloaded, resident], has_nvlink=False) == offloaded
+    assert choose([split._replace(step=4.1), offloaded], has_nvlink=False) == offloaded
+
+
 @pytest.fixture(scope="module")
 def large():
     return {name: empty_model(config) for name, config in LARGE.items()}

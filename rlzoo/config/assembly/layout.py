@@ -24,6 +24,7 @@ from rlzoo.memory.forecast import (
     Forecast,
     exceeding_phase,
     forecast_memory,
+    forecast_phases,
     gb,
     step_generation_seconds,
 )
@@ -199,7 +200,8 @@ class LayoutSearch:
         for forecast in forecasts:
             generation = step_generation_seconds(forecast, self.gpu)
             trainer = sum(trainer_seconds(forecast, self.gpu, work).values())
-            candidates.append(Candidate(layout_of(forecast.inputs), generation + trainer))
+            layout = layout_of(forecast.inputs)
+            candidates.append(Candidate(layout, generation + trainer, needs_offload(forecast)))
         return candidates
 
     # --- the reasons ------------------------------------------------------------------------
@@ -254,6 +256,13 @@ def has_run(forecast: Forecast) -> bool:
     inputs = forecast.inputs
     is_usual = inputs.setting.sharding in layouts.SHARDINGS and not inputs.setting.offload
     return is_usual or inputs.engine.parallel == 1
+
+
+def needs_offload(forecast: Forecast) -> bool:
+    """Returns whether a run fits only because it moves the trainer to host memory."""
+    if not forecast.offloaded:
+        return False
+    return exceeding_phase(forecast_phases(forecast.inputs, offloads=False)) is not None
 
 
 def fills_host(inputs: MemoryInputs, host_bytes: float) -> bool:
