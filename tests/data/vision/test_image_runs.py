@@ -251,7 +251,8 @@ def test_subclass_trains_in_a_trainer(is_loaded, saved, tmp_path):
     with warm.process_kept():
         lightning.Trainer(max_epochs=1, default_root_dir=tmp_path, **options).fit(algo, data)
     assert algo.ledger.updates > 0
-    assert tower_of(algo.policy).num_passes == 8 + len(data.val_prompts)
+    # Each image is encoded once, and so are the two of the check of packing.
+    assert tower_of(algo.policy).num_passes == 8 + len(data.val_prompts) + 2
     algo.save_pretrained(tmp_path / "policy")
     assert (tmp_path / "policy/preprocessor_config.json").is_file()
     AutoModelForImageTextToText.from_pretrained(tmp_path / "policy")
