@@ -29,6 +29,15 @@ def routes_on_every_rank() -> Iterator[None]:
         worker.get_tp_group = original
 
 
+def finish_steps(engine: Any) -> None:
+    """Collects the steps that vLLM's `LLMEngine` had scheduled when its last response ended.
+
+    vLLM fails if their routes are still on the way when a weight sync clears its prefix cache.
+    """
+    while engine.engine_core.engine_core.batch_queue:
+        engine.step()
+
+
 def read_routes(engine: Any, output: Any) -> Tensor:
     """Returns the routes of a request's prompt and of the tokens that vLLM has read after it.
 
