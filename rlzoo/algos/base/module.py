@@ -92,7 +92,7 @@ def refuse_compiled(policy: torch.nn.Module) -> None:
         raise UserError(
             "The policy is wrapped by torch.compile, which renames its weights, so the inference"
             " engine could not load them. Remove the call of torch.compile: on a GPU, rlzoo"
-            " itself compiles the MLP's activation and the softmax (docs/models.md#fast-paths)."
+            " itself compiles the MLP's activation and the softmax."
         )
 
 
