@@ -28,6 +28,7 @@ from rlzoo.engines.transformers.states import (
     num_state_parts,
     state_elements,
 )
+from rlzoo.models.routers import NUM_CHOSEN
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS
 from rlzoo.types import NormOf
 
@@ -195,7 +196,7 @@ def shape_of(config: PretrainedConfig, model: PreTrainedModel) -> Shape:
     if experts := read("num_experts_per_tok", default=0):
         inner = experts * read("moe_intermediate_size", default=inner)
     routed = [p for name, p in model.named_parameters() if p.ndim == 3 and EXPERTS.search(name)]
-    chosen = read("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k", default=0)
+    chosen = read(*NUM_CHOSEN, default=0)
     return Shape(
         parameters=sum(sizes),
         linear=sum(m.weight.numel() for m in linear),
