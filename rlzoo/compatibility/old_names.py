@@ -65,7 +65,6 @@ MOVED: dict[tuple[str, str], str] = {
         " state_cache turns"
     ),
     ("rlzoo_bench", "rlzoo_bench.gpu"): "gpu_check",
-    ("rlzoo_bench", "rlzoo_bench.helpers"): "_interleaved _loop_gate",
     ("rlzoo_bench", "rlzoo_bench.rewards"): "copied_answers gold scoring verifier",
     ("rlzoo_bench", "rlzoo_bench.runs"): "busy_machine comparison growth loop resume trial",
     ("rlzoo_bench", "rlzoo_bench.samplers"): (
@@ -161,7 +160,6 @@ MODULES: dict[str, str] = {
     "rlzoo.engines.probe": "rlzoo.diagnosis.causes",
     "rlzoo.engines.scoring_server": "rlzoo.servers.scoring",
     "rlzoo.engines.select": "rlzoo.engines.auto",
-    "rlzoo.cli.study_tables": "rlzoo.compatibility.study_tables",
     "rlzoo.evaluation.candidate": "rlzoo.evaluation.model",
     "rlzoo.evaluation.kept": "rlzoo.evaluation.responses",
     "rlzoo.extras.code_rewards": "rlzoo.rewards.code",
@@ -261,9 +259,6 @@ NAMES: dict[str, str] = {
     "rlzoo.models.policy.response_text": "rlzoo.models.tokenizer.response_text",
     "rlzoo.strategies.DeepSpeed": "rlzoo.strategies.deepspeed.DeepSpeed",
     "rlzoo.errors.install_command": "rlzoo.utils.optional_packages.install_command",
-    "rlzoo.utils.cluster.DRIVER": "rlzoo.utils.cuda_driver.DRIVER",
-    "rlzoo.utils.cluster.driver_version": "rlzoo.utils.cuda_driver.driver_version",
-    "rlzoo.utils.cluster.why_no_cuda": "rlzoo.utils.cuda_driver.why_no_cuda",
     "rlzoo.models.flops.peak_of": "rlzoo.models.gpu_specs.peak_of",
     "rlzoo.cli.curate.duplicates.Overlap": "rlzoo.cli.curate.overlap.Overlap",
     "rlzoo.types.rollouts.collect_per_token": "rlzoo.types.rollout_fields.collect_per_token",
