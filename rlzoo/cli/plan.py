@@ -12,13 +12,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 from omegaconf import DictConfig
 from transformers import PreTrainedModel
 
-from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.cli.estimates import read_config
 from rlzoo.cli.partial_gain import plan_note, segment_tokens_of
 from rlzoo.cli.plan_checks import PlanChecks
@@ -191,7 +190,7 @@ def estimate(
     size = resolved.data_size
     forecast = resolved.forecast
     gpu = assumed.gpu
-    algo = cast(PolicyAlgorithm, resolved.algo)
+    algo = resolved.algo
     shares = () if is_supervised(cfg) or cfg.replay else mean_lengths
     longest = cfg.datamodule.get("max_response_tokens")
     validated = size and size.validated

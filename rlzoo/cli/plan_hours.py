@@ -1,8 +1,10 @@
 """Estimates the hours of a planned run from the time per rollout step (`rlzoo.memory.speed`)."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from omegaconf import DictConfig
 from transformers import PreTrainedModel
@@ -20,8 +22,10 @@ from rlzoo.memory.speed import (
     update_passes,
 )
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
-from rlzoo.memory.workload import Trainable
 from rlzoo.models.gpu_specs import Gpu
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 BETWEEN_STEPS = ("pilots", "validation", "planning")
 # A plan multiplies the time by data sheets with these lower and upper factors. They are fitted to
@@ -40,7 +44,7 @@ class HoursEstimate(NamedTuple):
     """Estimates a run's hours for a given GPU layout and mean response length."""
 
     cfg: DictConfig
-    algo: Trainable
+    algo: PolicyAlgorithm
     model: PreTrainedModel  # The model is on the meta device.
     gpu: Gpu
     # The value of `partial_rollout_tokens`, or None if responses are generated whole.

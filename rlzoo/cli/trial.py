@@ -7,10 +7,13 @@ This module builds the trial's settings and runs it. `trial_callback` takes the 
 text.
 """
 
+from __future__ import annotations
+
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from omegaconf import DictConfig, OmegaConf
@@ -23,7 +26,6 @@ from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_time import run_hours, run_work, time_lines
 from rlzoo.config.assembly.given import SETTINGS_ONLY, Given
 from rlzoo.config.assembly.memory import fit_memory
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.resolve import resolve_data
 from rlzoo.config.assembly.sizes import count_prompts, find_sampler, limit_own_responses
 from rlzoo.config.placeholders import has_automatic_limit, is_supervised, written_values
@@ -39,6 +41,9 @@ from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import is_kind, target_of
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 # A `trial=true` run keeps starting rollout steps for this many seconds, because the time of the
 # first step includes start-up costs.
@@ -80,7 +85,7 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
     trial = Trial(whole, result)
     staleness = StalenessCheck(whole)
 
-    def resolve_whole(step: DictConfig, algo: Algorithm, sampler: Sampler | None) -> None:
+    def resolve_whole(step: DictConfig, algo: PolicyAlgorithm, sampler: Sampler | None) -> None:
         forecast = fit_memory(whole, Given(sampler=sampler), size=size, algo=algo)
         # The trial uses the full run's distributed strategy and tensor parallel size, even if its
         # smaller steps would allow others.

@@ -2,48 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from lightning import LightningModule, Trainer
+from lightning import Trainer
 
 from rlzoo import __version__
-from rlzoo.callbacks.state import DataPosition, Run
-from rlzoo.logs.step_metrics import StepMetrics
 from rlzoo.loop import hook_checks
 from rlzoo.loop.epochs import restore_epochs
 from rlzoo.loop.layout import keep_layout
-from rlzoo.loop.loader import UpdateLoader
-from rlzoo.loop.out_of_memory import MemoryGuard
-from rlzoo.loop.recording import Recording
-from rlzoo.loop.stalls import StallGuard
 from rlzoo.models.checkpoints import run_state
 from rlzoo.utils.first_release import first_release
 
-
-class Loop(Protocol):
-    """The members of `rlzoo.loop.lightning.LoopCallback` that `CheckpointState` uses."""
-
-    run: Run
-    loader: UpdateLoader
-    memory: MemoryGuard
-    recording: Recording
-    stall_guard: StallGuard
-    step_metrics: StepMetrics
-
-    @property
-    def algo(self) -> LightningModule: ...
-    @property
-    def data(self) -> DataPosition: ...
-    @property
-    def exact(self) -> bool: ...
-    @property
-    def updates_per_step(self) -> int: ...
+if TYPE_CHECKING:
+    from rlzoo.loop.lightning import LoopCallback
 
 
 class CheckpointState:
     """The state that checkpoints store under the key "Loop"."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: LoopCallback[Any, Any]) -> None:
         self.loop = loop
 
     def collect(self) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from enum import Enum, auto
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from lightning import Callback, Trainer
 from lightning.pytorch.callbacks import WeightAveraging
@@ -29,17 +29,18 @@ from torch import nn
 from rlzoo.algos.base.trainer_patches import meet_before_collectives, unwrap_fit_loop
 from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.callbacks.preemption import Preempted
-from rlzoo.callbacks.state import DataPosition, Run
 from rlzoo.errors import UserError, describe_raised, one_line
 from rlzoo.loop.epochs import is_update_applied
-from rlzoo.loop.stops import Stops, wait_until_saved
+from rlzoo.loop.stops import wait_until_saved
 from rlzoo.loop.trainer_state import get_callbacks
-from rlzoo.loop.training_phase import TrainingPhase
 from rlzoo.models.gather import not_finite
 from rlzoo.utils.attendance import attendance
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, raise_errors_of_others
+
+if TYPE_CHECKING:
+    from rlzoo.loop.lightning import LoopCallback
 
 log = logging.getLogger(__name__)
 
@@ -49,22 +50,6 @@ VALIDATION_HOOK_PAIRS = (
     ("on_validation_epoch_start", "on_validation_epoch_end"),
     ("on_validation_start", "on_validation_end"),
 )
-
-
-class Loop(Protocol):
-    """The members of `rlzoo.loop.lightning.LoopCallback` that `ErrorExit` uses."""
-
-    run: Run
-    stops: Stops
-    checkpoint: Checkpoint | None
-    training_phase: TrainingPhase
-
-    @property
-    def data(self) -> DataPosition: ...
-    def finish_step(self, trainer: Trainer) -> None: ...
-    def abandon_step(self) -> None: ...
-    def drop_spoiled_rewards(self) -> None: ...
-    def clean_up(self) -> None: ...
 
 
 class ValidationStage(Enum):
@@ -97,7 +82,7 @@ class ErrorExit:
             run.
     """
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: LoopCallback[Any, Any]) -> None:
         self.loop = loop
         self.unsaved: TrainedStep | None = None
         self.is_saved = True

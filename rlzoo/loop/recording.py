@@ -1,14 +1,15 @@
 """Records a run's settings in its checkpoints, and compares a resumed run with them."""
 
+from __future__ import annotations
+
 import logging
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from lightning import Trainer
 
 from rlzoo.compatibility.defaults import released_lr
 from rlzoo.compatibility.records import record_of_hyperparameters
 from rlzoo.config.assembly.initial_weights import is_init_from_replaced
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.released import keep_released_arguments
 from rlzoo.config.assembly.run_config import recorded_lr
 from rlzoo.config.assembly.run_record import algorithm_node, check_differences, trainer_record
@@ -18,6 +19,9 @@ from rlzoo.config.digests import INITIAL_WEIGHTS
 from rlzoo.config.effects import Caller
 from rlzoo.config.records import Record
 from rlzoo.models.checkpoints import run_state
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +72,7 @@ class Recording:
         """
         if self.is_given:
             return
-        algo = cast(Algorithm, trainer.lightning_module)
+        algo = cast("PolicyAlgorithm", trainer.lightning_module)
         stored = run_state(checkpoint)["record"] or record_of_hyperparameters(checkpoint)
         before = Record.from_dict(stored)
         if "auto_lr" not in checkpoint:
@@ -87,7 +91,7 @@ class Recording:
                 log.warning(message)
 
 
-def keep_released_lr(algo: Algorithm, before: Record) -> None:
+def keep_released_lr(algo: PolicyAlgorithm, before: Record) -> None:
     """Keeps the old default learning rate when resuming a run of an older rlzoo version.
 
     For strategies that have already built the optimizer and the schedule, their states in the

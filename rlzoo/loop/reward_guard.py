@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-from rlzoo.callbacks.rollout_log import RolloutLog
-from rlzoo.callbacks.state import Run
 from rlzoo.errors import UserError
-from rlzoo.loop.child_watch import ChildWatch
 from rlzoo.utils.ranks import all_gather
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.loop.rollout_base import RolloutLoopBase
     from rlzoo.types import Rollouts
 
 
-class Loop(Protocol):
-    """The members of `rlzoo.loop.rollout.RolloutLoop` that these checks use."""
-
-    run: Run
-    data: RolloutDataModule
-    rollout_log: RolloutLog
-    child_watch: ChildWatch | None
-
-
-def stop_if_rewards_fail(loop: Loop, rollouts: Rollouts) -> None:
+def stop_if_rewards_fail(loop: RolloutLoopBase, rollouts: Rollouts) -> None:
     """Saves the responses and raises a UserError if too many of them could not be scored."""
     if rollouts.replayed:
         return
@@ -34,7 +22,7 @@ def stop_if_rewards_fail(loop: Loop, rollouts: Rollouts) -> None:
         raise UserError(f"{problem} {location}")
 
 
-def killing_signal(loop: Loop) -> str | None:
+def killing_signal(loop: RolloutLoopBase) -> str | None:
     """Returns the stop signal's name if it killed subprocesses on any rank, or else None.
 
     All ranks must call it.
@@ -44,7 +32,7 @@ def killing_signal(loop: Loop) -> str | None:
     return next(filter(None, signals), None)
 
 
-def refuse_spoiled_rewards(loop: Loop) -> None:
+def refuse_spoiled_rewards(loop: RolloutLoopBase) -> None:
     """Raises a UserError if a signal killed subprocesses, which may have corrupted rewards.
 
     All ranks must call it, and all raise.
@@ -57,7 +45,7 @@ def refuse_spoiled_rewards(loop: Loop) -> None:
         )
 
 
-def drop_spoiled_rewards(loop: Loop) -> None:
+def drop_spoiled_rewards(loop: RolloutLoopBase) -> None:
     """Drops responses generated ahead of time if a signal may have corrupted their rewards.
 
     All ranks must call it.

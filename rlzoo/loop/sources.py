@@ -8,7 +8,7 @@ Each source returns scored responses, and all ranks must call it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from rlzoo.errors import UserError
 from rlzoo.rollouts.ages import age_columns
@@ -16,29 +16,13 @@ from rlzoo.rollouts.generate import add_further_rounds
 from rlzoo.rollouts.queue import QueuedStep, StepState
 
 if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
     from rlzoo.callbacks.state import Run
-    from rlzoo.logs.pace import Pace
+    from rlzoo.loop.rollout import RolloutLoop
     from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.types import Rollouts
 
 
-class Loop(Protocol):
-    """The members of `rlzoo.loop.rollout.RolloutLoop` that this module's functions use."""
-
-    run: Run
-    data: RolloutDataModule
-    algo: PolicyAlgorithm
-    pace: Pace
-
-    @property
-    def updates_per_step(self) -> int: ...
-    def allocate(self) -> None: ...
-    def sync_weights(self) -> None: ...
-    def observe(self, rollouts: Rollouts) -> None: ...
-
-
-def source_of(run: Run, data: RolloutDataModule) -> Callable[[Loop], Rollouts]:
+def source_of(run: Run, data: RolloutDataModule) -> Callable[[RolloutLoop], Rollouts]:
     """Returns the function that provides the responses of the next rollout step.
 
     If a checkpoint holds unfinished work of another source, that work is trained on first.
@@ -50,7 +34,7 @@ def source_of(run: Run, data: RolloutDataModule) -> Callable[[Loop], Rollouts]:
     return from_queue
 
 
-def from_queue(loop: Loop) -> Rollouts:
+def from_queue(loop: RolloutLoop) -> Rollouts:
     """Returns the responses of the oldest queued step, and waits for them if necessary.
 
     They include the pilots that are reused for training, and any further generation rounds that the
@@ -80,7 +64,7 @@ def from_queue(loop: Loop) -> Rollouts:
     return rollouts
 
 
-def from_partial_rollouts(loop: Loop) -> Rollouts:
+def from_partial_rollouts(loop: RolloutLoop) -> Rollouts:
     """Continues the partial rollouts, and returns the groups that finish in this step."""
     run = loop.run
     data = loop.data
@@ -93,7 +77,7 @@ def from_partial_rollouts(loop: Loop) -> Rollouts:
     return rollouts
 
 
-def from_files(loop: Loop) -> Rollouts:
+def from_files(loop: RolloutLoop) -> Rollouts:
     """Returns the responses that another run recorded for this step (`replay=`)."""
     loop.data.next_prompts()
     rollouts = loop.data.replayed()
@@ -101,7 +85,7 @@ def from_files(loop: Loop) -> Rollouts:
     return rollouts
 
 
-def fill_queue(loop: Loop, size: int, is_first_due: bool = False) -> None:
+def fill_queue(loop: RolloutLoop, size: int, is_first_due: bool = False) -> None:
     """Queues and starts rollout steps with the current weights, until `size` are queued.
 
     It starts fewer if the run will end before training on them, or if their budgets cannot be set
@@ -142,7 +126,7 @@ def draw_step(run: Run, data: RolloutDataModule) -> QueuedStep:
     return QueuedStep(rollout_step, prompts, missing)
 
 
-def may_draw_ahead(loop: Loop) -> bool:
+def may_draw_ahead(loop: RolloutLoop) -> bool:
     """Returns whether the next step may start generating before earlier steps have trained.
 
     If it needs new budgets, it must wait in two cases: the sampler generates pilots, or the run has
@@ -156,7 +140,7 @@ def may_draw_ahead(loop: Loop) -> bool:
     return (last_step is None or data.upcoming_step < last_step) and is_within_limits(loop)
 
 
-def is_within_limits(loop: Loop) -> bool:
+def is_within_limits(loop: RolloutLoop) -> bool:
     """Returns whether the run will still be below its limits after all queued steps.
 
     It assumes that every response has the maximum length. Time limits and signals cannot be

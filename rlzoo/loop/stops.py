@@ -2,37 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from lightning import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 
-from rlzoo.callbacks.preemption import Preemption
-from rlzoo.callbacks.state import DataPosition, Run
 from rlzoo.logs.ledger import Ledger
-from rlzoo.logs.pace import RunProgress
-from rlzoo.loop.training_phase import TrainingPhase
 from rlzoo.utils.ranks import all_gather
 
-
-class Loop(Protocol):
-    """The members of `rlzoo.loop.lightning.LoopCallback` that `Stops` uses."""
-
-    run: Run
-    preemption: Preemption | None
-    training_phase: TrainingPhase
-
-    @property
-    def data(self) -> DataPosition: ...
-    def estimate_progress(self) -> RunProgress: ...
-    def validates(self, trainer: Trainer) -> bool: ...
-    def clean_up(self) -> None: ...
+if TYPE_CHECKING:
+    from rlzoo.loop.lightning import LoopCallback
 
 
 class Stops:
     """Delays each request to stop until weights, logs and checkpoint are consistent."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: LoopCallback[Any, Any]) -> None:
         self.loop = loop
 
     def skip_if_ended(self, trainer: Trainer, ledger_state: dict[str, Any]) -> None:

@@ -1,10 +1,12 @@
 """Collects the sizes and settings from which a run's memory is estimated."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from transformers import PretrainedConfig, PreTrainedModel
 
@@ -26,7 +28,7 @@ from rlzoo.memory.offload import (
 )
 from rlzoo.memory.routes import route_bytes
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
-from rlzoo.memory.workload import Generation, Hardware, Trainable, Workload
+from rlzoo.memory.workload import Generation, Hardware, Workload
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.dequantization import check_not_requantized, format_name, quantization_of_files
 from rlzoo.models.gpu_specs import Gpu
@@ -40,6 +42,9 @@ from rlzoo.types import NormOf
 from rlzoo.utils.first_release import began_before
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, ancestors, target_of
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 # The bytes that a process needs besides tensors. On a GPU these are CUDA's context, NCCL, CUDA
 # graphs and a sleeping vLLM; on a CPU, the program's code.
@@ -431,7 +436,7 @@ def count_frozen(model: PreTrainedModel, names: frozenset[str]) -> int:
     return sum(weight.numel() for weight in {*named, *weights_beside_decoder(model)})
 
 
-def optimizer_arguments(algo: Trainable) -> dict[str, Any]:
+def optimizer_arguments(algo: PolicyAlgorithm) -> dict[str, Any]:
     return without_partials(algo.optimizer_factory)[1]
 
 
@@ -446,14 +451,14 @@ def without_partials(factory: object) -> tuple[object, dict[str, Any]]:
     return function, keywords | factory.keywords
 
 
-def optimizer_name(algo: Trainable) -> str:
+def optimizer_name(algo: PolicyAlgorithm) -> str:
     """Returns the name of the optimizer's class, or "" if `configure_optimizers` is overridden."""
     if overrides(algo, "configure_optimizers"):
         return ""
     return getattr(without_partials(algo.optimizer_factory)[0], "__name__", "")
 
 
-def optimizer_moments(algo: Trainable) -> int | None:
+def optimizer_moments(algo: PolicyAlgorithm) -> int | None:
     """Returns the bytes of optimizer state per parameter, or None for an unknown optimizer."""
     moments = MOMENTS.get(optimizer_name(algo))
     # AMSGrad keeps a third moment. A resumed run keeps the estimate that chose its microbatches.

@@ -1,7 +1,9 @@
 """Estimates the trainer's time per rollout step for a given way of using the GPUs."""
 
+from __future__ import annotations
+
 import math
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from transformers import PreTrainedModel
@@ -11,9 +13,11 @@ from rlzoo.memory.communication import trainer_traffic, waiting_seconds
 from rlzoo.memory.forecast import Forecast, offloading_seconds
 from rlzoo.memory.inputs import MemoryInputs
 from rlzoo.memory.speed import float32_experts_factor, passing_seconds, update_passes
-from rlzoo.memory.workload import Trainable
 from rlzoo.models.flops import policy_flops
 from rlzoo.models.gpu_specs import Gpu
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 class StepSize(NamedTuple):
@@ -46,7 +50,7 @@ class TrainerWork(NamedTuple):
 
 
 def trainer_work(
-    algo: Trainable, model: PreTrainedModel, inputs: MemoryInputs, step: StepSize
+    algo: PolicyAlgorithm, model: PreTrainedModel, inputs: MemoryInputs, step: StepSize
 ) -> TrainerWork:
     """Counts the forward and training passes that an algorithm makes in a rollout step.
 

@@ -1,19 +1,22 @@
 """What the memory of a run depends on: its algorithm, its devices and its sizes."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from lightning import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
 
-from rlzoo.learning.traits import Described
-from rlzoo.logs.limits import AddedResponses
 from rlzoo.memory.formulas import Sharding
-from rlzoo.types import NormOf, OptimizerFactory
+from rlzoo.types import NormOf
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import Node, is_kind, target_of
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 ZERO_STAGES: dict[int, Sharding] = {1: "zero1", 2: "zero2", 3: "zero3"}
 
@@ -63,39 +66,11 @@ class Generation(NamedTuple):
     pilots: int = 0  # the most pilot responses that the sampler generates at once
 
 
-class ScoringPasses(Protocol):
-    """The part of `LogprobPasses`' interface that the memory and time estimates use."""
-
-    @property
-    def read_scores(self) -> tuple[str, ...]: ...
-
-    def unscored_updates(self, first: bool) -> int: ...
-
-
-class Trainable(Described, Protocol):
-    """The part of `PolicyAlgorithm`'s interface that the memory and time estimates use."""
-
-    optimizer_factory: OptimizerFactory
-    has_auto_microbatches: bool
-    tokens_per_microbatch: int
-    routing_replay: bool
-
-    @property
-    def extends_rollouts(self) -> bool: ...
-
-    @property
-    def logprob_passes(self) -> ScoringPasses: ...
-
-    def configure_optimizers(self) -> object: ...
-
-    def estimate_added(self) -> AddedResponses | None: ...
-
-
 class Workload(NamedTuple):
     """Everything about a run that is needed to estimate its memory."""
 
     # the algorithm object; its models need not be built yet
-    algo: Trainable
+    algo: PolicyAlgorithm
     # The arguments of `load_policy`. Missing ones have their defaults.
     policy_options: Mapping[str, Any]
     hardware: Hardware

@@ -1,12 +1,14 @@
 """Computes the log-probs of arbitrary continuations, for `PolicyAlgorithm.logprobs`."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from itertools import chain
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from rlzoo.algos.base.microbatch import TrainedAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
 from rlzoo.models.frozen import SUFFIX
@@ -18,9 +20,12 @@ from rlzoo.types import Prompt, RolloutBatch, Rollouts
 from rlzoo.types.token_ids import TokenIds, as_token_ids
 from rlzoo.utils.ranks import require_same_call
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
 
 def continuation_logprobs(
-    algo: TrainedAlgorithm,
+    algo: PolicyAlgorithm,
     contexts: Sequence[Prompt | TokenIds],
     continuations: Sequence[TokenIds],
     model: str,
@@ -53,7 +58,7 @@ def continuation_logprobs(
     return pairs.scores[name]
 
 
-def check_model(algo: TrainedAlgorithm, model: str) -> None:
+def check_model(algo: PolicyAlgorithm, model: str) -> None:
     names = ["policy", *algo.frozen]
     if lora_of(algo.policy) is not None:
         names.append("ref")
@@ -65,7 +70,7 @@ def check_model(algo: TrainedAlgorithm, model: str) -> None:
 
 
 def as_rollouts(
-    algo: TrainedAlgorithm, contexts: Sequence[Prompt | TokenIds], continuations: Sequence[TokenIds]
+    algo: PolicyAlgorithm, contexts: Sequence[Prompt | TokenIds], continuations: Sequence[TokenIds]
 ) -> Rollouts:
     """Wraps the inputs as `Rollouts`, with each context as a prompt and rewards of 0."""
     count = len(contexts)

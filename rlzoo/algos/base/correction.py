@@ -3,20 +3,25 @@
 It also warns if a loss ignores these weights.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from rlzoo.algos.base.needs import declared_needs
 from rlzoo.algos.base.passes import LogprobPasses
-from rlzoo.algos.base.protocols import ScoringAlgorithm
 from rlzoo.learning.dependents import Influenced
 from rlzoo.learning.losses import LossOutput
 from rlzoo.types import RolloutBatch
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 AUTO_CAP = 2.0
 HALF_PRECISION = ("bfloat16", "float16")
 
 
-def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
+def takes_auto_cap(algo: PolicyAlgorithm) -> bool:
     """Returns whether `tis_cap=auto` may use importance weights for an fp16 or bf16 engine.
 
     It may if the algorithm uses advantages and the trainer's old log-probs, so that the importance
@@ -28,7 +33,7 @@ def takes_auto_cap(algo: ScoringAlgorithm) -> bool:
     return algo.uses_advantages and reads_trainer and not is_ignored
 
 
-def resolve_auto_cap(algo: ScoringAlgorithm, engine_dtype: str, prefetches: bool) -> str | None:
+def resolve_auto_cap(algo: PolicyAlgorithm, engine_dtype: str, prefetches: bool) -> str | None:
     """Turns on capped importance weights if `algo.tis_cap` is "auto" and the run needs them.
 
     Returns a line for the log that gives the reason, or None if nothing changed.

@@ -1,34 +1,25 @@
 """Runs the training forward pass of one microbatch, and calls the algorithm's `total_loss`."""
 
+from __future__ import annotations
+
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from rlzoo.algos.base.correction import loss_with_correction_check
-from rlzoo.algos.base.passes import LogprobPasses
-from rlzoo.algos.base.protocols import ScoringAlgorithm
 from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.errors import UserError
 from rlzoo.learning.dependents import Dependents
 from rlzoo.learning.losses import LossOutput, as_loss_output, correct_off_policy
-from rlzoo.learning.optimization import WeightedMeans
 from rlzoo.types import RolloutBatch, Update
 
-
-class TrainedAlgorithm(ScoringAlgorithm, Protocol):
-    """The attributes and methods of `PolicyAlgorithm` that a training pass uses."""
-
-    logprob_passes: LogprobPasses
-    means: WeightedMeans
-    tis_min: float
-    entropy_gradient: bool
-
-    def total_loss(self, scores: dict[str, Tensor], batch: RolloutBatch) -> LossOutput: ...
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 @honors_override("microbatch_loss")
-def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tensor:
+def microbatch_loss(algo: PolicyAlgorithm, update: Update, index: int) -> Tensor:
     """Returns a microbatch's contribution to the loss of its update, as a scalar."""
     batch = update.microbatches[index].to(algo.device)
     counting_extra = partial(algo.logprob_passes.counting_extra, update.microbatches[index])
@@ -65,13 +56,13 @@ def microbatch_loss(algo: TrainedAlgorithm, update: Update, index: int) -> Tenso
 
 
 def checked_loss(
-    algo: TrainedAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
+    algo: PolicyAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
 ) -> LossOutput:
     return as_loss_output(algo.total_loss(scores, batch), algo, "total_loss")
 
 
 def loss_with_entropy_check(
-    algo: TrainedAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
+    algo: PolicyAlgorithm, scores: dict[str, Tensor], batch: RolloutBatch
 ) -> LossOutput:
     """Calls `total_loss`, and warns once if the loss uses an entropy that has no gradient."""
     warn_once = algo.logprob_passes.warn_once
@@ -91,7 +82,7 @@ def loss_with_entropy_check(
 
 
 @honors_override("correct_off_policy")
-def corrected_batch(algo: TrainedAlgorithm, batch: RolloutBatch, logprobs: Tensor) -> RolloutBatch:
+def corrected_batch(algo: PolicyAlgorithm, batch: RolloutBatch, logprobs: Tensor) -> RolloutBatch:
     """Corrects a microbatch for off-policy sampling, with this rollout step's settings.
 
     See `correct_off_policy`.

@@ -7,11 +7,12 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
 
 from torch import Tensor
 
 from rlzoo.algos.base.extra_passes import ExtraPasses
-from rlzoo.algos.base.protocols import NO_TEACHER, ScoringAlgorithm
+from rlzoo.algos.base.protocols import NO_TEACHER
 from rlzoo.learning.microbatching import update_groups
 from rlzoo.learning.pieces import Cuts, cuts_of
 from rlzoo.learning.scoring import (
@@ -29,6 +30,9 @@ from rlzoo.models.routing_replay import counting_choices
 from rlzoo.types import Credit, RolloutBatch, Rollouts
 from rlzoo.types.conversion import as_named
 from rlzoo.utils.warn_once import WarnOnce
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +73,7 @@ class LogprobPasses:
             split.
     """
 
-    def __init__(self, algo: ScoringAlgorithm) -> None:
+    def __init__(self, algo: PolicyAlgorithm) -> None:
         self.algo = algo
         self.rollout_step = 0
         self.engine_is_exact = False

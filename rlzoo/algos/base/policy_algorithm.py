@@ -6,6 +6,8 @@ scales losses so that the gradient of an optimizer step is one weighted mean ove
 independent of the number of microbatches and ranks.
 """
 
+from __future__ import annotations
+
 import logging
 import warnings
 from collections.abc import Mapping, Sequence
@@ -20,7 +22,7 @@ from rlzoo.algos.base.microbatch import corrected_batch, microbatch_loss
 from rlzoo.algos.base.module import PolicyModule
 from rlzoo.algos.base.needs import Needs, warn_of_unmet_needs
 from rlzoo.algos.base.passes import OLD_TOKENS_CAP, LogprobPasses
-from rlzoo.algos.base.protocols import TeacherScores, TrainingLoop
+from rlzoo.algos.base.protocols import TrainingLoop
 from rlzoo.algos.base.run_warnings import RunWarnings
 from rlzoo.compatibility import OldNameWarning
 from rlzoo.compatibility.moved_methods import MovedMethods
@@ -89,6 +91,7 @@ from rlzoo.utils.values import (
 )
 
 if TYPE_CHECKING:
+    from rlzoo.algos.distillation.teachers import Teachers
     from rlzoo.rollouts.extension import ResponseGenerator
 
 log = logging.getLogger(__name__)
@@ -312,7 +315,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
         self.max_logprob_gap = max_logprob_gap
         self.seed = default_seed() if seed is None else seed
         # `rlzoo.algos.base.teachers` sets this if the algorithm learns from teacher models.
-        self.teachers: TeacherScores | None = None
+        self.teachers: Teachers | None = None
         self.check_options()
         if kl_coef > 0:
             self.scores = tuple(dict.fromkeys((*self.scores, "ref_logprobs")))
@@ -326,7 +329,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     # --- hooks: the responses that train, and their advantages ------------------------------
 
-    def extend_rollouts(self, rollouts: Rollouts, generator: "ResponseGenerator") -> Rollouts:
+    def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
         """Adds, removes or replaces responses of a rollout step. The default changes nothing.
 
         Called first in each rollout step, on every rank, while the engine is awake. It is not

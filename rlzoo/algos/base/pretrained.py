@@ -1,14 +1,14 @@
 """Saves an algorithm's policy, tokenizer and prompt template as a Hugging Face directory."""
 
+from __future__ import annotations
+
 import inspect
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-import torch
-from lightning import Trainer
 from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
-from transformers import PreTrainedModel, PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.templates import PromptTemplate, has_answers
@@ -22,18 +22,8 @@ from rlzoo.models.tokenizer import editable_settings, load_tokenizer
 from rlzoo.models.trained_template import NO_TEXTS, SOURCES, trained_template
 from rlzoo.utils.ranks import all_gather, world
 
-
-class Algorithm(Protocol):
-    """The attributes of `PolicyModule` that are needed to save its policy."""
-
-    policy: PreTrainedModel
-    policy_source: PolicySource
-    policy_origin: Origin
-    is_built: bool
-    _trainer: Trainer | None
-
-    @property
-    def device(self) -> torch.device: ...
+if TYPE_CHECKING:
+    from rlzoo.algos.base.module import PolicyModule
 
 
 def policy_origin(source: PolicySource, data: Any) -> Origin:
@@ -99,7 +89,7 @@ def template_arguments(template: PromptTemplate) -> dict[str, Any]:
     return {name: getattr(template, name) for name in inspect.signature(PromptTemplate).parameters}
 
 
-def policy_template(algo: Algorithm) -> dict[str, Any] | None:
+def policy_template(algo: PolicyModule) -> dict[str, Any] | None:
     """Returns the prompt template from the policy's latest training run.
 
     Falls back on the template that was saved with the model.
@@ -118,18 +108,18 @@ def carry_origin_in_state_dict(algo: nn.Module) -> None:
     algo.register_load_state_dict_pre_hook(read_origin)
 
 
-def write_origin(algo: Algorithm, state: Any, prefix: str, metadata: dict[str, Any]) -> None:
+def write_origin(algo: PolicyModule, state: Any, prefix: str, metadata: dict[str, Any]) -> None:
     metadata[ORIGIN] = algo.policy_origin
 
 
 def read_origin(
-    algo: Algorithm, state: Any, prefix: str, metadata: dict[str, Any], *_: Any
+    algo: PolicyModule, state: Any, prefix: str, metadata: dict[str, Any], *_: Any
 ) -> None:
     algo.policy_origin = metadata.get(ORIGIN) or algo.policy_origin
 
 
 def write_policy(
-    algo: Algorithm,
+    algo: PolicyModule,
     folder: Path,
     tokenizer: PreTrainedTokenizerBase,
     adapter_folder: Path | None = None,
@@ -151,7 +141,7 @@ def write_policy(
 
 
 def save_algorithm(
-    algo: Algorithm, folder: Path, tokenizer: PreTrainedTokenizerBase | None
+    algo: PolicyModule, folder: Path, tokenizer: PreTrainedTokenizerBase | None
 ) -> None:
     """Implements `PolicyModule.save_pretrained`."""
     if folder.is_file():

@@ -1,15 +1,19 @@
 """Attaches teacher models to an algorithm, for its advantages or a distillation loss."""
 
+from __future__ import annotations
+
 import pkgutil
 from collections.abc import Callable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from rlzoo.algos.base.arguments import require_saved
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.algos.base.protocols import TeacherScores
+
+if TYPE_CHECKING:
+    from rlzoo.algos.distillation.teachers import Teachers
 
 
-def add_teachers(algo: PolicyAlgorithm, teachers: TeacherScores) -> None:
+def add_teachers(algo: PolicyAlgorithm, teachers: Teachers) -> None:
     """Attaches teachers to an algorithm. Call it in the algorithm's constructor."""
     algo.teachers = teachers
     algo.traits = algo.traits._replace(teacher_models=tuple(teachers.models.values()))
@@ -17,9 +21,9 @@ def add_teachers(algo: PolicyAlgorithm, teachers: TeacherScores) -> None:
         algo.credit_scores = tuple(dict.fromkeys((*algo.credit_scores, "old_logprobs")))
 
 
-def teachers_class(teachers: Any) -> Callable[..., TeacherScores]:
+def teachers_class(teachers: Any) -> Callable[..., Teachers]:
     """Returns the class that manages the teachers, importing it if `teachers` is a path."""
     require_saved({"teachers": teachers})
     if isinstance(teachers, str):
         teachers = pkgutil.resolve_name(teachers)
-    return cast(Callable[..., TeacherScores], teachers)
+    return cast("Callable[..., Teachers]", teachers)

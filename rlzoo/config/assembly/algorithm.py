@@ -3,13 +3,17 @@
 A run constructs it only once, because the constructor of a user's class may load a model.
 """
 
-from functools import partial
-from typing import Any
+from __future__ import annotations
 
-from rlzoo.config.assembly.protocols import Algorithm
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
 from rlzoo.config.settings import Settings
 from rlzoo.config.signatures import signature_of
 from rlzoo.utils.targets import build
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 def build_policy_factory(cfg: Settings) -> Any:
@@ -23,7 +27,7 @@ def build_policy_factory(cfg: Settings) -> Any:
 
 def build_algorithm(
     cfg: Settings, policy: Any = None, pad_token_id: int | None = None
-) -> Algorithm:
+) -> PolicyAlgorithm:
     """Constructs the algorithm that `cfg.algo` describes.
 
     Args:
@@ -34,7 +38,7 @@ def build_algorithm(
     arguments = {} if policy is None else {"policy": policy}
     if pad_token_id is not None and "pad_token_id" in signature_of(cfg.algo).arguments:
         arguments["pad_token_id"] = pad_token_id
-    algo: Algorithm = build(cfg.algo, **arguments)
+    algo: PolicyAlgorithm = build(cfg.algo, **arguments)
     return algo
 
 

@@ -1,13 +1,15 @@
 """Checks that algorithm, sampler, reward and data are compatible, before generation starts."""
 
+from __future__ import annotations
+
 import inspect
 import logging
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
+from typing import TYPE_CHECKING
 
 from rlzoo.config.assembly.connection import connect
-from rlzoo.config.assembly.protocols import Algorithm, AssembledData
 from rlzoo.engines.capabilities import capabilities, check_takes_episodes
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import kl_in_reward
@@ -20,17 +22,21 @@ from rlzoo.samplers.gvm import GVM
 from rlzoo.samplers.hook_results import checked_bounds
 from rlzoo.samplers.rounds import Dynamic
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+
 log = logging.getLogger(__name__)
 
 
-def check_parts(algo: Algorithm, data: AssembledData, limits: Limits) -> None:
+def check_parts(algo: PolicyAlgorithm, data: RolloutDataModule, limits: Limits) -> None:
     """Raises a UserError if the algorithm, the sampler and the data are incompatible."""
     for check in part_checks(algo, data, limits):
         check()
 
 
 def part_checks(
-    algo: Algorithm, data: AssembledData, limits: Limits
+    algo: PolicyAlgorithm, data: RolloutDataModule, limits: Limits
 ) -> Iterator[Callable[[], None]]:
     """Yields the checks that apply to a run, in order.
 
@@ -68,7 +74,7 @@ def part_checks(
         yield partial(algo.teachers.check, data)
 
 
-def check_logprobs(algo: Algorithm, data: AssembledData) -> None:
+def check_logprobs(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Raises a UserError if importance ratios would mix truncated and full log-probs.
 
     It also warns if a KL penalty in the reward would be scaled by the group's standard deviation.
@@ -89,7 +95,7 @@ def check_logprobs(algo: Algorithm, data: AssembledData) -> None:
         )
 
 
-def check_extension(algo: Algorithm, data: AssembledData) -> None:
+def check_extension(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Raises a UserError for settings that do not work with the hook `extend_rollouts`.
 
     The hook needs complete single-turn responses from the current policy. `max_staleness` is
@@ -109,7 +115,7 @@ def check_extension(algo: Algorithm, data: AssembledData) -> None:
             )
 
 
-def check_routing_replay(algo: Algorithm, data: AssembledData) -> None:
+def check_routing_replay(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Raises a UserError if responses would reach the trainer without the engine's routes."""
     obstacles = {
         "replay=, whose files hold no routes": data.replay is not None,
@@ -132,7 +138,7 @@ def check_routing_replay(algo: Algorithm, data: AssembledData) -> None:
         )
 
 
-def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
+def check_reward(algo: PolicyAlgorithm, reward: WeightedReward) -> None:
     """Raises a UserError if algorithm and `WeightedReward` both apply the same penalty."""
     wrong = reward.parts[reward.verdict].declaration.wrong
     if algo.reward_scale == "plus_minus_one" and wrong < 0:
@@ -149,7 +155,7 @@ def check_reward(algo: Algorithm, reward: WeightedReward) -> None:
         )
 
 
-def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
+def check_same_scale(algo: PolicyAlgorithm, rewards: list[WeightedReward]) -> None:
     """Checks that `reward_scale=plus_minus_one` is valid for a mixture of data sets.
 
     That setting needs the same reward for a correct answer in every data set, so a UserError is
@@ -164,7 +170,7 @@ def check_same_scale(algo: Algorithm, rewards: list[WeightedReward]) -> None:
         )
 
 
-def check_prefetch(algo: Algorithm, data: AssembledData) -> None:
+def check_prefetch(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Raises a UserError if `pipeline=one_step` cannot overlap generation and training."""
     name = type(algo).__name__
     problem = None
@@ -207,12 +213,12 @@ def one_round_setting(sampler: Sampler) -> str | None:
     return None
 
 
-def check_staleness(algo: Algorithm, data: AssembledData) -> None:
+def check_staleness(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     if problem := staleness_obstacle(algo, data):
         raise UserError(f"max_staleness={data.max_staleness}: {problem}; or set max_staleness=0.")
 
 
-def staleness_obstacle(algo: Algorithm, data: AssembledData) -> str | None:
+def staleness_obstacle(algo: PolicyAlgorithm, data: RolloutDataModule) -> str | None:
     """Explains why a run cannot use `max_staleness` above 0 and how to fix it, or returns None."""
     engine = capabilities(data.engine)
     if data.prefetch:
@@ -314,7 +320,7 @@ def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None
     )
 
 
-def check_groups(algo: Algorithm, data: AssembledData) -> None:
+def check_groups(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Raises a UserError if the sampler's group sizes are infeasible or too small to train on."""
     prompts = data.prompts_per_allocation
     total = data.responses_per_allocation
@@ -346,7 +352,7 @@ def check_groups(algo: Algorithm, data: AssembledData) -> None:
         )
 
 
-def check_sampler(data: AssembledData, limits: Limits) -> None:
+def check_sampler(data: RolloutDataModule, limits: Limits) -> None:
     """Raises a UserError if a custom sampler's `estimates` has the old `prompt_ids` argument.
 
     It also warns of biased weights, and if the first pilots alone reach `limits.max_responses`.

@@ -1,12 +1,19 @@
 """Connects an algorithm to the data module that it trains on."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from rlzoo.compatibility.moved_methods import honors_override
-from rlzoo.config.assembly.protocols import Algorithm, AssembledData
 from rlzoo.errors import UserError
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.rollouts.datamodule import RolloutDataModule
 
 
 @honors_override("connect")
-def connect(algo: Algorithm, data: AssembledData) -> None:
+def connect(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Gives the algorithm the values that it needs from the data module, such as the pad token.
 
     These are values of the reward, the tokenizer, sampling and memory use.
@@ -32,7 +39,7 @@ def connect(algo: Algorithm, data: AssembledData) -> None:
     check_sampling(algo, sampling.temperature, sampling.max_response_tokens)
 
 
-def follow_truncation(algo: Algorithm, drops: bool) -> None:
+def follow_truncation(algo: PolicyAlgorithm, drops: bool) -> None:
     """Turns `overlong_filter` on for a reward that drops, and off again for a later `fit`."""
     if drops and not algo.overlong_filter:
         algo.from_data.add("overlong_filter")
@@ -40,7 +47,7 @@ def follow_truncation(algo: Algorithm, drops: bool) -> None:
         algo.overlong_filter = drops
 
 
-def check_sampling(algo: Algorithm, temperature: float, max_response_tokens: int) -> None:
+def check_sampling(algo: PolicyAlgorithm, temperature: float, max_response_tokens: int) -> None:
     if algo.temperature != temperature:
         raise UserError(
             f"algo.temperature={algo.temperature}, but responses are sampled at"

@@ -1,12 +1,13 @@
 """Builds the components of a `RolloutDataModule` from its arguments, when a Trainer runs it."""
 
+from __future__ import annotations
+
 import logging
-import os
 import shutil
 import tempfile
 import weakref
 from pathlib import Path
-from typing import Any, Literal, Protocol, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from lightning import Trainer
 from transformers import PreTrainedTokenizerBase
@@ -22,7 +23,6 @@ from rlzoo.config.assembly.checks import check_parts
 from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
-from rlzoo.config.assembly.protocols import Algorithm, AssembledData
 from rlzoo.config.assembly.released import set_released_discount
 from rlzoo.config.assembly.resolve import Resolved, resolve
 from rlzoo.config.assembly.trainer import (
@@ -37,7 +37,6 @@ from rlzoo.config.assembly.trainer import (
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
 from rlzoo.data.sizes import Sizes, allocation_steps, fit_steps
-from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.memory.workload import trainer_hardware
@@ -46,6 +45,10 @@ from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.gvm import GVM
 from rlzoo.utils.introspection import defaulted_arguments, unset_arguments
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+
 log = logging.getLogger(__name__)
 
 # The default batch sizes and length limits when the user passes prompts, tokenizer and sampler as
@@ -53,26 +56,6 @@ log = logging.getLogger(__name__)
 SIZES_WITHOUT_MODEL = Sizes(
     prompts_per_epoch=128, responses_per_step=256, max_prompt_tokens=256, max_response_tokens=128
 )
-
-
-class DataToBuild(AssembledData, Protocol):
-    """The attributes and methods of `RolloutDataModule` that `DataBuilder` uses."""
-
-    trainer: Trainer | None
-    model: str | os.PathLike[str] | None
-    trust_remote_code: bool
-    refresh_every: int | None
-    on_too_long: Literal["error", "drop"]
-    source: PromptSource
-    resolved: Resolved | None
-
-    def set_sizes(self, sizes: Sizes) -> None: ...
-
-    def use_sampler(self, sampler: Sampler) -> None: ...
-
-    def load_prompts(self) -> None: ...
-
-    def log_arguments(self) -> None: ...
 
 
 def callback_sampler(trainer: Trainer | None) -> Sampler | None:
@@ -123,10 +106,10 @@ class DataBuilder:
         self.has_released_sampler = False
         self.has_released_discount = False
 
-    def hyperparameters(self, data: DataToBuild) -> dict[str, Any]:
+    def hyperparameters(self, data: RolloutDataModule) -> dict[str, Any]:
         return plain_arguments(data, self.owner, self.arguments)
 
-    def use_given_prompts(self, data: DataToBuild) -> None:
+    def use_given_prompts(self, data: RolloutDataModule) -> None:
         """Stores the user's prompts and tokenizer on the data module.
 
         Its `setup` can then load the prompts without an algorithm.
@@ -142,7 +125,7 @@ class DataBuilder:
         steps = allocation_steps(data.sampler, data.refresh_every)
         data.set_sizes(fit_steps(sizes, automatic, data.responses_per_prompt, num_prompts, steps))
 
-    def needs_algorithm(self, data: DataToBuild) -> bool:
+    def needs_algorithm(self, data: RolloutDataModule) -> bool:
         """Returns whether building the components requires the algorithm's model."""
         if not self.has_prompts and data.trainer is None:
             raise UserError(
@@ -153,9 +136,9 @@ class DataBuilder:
             return True
         return data.trainer is not None and (data.engine is None or data.reward is None)
 
-    def build(self, data: DataToBuild) -> None:
+    def build(self, data: RolloutDataModule) -> None:
         """Builds the components on the first call, and chooses memory settings on every call."""
-        algo = cast(Algorithm, cast(Trainer, data.trainer).lightning_module)
+        algo = cast("PolicyAlgorithm", cast(Trainer, data.trainer).lightning_module)
         model = find_model(algo, data.model, data.trust_remote_code)
         with advice_in_python():
             if data.resolved is None:
@@ -172,7 +155,7 @@ class DataBuilder:
         data.load_prompts()
         check_parts(algo, data, Limits())
 
-    def assemble(self, data: DataToBuild, algo: Algorithm, model: Model) -> Resolved:
+    def assemble(self, data: RolloutDataModule, algo: PolicyAlgorithm, model: Model) -> Resolved:
         """Resolves the settings and builds the components, as `rlzoo run` does."""
         # Data rows that the user passed in memory are saved to this folder.
         folder = Path(tempfile.mkdtemp(prefix="rlzoo-data-"))
@@ -199,7 +182,7 @@ class DataBuilder:
         data.set_sizes(Sizes(*(cfg.datamodule[name] for name in Sizes._fields)))
         return resolved
 
-    def given_objects(self, data: DataToBuild, algo: Algorithm) -> Given:
+    def given_objects(self, data: RolloutDataModule, algo: PolicyAlgorithm) -> Given:
         """Collects the objects that already exist, so that they are not built from settings."""
         sampler = callback_sampler(data.trainer)
         built = self.choices.built()
@@ -217,7 +200,7 @@ class DataBuilder:
             environment=self.choices.environment if "environment" in built else None,
         )
 
-    def trainer_sampler(self, data: DataToBuild) -> Sampler:
+    def trainer_sampler(self, data: RolloutDataModule) -> Sampler:
         """Returns the sampler among the Trainer's callbacks, or else the data module's."""
         sampler = callback_sampler(data.trainer)
         if sampler is None:
@@ -232,7 +215,7 @@ class DataBuilder:
             )
         return sampler
 
-    def restore_sampler_defaults(self, data: DataToBuild) -> None:
+    def restore_sampler_defaults(self, data: RolloutDataModule) -> None:
         """Restores the sampler defaults of the rlzoo version that started the resumed run."""
         if self.choices.sampler == "gvm" and callback_sampler(data.trainer) is None:
             unset = [name for name in RELEASED_GVM if f"sampler.{name}" not in self.settings]
@@ -241,7 +224,7 @@ class DataBuilder:
         self.released_defaults |= restore_released_sampler(data.sampler, unset)
         self.has_released_sampler = True
 
-    def restore_discount(self, data: DataToBuild) -> None:
+    def restore_discount(self, data: RolloutDataModule) -> None:
         """Restores the `Auto` sampler's old default discount, unless the user set a discount."""
         self.has_released_discount = True
         sampler = data.sampler

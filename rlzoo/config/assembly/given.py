@@ -1,12 +1,13 @@
 """Inputs for building a run besides its config: user objects and hardware assumptions."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.data.environment import Environment
 from rlzoo.data.sizes import DataSize
 from rlzoo.data.templates import PromptSource
@@ -16,6 +17,9 @@ from rlzoo.models.gpu_specs import Gpu
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
 
 class Given(NamedTuple):
     """The objects that already exist, such as those that the user's program passed in.
@@ -23,7 +27,7 @@ class Given(NamedTuple):
     Fields that are None are built from settings.
     """
 
-    algo: Algorithm | None = None
+    algo: PolicyAlgorithm | None = None
     # The hardware that the user's Trainer runs on.
     hardware: Hardware | None = None
     # The prompt template with which the algorithm's policy was last trained.

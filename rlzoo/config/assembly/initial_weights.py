@@ -1,8 +1,9 @@
 """Hashes a run's initial and teacher weights, and decides whether a resume must load them."""
 
-from typing import Any
+from __future__ import annotations
 
-from rlzoo.config.assembly.protocols import Algorithm
+from typing import TYPE_CHECKING, Any
+
 from rlzoo.config.digests import INITIAL_WEIGHTS, model_digests, weights_key
 from rlzoo.config.records import Record
 from rlzoo.config.settings import Settings, add_settings, editable_copy, freeze
@@ -13,11 +14,14 @@ from rlzoo.models.weight_digests import weight_digests
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.plain_values import value_at
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
 ENGINE_MODELS = ("engine.policy", "engine.transformers.policy")
 
 
 def policy_digests(
-    algo: Algorithm, path: str, init_from: str | None, resumed: Record | None = None
+    algo: PolicyAlgorithm, path: str, init_from: str | None, resumed: Record | None = None
 ) -> dict[str, Any]:
     """Returns the digests of the initial policy, which is also the KL reference model."""
     if init_from is None:
@@ -29,7 +33,7 @@ def policy_digests(
     return model_digests(path, None) | ({INITIAL_WEIGHTS: tensors} if tensors else {})
 
 
-def teacher_digests(algo: Algorithm) -> dict[str, Any]:
+def teacher_digests(algo: PolicyAlgorithm) -> dict[str, Any]:
     """Returns the weight digests of the teacher models that are given as a path or hub name."""
     digests = {}
     for name, model in getattr(algo.teachers, "models", {}).items():
@@ -38,7 +42,7 @@ def teacher_digests(algo: Algorithm) -> dict[str, Any]:
     return digests
 
 
-def why_init_from_is_needed(algo: Algorithm) -> str | None:
+def why_init_from_is_needed(algo: PolicyAlgorithm) -> str | None:
     """Explains why a resume needs the initial weights, or returns None if it does not.
 
     They are needed if they are the reference model, or if the user's code builds the models.
@@ -52,7 +56,7 @@ def why_init_from_is_needed(algo: Algorithm) -> str | None:
     return None
 
 
-def is_init_from_replaced(algo: Algorithm, resumed: Record) -> bool:
+def is_init_from_replaced(algo: PolicyAlgorithm, resumed: Record) -> bool:
     """Returns whether a resumed run can skip loading the weights that `init_from` names.
 
     It can if `init_from` is unchanged and the run no longer needs its initial weights.
@@ -62,7 +66,7 @@ def is_init_from_replaced(algo: Algorithm, resumed: Record) -> bool:
     return init_from is not None and is_repeated and why_init_from_is_needed(algo) is None
 
 
-def skip_replaced_weights(cfg: Settings, algo: Algorithm, record: Record) -> Settings:
+def skip_replaced_weights(cfg: Settings, algo: PolicyAlgorithm, record: Record) -> Settings:
     """Skips loading the `init_from` checkpoint if a resumed run does not need its weights.
 
     If `init_from` is a model that still exists, it is loaded anyway, because it merely takes the

@@ -3,20 +3,26 @@
 The value comes from `rlzoo.models.defaults.default_lr`.
 """
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from transformers import PretrainedConfig
 
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.placeholders import declared_lr, placeholder_arguments, written_values
 from rlzoo.config.settings import Settings, add_settings, remove_setting
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.utils.introspection import RECORD
 from rlzoo.utils.plain_values import leaves
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
 OF_OPTIMIZER = "algo.optimizer.lr"
 
 
 def resolve_lr(
-    cfg: Settings, algo: Algorithm, model: PretrainedConfig, num_parameters: int
+    cfg: Settings, algo: PolicyAlgorithm, model: PretrainedConfig, num_parameters: int
 ) -> None:
     """Sets `lr` to the model's default if the user has not set it, and passes it to `algo`.
 

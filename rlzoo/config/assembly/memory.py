@@ -1,12 +1,14 @@
 """Estimates a run's memory use, and resolves the `auto` settings that depend on it."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import PreTrainedModel
@@ -23,7 +25,6 @@ from rlzoo.config.assembly.layout import (
     strategy_settings,
 )
 from rlzoo.config.assembly.layout_limits import strategy_obstacles
-from rlzoo.config.assembly.protocols import Algorithm, AssembledData
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
@@ -59,6 +60,10 @@ from rlzoo.utils.first_release import began_before
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+
 log = logging.getLogger(__name__)
 
 # The fraction of a machine's RAM that the trainer processes may use for optional offloading.
@@ -70,7 +75,7 @@ def fit_memory(
     cfg: Settings,
     given: Given = SETTINGS_ONLY,
     size: DataSize | None = None,
-    algo: Algorithm | None = None,
+    algo: PolicyAlgorithm | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> Forecast:
     """Estimates a run's memory, and resolves `auto` in its strategy, engine, algorithm and model.
@@ -281,7 +286,7 @@ def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
     return inputs._replace(layers=replace(inputs.layers, fuses_bfloat16_norms=False))
 
 
-def use_forecast(forecast: Forecast, algo: Algorithm, data: AssembledData) -> None:
+def use_forecast(forecast: Forecast, algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
     """Fills in the "auto" arguments of algorithm and data module from the memory estimate."""
     data.forecast = forecast
     data.tokens_per_microbatch = forecast.tokens
@@ -350,7 +355,7 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
     return workload._replace(refused_shardings=tuple(obstacles))
 
 
-def frozen_names(algo: Algorithm) -> frozenset[str]:
+def frozen_names(algo: PolicyAlgorithm) -> frozenset[str]:
     """Returns the names of the policy's weights that the user has frozen."""
     source = algo.policy_source
     if source.model is not None:

@@ -3,8 +3,10 @@
 The old values are in `rlzoo.compatibility.defaults`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rlzoo.compatibility.defaults import (
     RELEASED_DISCOUNT,
@@ -17,7 +19,6 @@ from rlzoo.compatibility.defaults import (
 from rlzoo.config import local
 from rlzoo.config.assembly.layout import recorded_parallel
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.run_config import FIXED_ARGUMENTS, algorithm_arguments, recorded_lr
 from rlzoo.config.placeholders import declared_lr
 from rlzoo.config.program import names_given
@@ -41,6 +42,9 @@ from rlzoo.samplers.auto import Auto
 from rlzoo.utils.introspection import RECORD, constructor_signature, defaulted_arguments
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import ancestors, target_of
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:
@@ -92,7 +96,7 @@ def restore_layout(cfg: Settings, resumed: Mapping[str, Any]) -> None:
 
 
 def keep_released_arguments(
-    algo: Algorithm, saved: Record | None, config: Mapping[str, Any] | None = None
+    algo: PolicyAlgorithm, saved: Record | None, config: Mapping[str, Any] | None = None
 ) -> None:
     """Gives a resumed algorithm the argument defaults of the rlzoo version that started it.
 

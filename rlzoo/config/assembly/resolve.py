@@ -4,9 +4,11 @@
 are read-only afterwards, so code that needs other values, such as a resume, works on a copy.
 """
 
+from __future__ import annotations
+
 import copy
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from transformers import PretrainedConfig
 
@@ -22,7 +24,6 @@ from rlzoo.config.assembly.learning_rate import resolve_lr
 from rlzoo.config.assembly.memory import described_sampler, estimate_memory, fit_memory
 from rlzoo.config.assembly.parts import build_tokenizer
 from rlzoo.config.assembly.precision import resolve_precision
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.run_config import make_config
 from rlzoo.config.assembly.sizes import (
     find_data_size,
@@ -40,7 +41,10 @@ from rlzoo.models.loading import load_config
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.server_split import configured_split
 
-Prepare = Callable[[Settings, Algorithm, Sampler | None], object]
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
+Prepare = Callable[[Settings, "PolicyAlgorithm", Sampler | None], object]
 
 
 class Resolved(NamedTuple):
@@ -55,7 +59,7 @@ class Resolved(NamedTuple):
     forecast: Forecast
     data_size: DataSize | None
     # The user's algorithm object, or else the one that `resolve` constructed.
-    algo: Algorithm
+    algo: PolicyAlgorithm
     # The sampler that the run must use; see `described_sampler`.
     sampler: Sampler | None = None
 

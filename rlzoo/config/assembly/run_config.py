@@ -1,9 +1,10 @@
 """Builds the content of a run's `config.yaml`: its settings, with every algorithm argument."""
 
-from collections.abc import Mapping
-from typing import Any
+from __future__ import annotations
 
-from rlzoo.config.assembly.protocols import Algorithm
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
 from rlzoo.config.descriptions import plain_items
 from rlzoo.config.names import to_container
 from rlzoo.config.settings import Settings
@@ -19,6 +20,9 @@ from rlzoo.utils.overriding import effective_class
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.values import LearningRate
 
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
 # These algorithm arguments are not settings. `policy` is the model, and the others are derived from
 # the tokenizer and the reward.
 NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
@@ -29,7 +33,7 @@ FIXED_ARGUMENTS = "algo_fixed"
 OF_DATA_MODULE = ("temperature", "max_response_tokens")
 
 
-def make_config(cfg: Settings, algo: Algorithm) -> dict[str, Any]:
+def make_config(cfg: Settings, algo: PolicyAlgorithm) -> dict[str, Any]:
     """Returns the content of config.yaml: all settings, plus algorithm arguments they omit."""
     config = to_container(cfg, resolve=True)
     # With a user's Trainer, the algorithm is an object and the settings have no `algo` node.
@@ -50,7 +54,7 @@ def class_name(node: Mapping[str, Any]) -> str:
     return str(node["_target_"]).rpartition(".")[2]
 
 
-def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorithm) -> None:
+def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: PolicyAlgorithm) -> None:
     """Adds to `config` those algorithm arguments that the `algo` settings do not list.
 
     Arguments that the constructor does not accept, or passes to its parent itself, go under
@@ -81,7 +85,7 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: Algorit
         config[FIXED_ARGUMENTS] = escaped(fixed)
 
 
-def open_arguments(algo: Algorithm) -> set[str]:
+def open_arguments(algo: PolicyAlgorithm) -> set[str]:
     """Returns the argument names that the algorithm's constructor can safely be given.
 
     These are the arguments that its constructor names, and the inherited ones that it leaves at
@@ -92,7 +96,7 @@ def open_arguments(algo: Algorithm) -> set[str]:
     return named | (inherited & defaulted_arguments(algo))
 
 
-def algorithm_arguments(algo: Algorithm) -> dict[str, Any]:
+def algorithm_arguments(algo: PolicyAlgorithm) -> dict[str, Any]:
     """Returns the algorithm's arguments that count as settings, including inherited ones."""
     # These are the saved constructor arguments, including those that only a parent class accepts.
     recorded = vars(algo)[RECORD]

@@ -3,17 +3,18 @@
 The record has the same structure for `rlzoo run`, `rlzoo.train` and a Trainer.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from lightning import Trainer
 
 from rlzoo.config.assembly.data_builder import callback_sampler
 from rlzoo.config.assembly.initial_weights import policy_digests, teacher_digests
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.run_config import FIXED_ARGUMENTS, algorithm_arguments
 from rlzoo.config.comparison import Difference, with_action
 from rlzoo.config.components import Choices
@@ -27,6 +28,9 @@ from rlzoo.models.lora.adapters import lora_settings
 from rlzoo.models.policy import load_policy
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.utils.introspection import constructor_arguments
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 # These algorithm arguments are not copied as they are into the checkpoint's `algo` settings. Each
 # is saved either in another config group, or after conversion to the form that training uses.
@@ -43,7 +47,7 @@ RESULTS = {
 
 
 def command_record(
-    config: dict[str, Any], algo: Algorithm, resumed: Record | None = None
+    config: dict[str, Any], algo: PolicyAlgorithm, resumed: Record | None = None
 ) -> Record:
     """Returns the settings snapshot for the checkpoints of a run that rlzoo built itself.
 
@@ -69,7 +73,7 @@ def trainer_record(trainer: Trainer) -> Record:
 
     In such a run, the user constructed the algorithm and the data module.
     """
-    algo = cast(Algorithm, trainer.lightning_module)
+    algo = cast("PolicyAlgorithm", trainer.lightning_module)
     data = vars(trainer)["datamodule"]
     source = algo.policy_source
     settings = {
@@ -98,7 +102,7 @@ def trainer_record(trainer: Trainer) -> Record:
     return record
 
 
-def algorithm_node(algo: Algorithm) -> dict[str, Any]:
+def algorithm_node(algo: PolicyAlgorithm) -> dict[str, Any]:
     """Describes the algorithm as a config node, with the optimizer and schedule in use."""
     arguments = algorithm_arguments(algo)
     node = {name: x for name, x in plain_items(arguments).items() if name not in OF_OTHER_NODES}
@@ -121,7 +125,7 @@ def algorithm_node(algo: Algorithm) -> dict[str, Any]:
     return {"_target_": type(algo), **node, "optimizer": optimizer}
 
 
-def with_adapters(model: Mapping[str, Any], algo: Algorithm) -> dict[str, Any]:
+def with_adapters(model: Mapping[str, Any], algo: PolicyAlgorithm) -> dict[str, Any]:
     """Returns the `model` node with the run's LoRA and quantization settings added.
 
     They may have been given to the algorithm or to the model.

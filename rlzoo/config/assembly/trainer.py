@@ -1,17 +1,18 @@
 """Converts a user's Trainer and its objects into inputs for `rlzoo.config.assembly.resolve`."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from lightning import Trainer
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import fit_memory
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.assembly.run_config import make_config
 from rlzoo.config.descriptions import plain_items
@@ -27,6 +28,9 @@ from rlzoo.models.loading import load_config
 from rlzoo.models.paths import SHAPE
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.plain_values import plain_value, value_at
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
 # Errors about memory suggest command-line settings. This added text explains how to pass those
@@ -45,7 +49,7 @@ class Model(NamedTuple):
 
 
 def find_model(
-    algo: Algorithm, model: str | os.PathLike[str] | None, trust_remote_code: bool
+    algo: PolicyAlgorithm, model: str | os.PathLike[str] | None, trust_remote_code: bool
 ) -> Model:
     """Returns the model that the data module names, or else the algorithm's model."""
     source = algo.policy_source
@@ -71,7 +75,7 @@ def run_settings(trainer: Trainer, arguments: Mapping[str, Any], model: Model) -
             sizes[name] = f"${{at_most:{getattr(defaults, name)}}}"
             datamodule[name] = f"${{sizes.{name}}}"
     prompts_per_epoch = arguments["prompts_per_epoch"] or defaults.prompts_per_epoch
-    algo = cast(Algorithm, trainer.lightning_module)
+    algo = cast("PolicyAlgorithm", trainer.lightning_module)
     return {
         "model": LOAD_POLICY | model._asdict(),
         "init_from": algo.policy_source.options.get("init_from"),
@@ -112,7 +116,7 @@ def resolve_again(resolved: Resolved, given: Given) -> Resolved:
     """Estimates memory again when a data module is reused with a new algorithm or Trainer."""
     cfg = editable_copy(resolved.settings)
     forecast = fit_memory(cfg, given, resolved.data_size)
-    return resolved._replace(forecast=forecast, algo=cast(Algorithm, given.algo))
+    return resolved._replace(forecast=forecast, algo=cast("PolicyAlgorithm", given.algo))
 
 
 def with_settings(resolved: Resolved, key: str, values: Mapping[str, Any]) -> Resolved:

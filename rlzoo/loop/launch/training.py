@@ -1,5 +1,7 @@
 """Trains from a configuration: builds all components, fits, and writes the summary."""
 
+from __future__ import annotations
+
 import copy
 import inspect
 import logging
@@ -8,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import lightning
 import torch
@@ -35,7 +37,6 @@ from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.initial_weights import skip_replaced_weights
 from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
-from rlzoo.config.assembly.protocols import Algorithm
 from rlzoo.config.assembly.released import (
     keep_released_arguments,
     keep_released_settings,
@@ -101,6 +102,9 @@ from rlzoo.utils.launch_checks import check_launcher
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.run_names import chosen_name
 from rlzoo.utils.targets import is_kind, target_of
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 log = logging.getLogger(__name__)
 
@@ -263,7 +267,7 @@ def keep_first_defaults(
 
 
 def build(
-    cfg: DictConfig, algo: Algorithm | None = None, sampler: Sampler | None = None
+    cfg: DictConfig, algo: PolicyAlgorithm | None = None, sampler: Sampler | None = None
 ) -> tuple[Any, Any, list[Callback]]:
     """Builds the algorithm, the data module and the callbacks from a checked configuration.
 

@@ -4,15 +4,16 @@ A result that cannot be trained on raises an error. A result that can be, but is
 was intended, logs a warning.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Sequence, Set
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.algos.base.protocols import Student
 from rlzoo.errors import UserError
 from rlzoo.learning.advantages import as_credit
 from rlzoo.learning.selection import Selection
@@ -29,6 +30,9 @@ from rlzoo.types.conversion import (
 )
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.ranks import all_gather, world
+
+if TYPE_CHECKING:
+    from rlzoo.algos.distillation.base import Distillation
 
 # Advantages may differ between ranks by this fraction of the largest advantage, since GPUs may
 # round the same computation differently.
@@ -108,7 +112,7 @@ def squeeze_single(values: Tensor | Sequence[Tensor], rollouts: Rollouts) -> Ten
 def teacher_indices(algo: PolicyAlgorithm, rollouts: Rollouts) -> Tensor:
     """Calls `assign_teachers`, and returns its result as [N] int64."""
     source = source_of(algo, "assign_teachers")
-    indices = as_vector(cast(Student, algo).assign_teachers(rollouts), source, len(rollouts))
+    indices = as_vector(cast("Distillation", algo).assign_teachers(rollouts), source, len(rollouts))
     return torch.tensor(as_integers(indices, source))
 
 
