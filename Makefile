@@ -48,8 +48,8 @@ help:
 	@echo "make lint                        set up .venv and check style, format and types"
 	@echo "make docs                        set up .venv and build the documentation as a site"
 	@echo "make test                        set up .venv and run the quick tests"
-	@echo "make test-slow                   set up .venv and run the tests that make test leaves out"
-	@echo "make test-all                    both; continues where it stopped, on the same code"
+	@echo "make test-slow                   set up .venv and run every case that make test leaves out"
+	@echo "make test-all [SEED=N]           every test, with a sample of the cases that CI leaves out"
 	@echo "make test-changed [SINCE=COMMIT] the quick tests, and the slow ones that a change calls for"
 	@echo "make test-ci                     the slow tests that CI runs after make test"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
@@ -139,9 +139,10 @@ test-dockerfile:
 test-slow: venv
 	.venv/bin/python -m pytest -m "slow and not browser"
 
-# --resume asks git which files are the code.
+# The seed chooses among the cases that CI leaves out. Each commit gets the next one.
+SEED ?= $(shell git rev-list --count HEAD 2>/dev/null || echo 0)
 test-all: venv
-	.venv/bin/python -m pytest -m "not browser" $(if $(wildcard .git),--resume)
+	.venv/bin/python -m pytest -m "not browser" --rotation=$(SEED)
 
 # The change is what differs from this commit, with new files. The default is the last one that
 # has been pushed, or else the last one.

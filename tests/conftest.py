@@ -29,7 +29,6 @@ pytest_plugins = [
     "tests.helpers.sweeps",
     "tests.helpers.changed",
     "tests.helpers.needs",
-    "tests.helpers.resumable",
 ]
 # `make test-newest` and `make test-cuda-wheels` name these, which need other environments.
 collect_ignore = ["newest", "cuda_wheels"]
@@ -142,7 +141,7 @@ def pytest_configure(config: pytest.Config) -> None:
     memoize_hydra()
     guard_sockets()
     if not hasattr(config, "workerinput"):  # of xdist: this process hands tests out
-        config.pluginmanager.register(OutputCheck(config.getoption("results_folder", None)))
+        config.pluginmanager.register(OutputCheck())
         return
     with warnings.catch_warnings(action="ignore"):  # what libraries say of each other
         from tests.helpers.forked import serve_from_here

@@ -115,8 +115,7 @@ def faults(citing: Path) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_what_is_cited_exists():
-    with_made_up_files = {Path(__file__), ROOT / "tests/test_changed.py"}
-    citing = {*PAGES, *REPORTS, *CODE} - with_made_up_files
+    citing = {*PAGES, *REPORTS, *CODE} - {Path(__file__)}  # This file has made-up citations.
     found = {f"{path.relative_to(ROOT)}: {fault}" for path in citing for fault in faults(path)}
     assert not sorted(found)
 

@@ -40,17 +40,6 @@ def test_an_undocumented_column_fails_the_session(tmp_path, monkeypatch):
     assert session.exitstatus == pytest.ExitCode.TESTS_FAILED
 
 
-def test_undocumented_file_of_a_killed_session_fails_the_next(tmp_path, monkeypatch):
-    monkeypatch.delenv(documented.LIST)
-    documented.OutputCheck(tmp_path).file.close()
-    (tmp_path / "run").mkdir()
-    (tmp_path / "run/notes.txt").touch()
-    documented.note_outputs(tmp_path / "run")
-    check = documented.OutputCheck(tmp_path)
-    check.pytest_sessionfinish(SimpleNamespace())
-    assert check.undocumented == ["file notes.txt"]
-
-
 def test_configurations_of_the_same_choices_share_nothing():
     first = compose_config(["algo=ppo", "algo.updates=7"], "train")
     first.algo.passes = 9

@@ -56,18 +56,10 @@ def undeclared(outputs: Iterable[str]) -> list[str]:
 
 
 class OutputCheck:
-    """The plugin of the process that reports the results.
+    """The plugin of the process that reports the results."""
 
-    Args:
-        folder: keeps the names for later sessions, which leave out the tests that have passed.
-    """
-
-    def __init__(self, folder: Path | None = None) -> None:
-        if folder is None:
-            self.file = tempfile.NamedTemporaryFile("r", prefix="rlzoo-outputs-")
-        else:
-            (folder / "outputs.txt").touch()
-            self.file = (folder / "outputs.txt").open()
+    def __init__(self) -> None:
+        self.file = tempfile.NamedTemporaryFile("r", prefix="rlzoo-outputs-")
         self.undocumented: list[str] = []
         os.environ[LIST] = self.file.name
 
