@@ -223,6 +223,7 @@ def test_readme_trial_of_a_model_that_solves_nothing(tmp_path, monkeypatch, caps
     ]
     changes = {"model": "HuggingFaceTB/SmolLM2-135M-Instruct", "data": problems}
     changes |= {"run_dir": tmp_path, "max_response_tokens": 200, "engine": "transformers"}
+    changes["template"] = {"arguments": None}  # SmolLM2's chat template has no switch for thinking.
     whole_train = rlzoo.train
     monkeypatch.setattr(rlzoo, "train", lambda **settings: whole_train(**settings | changes))
     with warm.process_kept():

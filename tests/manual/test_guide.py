@@ -4,6 +4,7 @@ The run for a GPU is planned as it is written, and must fit. tests/gpu_commands 
 """
 
 import csv
+import json
 import re
 import subprocess
 
@@ -35,7 +36,7 @@ STAND_INS = {
     'reward="math")': f'reward="math", **{SIZES})',
     "[:100]": "[:10]",
     "[100:]": "[100:200]",  # of which 8 are validated
-    **in_runs(["gspo", "auto", "uniform"], *TRAINING_ONLY),
+    **in_runs(["gspo", "auto", "gvm"], *TRAINING_ONLY),
     "--seeds 3": "--seeds 1 --jobs 1",
 }
 
@@ -61,6 +62,18 @@ def test_run_on_two_nodes_fits(tmp_path):
     (block,) = (block for block in read_blocks("README.md") if block.needs_gpu)
     settings = block.code.replace("\\\n", " ").partition("rlzoo.run")[2].strip()
     assert "It fits." in Reader(tmp_path).run(f"rlzoo run {settings} plan=h100")
+
+
+@pytest.mark.slow
+@pytest.mark.heavy
+@pytest.mark.parametrize("settings", ["plan=h100", "'lora={r: 16}' plan=a40"])
+def test_run_on_own_data_fits(settings, tmp_path):
+    (block,) = (block for block in read_blocks("README.md") if "trial=True" in block.code)
+    (model,) = re.findall(r'model="(.+?)"', block.code)
+    rows = [json.dumps({"question": f"What is {n} + 30?", "answer": n + 30}) for n in range(300)]
+    (tmp_path / "questions.jsonl").write_text("\n".join(rows))
+    command = f"rlzoo run trainer=gpu model={model} data=questions.jsonl {settings}"
+    assert "It fits." in Reader(tmp_path).run(command)
 
 
 @pytest.mark.slow
