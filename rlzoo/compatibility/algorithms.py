@@ -1,6 +1,8 @@
 """Lets a user's algorithm class keep using the hooks and declarations of older releases."""
 
 import warnings
+from collections import ChainMap
+from itertools import takewhile
 from typing import Any
 
 from rlzoo.compatibility.deprecation import OldNameWarning
@@ -13,20 +15,23 @@ def update_algorithm(algorithm: type) -> None:
 
     The old style is that of the releases with checkpoint format 1.
     """
-    members = dict(vars(algorithm))
+    # A base that is an algorithm, and so has `traits`, was updated when it was defined. A mixin was
+    # not, so its members count as those of the class.
+    mixins = takewhile(lambda base: not hasattr(base, "traits"), algorithm.__mro__[1:])
+    members = dict(ChainMap(*(dict(vars(cls)) for cls in (algorithm, *mixins))))
     scores = getattr(algorithm, "scores", ())
     changes: dict[str, Any] = {}
     # `piece_scores` is the old name of the hook `policy_scores`. If a class overrides either name,
     # the override is installed under both. Its subclasses can then still call it as
     # `super().piece_scores`.
-    if "policy_scores" in members:
-        changes["piece_scores"] = members["policy_scores"]
-    elif "piece_scores" in members:
+    if "piece_scores" in members and "policy_scores" not in vars(algorithm):
         changes["policy_scores"] = members["piece_scores"]
+    elif "policy_scores" in members:
+        changes["piece_scores"] = members["policy_scores"]
     # `units` is the old name of the hook `select`. In older releases, `units` alone chose the
     # responses to train on, and the setting `algo.rejected` had no effect. So `rejected` is pinned
     # to "drop" for a class that defines `units`.
-    if "units" in members:
+    if callable(members.get("units")):
         drop = property(lambda self: "drop", lambda self, value: None)
         changes |= {"select": members["units"], "rejected": drop}
     if members.get("needs_old_logprobs") is False:

@@ -1,43 +1,58 @@
 """Former members of `PolicyAlgorithm` that have moved to functions or to its helper objects.
 
-Using such a member still works, and warns. Overriding a method from `moved_to` also works, with a
-warning. Overriding a `Moved` member only warns, except that the value of a trait such as
-`uses_rewards` is copied into `traits`.
+Using such a member still works, and warns. Overriding a `MovedMethod` also works, with a warning
+(`rlzoo.utils.old_overrides`). Overriding a `Moved` member only warns, except that the value of a
+trait such as `uses_rewards` is copied into `traits`.
 """
 
 import pkgutil
 import warnings
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import partial
 from operator import attrgetter, call
-from typing import Any, TypeVar, cast
+from types import MethodType
+from typing import Any
 
 from rlzoo.compatibility.deprecation import OldNameWarning
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+
+def own_submodule(algo: object, name: str) -> Any:
+    """Returns an algorithm's submodule of this name, or None.
+
+    PyTorch looks for a submodule only if the class has no such member, so a deprecated member would
+    hide it.
+    """
+    return vars(algo)["_modules"].get(name)
 
 
-def moved_to(path: str, name: str | None = None) -> Callable[..., Any]:
-    """Returns a deprecated method that calls the function at the dotted name `path`.
+class MovedMethod:
+    """A descriptor for a deprecated method: it warns, then calls the function at the name `path`.
 
     That function must be decorated with `@honors_override`.
-
-    Args:
-        name: the name of the method; None uses the function's name.
     """
-    name = name or path.rpartition(".")[2]
 
-    def method(algo: object, /, *args: Any, **kwargs: Any) -> Any:
-        message = f"PolicyAlgorithm.{name}(...) is now {path}(algo, ...)."
-        warnings.warn(message, OldNameWarning, stacklevel=2)
-        return pkgutil.resolve_name(path).__wrapped__(algo, *args, **kwargs)
+    def __init__(self, path: str) -> None:
+        self.path = path
 
-    # These two flags describe a method that computes the loss. The deprecated method only forwards
-    # to built-in code, so it gets the flags of the built-in loss. Only a subclass's override may
-    # add terms to the loss.
-    vars(method)["zero_without_advantage"] = True
-    vars(method)["token_level"] = True
-    return method
+    def __set_name__(self, owner: type, name: str) -> None:
+        def method(algo: object, /, *args: Any, **kwargs: Any) -> Any:
+            message = f"PolicyAlgorithm.{name}(...) is now {self.path}(algo, ...)."
+            warnings.warn(message, OldNameWarning, stacklevel=2)
+            return pkgutil.resolve_name(self.path).__wrapped__(algo, *args, **kwargs)
+
+        # These two flags describe a method that computes the loss. The deprecated method only
+        # forwards to built-in code, so it gets the flags of the built-in loss. Only a subclass's
+        # override may add terms to the loss.
+        vars(method)["zero_without_advantage"] = True
+        vars(method)["token_level"] = True
+        self.name = name
+        self.method = method
+
+    def __get__(self, algo: object, owner: type) -> Any:
+        if algo is None:
+            return self.method
+        submodule = own_submodule(algo, self.name)
+        return MethodType(self.method, algo) if submodule is None else submodule
 
 
 class Moved:
@@ -61,6 +76,8 @@ class Moved:
     def __get__(self, algo: object, owner: type) -> Any:
         if algo is None:
             return self
+        if (submodule := own_submodule(algo, self.name)) is not None:
+            return submodule
         message = f"PolicyAlgorithm.{self.name} is now {self.new}."
         warnings.warn(message, OldNameWarning, stacklevel=2)
         return self.read(algo)
@@ -86,12 +103,12 @@ def moved_call(path: str, read: Callable[[Any, Any], Any]) -> Moved:
 class MovedMethods:
     """Deprecated members of `PolicyAlgorithm`, kept for old programs and `super()` calls."""
 
-    begin_step = moved_to("rlzoo.loop.updates.begin_step")
-    training_groups = moved_to("rlzoo.loop.updates.training_groups")
-    credit = moved_to("rlzoo.loop.updates.compute_advantages", "credit")
-    score = moved_to("rlzoo.loop.updates.compute_scores", "score")
-    plan_updates = moved_to("rlzoo.loop.updates.make_updates", "plan_updates")
-    training_flops = moved_to("rlzoo.algos.base.flops.training_flops")
+    begin_step = MovedMethod("rlzoo.loop.updates.begin_step")
+    training_groups = MovedMethod("rlzoo.loop.updates.training_groups")
+    credit = MovedMethod("rlzoo.loop.updates.compute_advantages")
+    score = MovedMethod("rlzoo.loop.updates.compute_scores")
+    plan_updates = MovedMethod("rlzoo.loop.updates.make_updates")
+    training_flops = MovedMethod("rlzoo.algos.base.flops.training_flops")
     configured_lr = Moved("lr_choice.configured")
     has_default_lr = Moved("lr_choice.is_default")
     declared_lr = Moved("lr_choice.declared")
@@ -102,7 +119,7 @@ class MovedMethods:
         lambda algo: partial(algo.update_watch.take_lr, algo.trainer.optimizers[0]),
     )
     model_name = moved_call("rlzoo.models.lora.adapters.model_name", lambda f, algo: f(algo.policy))
-    pass_flops = moved_to("rlzoo.algos.base.flops.pass_flops")
+    pass_flops = MovedMethod("rlzoo.algos.base.flops.pass_flops")
     has_separate_critic = Moved("traits.has_separate_critic")
     responses_per_unit = Moved("traits.responses_per_unit")
     teacher_models = Moved("traits.teacher_models")
@@ -115,11 +132,9 @@ class MovedMethods:
     # If True, one prompt's responses are spread over the optimizer steps of a rollout step, as in
     # rlzoo's first releases.
     splits_groups = False
-    connect = moved_to("rlzoo.config.assembly.connection.connect")
-    microbatch_loss = moved_to("rlzoo.algos.base.microbatch.microbatch_loss")
-    correct_off_policy = moved_to(
-        "rlzoo.algos.base.microbatch.corrected_batch", "correct_off_policy"
-    )
+    connect = MovedMethod("rlzoo.config.assembly.connection.connect")
+    microbatch_loss = MovedMethod("rlzoo.algos.base.microbatch.microbatch_loss")
+    correct_off_policy = MovedMethod("rlzoo.algos.base.microbatch.corrected_batch")
     forward_scores = Moved("logprob_passes.forward_scores")
     named_scores = Moved("logprob_passes.named_scores")
     pads = Moved("logprob_passes.pads")
@@ -145,25 +160,3 @@ class MovedMethods:
         lambda f, algo: partial(f, algo.policy, algo.device),
     )
     policy_factory = MovedFactory("policy_source.build")
-
-
-def honors_override(name: str) -> Callable[[Function], Function]:
-    """Decorates a function so that a subclass's override of the old method `name` runs instead."""
-
-    def decorate(function: Function) -> Function:
-        @wraps(function)
-        def call(algo: object, /, *args: Any, **kwargs: Any) -> Any:
-            method = getattr(algo, name)
-            if getattr(method, "__func__", None) is vars(MovedMethods)[name]:
-                return function(algo, *args, **kwargs)
-            warnings.warn(
-                f"Overriding {type(algo).__name__}.{name} is deprecated. Use the hooks that"
-                " help(PolicyAlgorithm) lists.",
-                OldNameWarning,
-                stacklevel=2,
-            )
-            return method(*args, **kwargs)
-
-        return cast(Function, call)
-
-    return decorate

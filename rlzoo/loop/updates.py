@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning import microbatching
 from rlzoo.learning.advantages import group_stats, response_advantages
 from rlzoo.learning.selection import (
@@ -33,6 +32,7 @@ from rlzoo.models.frozen import AVERAGE
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.hook_results import checked_mask, checked_weights
 from rlzoo.types import Credit, DeclaredScores, NoSuchScore, RolloutBatch, Rollouts, Update
+from rlzoo.utils.old_overrides import honors_override
 from rlzoo.utils.overriding import overrides
 
 if TYPE_CHECKING:

@@ -10,9 +10,10 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS, names_used_by
+from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS
 from rlzoo.testing.probes import Probe
 from rlzoo.utils.overriding import added_classes
+from rlzoo.utils.used_names import names_used_by
 
 Place = Literal["host", "gpu", "either"]
 # The test runs entirely on a CPU, and only simulates a GPU. This `device` marks the tensors that

@@ -3,11 +3,11 @@
 from torch import Tensor
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.learning.microbatching import trained_lengths
 from rlzoo.models.flops import policy_flops, trunk_flops
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types import Rollouts
+from rlzoo.utils.old_overrides import honors_override
 
 
 @honors_override("training_flops")

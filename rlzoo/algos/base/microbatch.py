@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from torch import Tensor
 
 from rlzoo.algos.base.correction import loss_with_correction_check
-from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.errors import UserError
 from rlzoo.learning.dependents import Dependents
 from rlzoo.learning.losses import LossOutput, as_loss_output, correct_off_policy
 from rlzoo.types import RolloutBatch, Update
+from rlzoo.utils.old_overrides import honors_override
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility.moved_methods import honors_override
 from rlzoo.errors import UserError
+from rlzoo.utils.old_overrides import honors_override
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm

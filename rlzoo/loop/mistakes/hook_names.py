@@ -1,18 +1,15 @@
 """Finds misnamed hooks in a subclass, and attributes whose name rlzoo already uses."""
 
-import dis
 import inspect
 import re
-from collections.abc import Iterator
 from difflib import get_close_matches
-from itertools import pairwise
-from types import CodeType
 
 from lightning import Callback, LightningModule
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.loop.mistakes import Mistake, warn_of_mistake
 from rlzoo.utils.overriding import added_classes
+from rlzoo.utils.used_names import names_used_by
 
 MICROBATCH_HOOKS = ("score_batch", "policy_scores", "total_loss", "policy_loss", "auxiliary_loss")
 HOOKS = (
@@ -125,37 +122,3 @@ def similar_hook(name: str) -> str | None:
 def stem(name: str) -> str:
     """Strips underscores, a leading verb such as `compute`, and a plural s from a name."""
     return re.sub(r"^(compute|calculate|get)|s$", "", name.lower().replace("_", ""))
-
-
-def names_used_by(cls: type, on_self: bool = False) -> Iterator[str]:
-    """Yields the attribute names and string constants that the methods of a class use.
-
-    A method's use of its own name does not count, since that may be a call of `super()`.
-
-    Args:
-        on_self: whether only the attributes of `self` count.
-    """
-    for name, member in vars(cls).items():
-        function = member.fget if isinstance(member, property) else member
-        if callable(function) and (code := getattr(inspect.unwrap(function), "__code__", None)):
-            yield from {*(attributes_of_self(code) if on_self else names_in(code))} - {name}
-
-
-def names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from names_in(constant)
-        elif isinstance(constant, str):
-            yield constant
-
-
-def attributes_of_self(code: CodeType) -> Iterator[str]:
-    for load, read in pairwise(dis.get_instructions(code)):
-        # Since Python 3.13, one bytecode instruction may load two variables.
-        variable = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
-        if variable == ("self",) and read.opname in ("LOAD_ATTR", "LOAD_METHOD"):
-            yield read.argval
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from attributes_of_self(constant)

@@ -1,11 +1,14 @@
 """Calls and overrides of the methods that are functions."""
 
+import warnings
 from importlib import import_module
-from types import SimpleNamespace
+from itertools import product
+from types import MethodType, SimpleNamespace
 
 import pytest
 import torch
 from lightning.pytorch.plugins import Precision
+from torch import nn
 
 from rlzoo.algos import GRPO, PPO
 from rlzoo.algos.base.flops import pass_flops, training_flops
@@ -21,6 +24,7 @@ from rlzoo.loop.updates import (
     training_groups,
 )
 from rlzoo.types import Credit, Prompt, Rollouts
+from rlzoo.utils.old_overrides import honors_override
 
 FUNCTIONS = {  # by the name of the method
     "begin_step": begin_step,
@@ -34,6 +38,16 @@ FUNCTIONS = {  # by the name of the method
     "microbatch_loss": microbatch_loss,
     "correct_off_policy": corrected_batch,
 }
+PARAMETERS = {  # as in the released versions
+    **dict.fromkeys(("begin_step", "training_groups", "credit", "training_flops"), "rollouts"),
+    "score": "rollouts, groups, on_progress",
+    "plan_updates": "rollouts, groups, credit, rank, world_size",
+    "pass_flops": "lengths, responses",
+    "connect": "data",
+    "microbatch_loss": "update, index",
+    "correct_off_policy": "batch, logprobs",
+}
+PLACES = ("class", "parent", "mixin", "instance")
 MOVED = sorted(name for name, x in vars(MovedMethods).items() if isinstance(x, Moved))
 
 
@@ -57,11 +71,66 @@ def test_a_call_of_a_moved_method_works_and_warns():
     assert groups == [[0], [1]]
 
 
-@pytest.mark.parametrize(("name", "function"), FUNCTIONS.items())
-def test_an_override_is_called_and_warns(name, function):
-    own = type("Own", (GRPO,), {name: lambda self, rollouts: rollouts})
-    with pytest.warns(OldNameWarning, match=f"Overriding Own.{name}"):
-        assert function(own("tiny"), "rollouts") == "rollouts"
+def method(parameters: str):
+    return eval(f"lambda self, {parameters}: 'own'")
+
+
+def renamed_parameters(name: str) -> str:
+    return ", ".join(f"my_{x}" for x in PARAMETERS[name].split(", "))
+
+
+def algorithm_with(name: str, member, place: str, is_used: bool) -> GRPO:
+    """Returns an algorithm with a member. With `is_used`, its method `helper` reads the member."""
+    helper = {"helper": eval(f"lambda self: self.{name}")} if is_used else {}
+    bases = {
+        "parent": lambda: (type("Parent", (GRPO,), {name: member}),),
+        "mixin": lambda: (type("Mixin", (), {name: member}), GRPO),
+    }.get(place, lambda: (GRPO,))
+    with warnings.catch_warnings(action="ignore", category=OldNameWarning):
+        algo = type("Own", bases(), helper | ({name: member} if place == "class" else {}))("tiny")
+    if place == "instance":
+        is_function = isinstance(member, type(method))
+        setattr(algo, name, MethodType(member, algo) if is_function else member)
+    return algo
+
+
+@pytest.mark.parametrize("name", FUNCTIONS)
+def test_an_override_is_called_and_warns(name):
+    signatures = (PARAMETERS[name], renamed_parameters(name), "*args, **kwargs")
+    cases = [*((x, False) for x in signatures), (PARAMETERS[name], True)]
+    for (parameters, is_used), place in product(cases, PLACES):
+        algo = algorithm_with(name, method(parameters), place, is_used)
+        with pytest.warns(OldNameWarning, match=f"Overriding Own.{name}"):
+            assert FUNCTIONS[name](algo, *PARAMETERS[name].split(", ")) == "own"
+
+
+@pytest.mark.parametrize("name", FUNCTIONS)
+@pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
+def test_own_member_is_not_taken_for_an_override(name):
+    built_in = honors_override(name)(eval(f"lambda algo, {PARAMETERS[name]}: 'built in'"))
+    members = (
+        *(0.5, None, "mean", nn.Linear(1, 1), property(lambda self: 1 / 0), torch.sigmoid),
+        *(method(""), method(f"{PARAMETERS[name]}, scale")),
+    )
+    cases = [*product(members, (False, True)), (method(renamed_parameters(name)), True)]
+    for (member, is_used), place in product(cases, PLACES):
+        algo = algorithm_with(name, member, place, is_used)
+        assert built_in(algo, *PARAMETERS[name].split(", ")) == "built in", (member, place)
+
+
+@pytest.mark.parametrize("name", [*FUNCTIONS, *MOVED])
+@pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
+def test_own_submodule_is_not_hidden_by_a_former_member(name):
+    layer = nn.Linear(1, 1)
+    assert algorithm_with(name, layer, "instance", is_used=True).helper() is layer
+
+
+@pytest.mark.parametrize("place", ["class", "parent", "mixin"])
+def test_old_hook_is_mapped_wherever_it_is_defined(place):
+    scores = algorithm_with("piece_scores", method("batch"), place, is_used=False)
+    assert scores.policy_scores(None) == "own"
+    assert algorithm_with("units", method("rollouts"), place, is_used=False).select(None) == "own"
+    assert type(algorithm_with("units", 64, place, is_used=False)).select is GRPO.select
 
 
 def test_an_override_may_call_super():
