@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 from experiments.layouts.runs import markdown, planned_run, write_result
 from rlzoo.cli.plan import plan_run
-from rlzoo.cli.plan_hours import BETWEEN_STEPS, ENGINE_RANGE, TRAINER_RANGE, hours_range
+from rlzoo.cli.plan_hours import ENGINE_RANGE, TRAINER_RANGE, hours_range
 
+BETWEEN_STEPS = {"pilots", "validation", "planning"}
 PHASES = {
     "generation": ("generation",),
     "reference": ("scoring",),

@@ -19,10 +19,9 @@ from omegaconf import DictConfig
 from transformers import PreTrainedModel
 
 from rlzoo.cli.estimates import read_config
-from rlzoo.cli.partial_gain import plan_note, segment_tokens_of
 from rlzoo.cli.plan_checks import PlanChecks
 from rlzoo.cli.plan_data import has_local_data, num_training_prompts
-from rlzoo.cli.plan_hours import HoursEstimate, step_hours
+from rlzoo.cli.plan_hours import HoursEstimate
 from rlzoo.cli.plan_layouts import LayoutHours, layout_answer, layout_rows, link_note, rank_layouts
 from rlzoo.cli.plan_tables import format_hours, memory_rows, table, work_rows
 from rlzoo.cli.plan_work import Work, count_work, uncounted_validations
@@ -85,10 +84,6 @@ class Plan(NamedTuple):
     # The number of passes over the data after which the run ends. It is set only if the data set's
     # size is unknown, and is 0 otherwise.
     passes: int = 0
-    # The speedup of a rollout step from partial rollouts, at each mean response length.
-    speedups: Sequence[float] = ()
-    # The value of `partial_rollout_tokens` that `speedups` assumes.
-    segment_tokens: int | None = None
     # An estimate of the extra responses that the algorithm's `extend_rollouts` hook generates, or
     # None if the algorithm gives no estimate.
     added: AddedResponses | None = None
@@ -144,9 +139,7 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
     if takes_images(config) and cfg.model.get("images") == "auto" and not has_local_data(cfg):
         checks.unchecked.append("whether the data has images (model.images=true counts them)")
     refusals += checks.refusals
-    can_cut = not (refusals or exceeding_phase(resolved.forecast) or resolved.algo.extends_rollouts)
-    segment_tokens = segment_tokens_of(cfg, resolved.sampler) if can_cut else None
-    plan = estimate(resolved, model, assumed, mean_lengths, segment_tokens)
+    plan = estimate(resolved, model, assumed, mean_lengths)
     return plan._replace(passes=passes, refusals=refusals, unchecked=checks.unchecked)
 
 
@@ -179,13 +172,8 @@ def estimate(
     model: PreTrainedModel,
     assumed: Assumptions,
     mean_lengths: Sequence[float],
-    tokens: int | None,
 ) -> Plan:
-    """Estimates a run's steps, responses and hours.
-
-    It also estimates the hours of other GPU layouts, and the speedup from partial rollouts.
-    `tokens` is the value of `partial_rollout_tokens` for which the speedup is estimated.
-    """
+    """Estimates a run's steps, responses and hours, and the hours of other GPU layouts."""
     cfg = resolved.settings
     size = resolved.data_size
     forecast = resolved.forecast
@@ -207,7 +195,6 @@ def estimate(
         gpu=gpu,
         work=work,
         hours=[{} for _ in work],
-        segment_tokens=tokens,
         added=added,
         uncounted=uncounted_validations(cfg, validated) if work else (),
         oversampling=max(sampler.max_oversampling, sampler.max_rounds if sampler.replaces else 1),
@@ -219,15 +206,7 @@ def estimate(
     plan = plan._replace(layouts=rank_layouts(hours, others, work[len(work) // 2]))
     if exceeding_phase(forecast):
         return plan
-    plan = plan._replace(hours=[hours.by_phase(forecast, x) for x in work])
-    if not tokens or "generation" not in plan.hours[0]:
-        return plan
-    whole, cut = (hours._replace(segment_tokens=x) for x in (None, tokens))
-    speedups = [
-        step_hours(whole.by_phase(forecast, x)) / step_hours(cut.by_phase(forecast, x))
-        for x in work
-    ]
-    return plan._replace(speedups=speedups)
+    return plan._replace(hours=[hours.by_phase(forecast, x) for x in work])
 
 
 def declared_data(cfg: DictConfig) -> DataSize | None:
@@ -280,7 +259,7 @@ def plan_lines(cfg: DictConfig) -> Iterator[str]:
     if len(plan.layouts) > 1 and plan.middle_hours:
         yield from ("", *table(list(layout_rows(plan.layouts, plan.memory, plan.middle_hours))))
     yield ""
-    yield from notes(cfg, plan)
+    yield from notes(plan)
 
 
 def answer(cfg: DictConfig, plan: Plan) -> Iterator[str]:
@@ -348,7 +327,7 @@ def end_answer(cfg: DictConfig, plan: Plan) -> str:
     return text
 
 
-def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
+def notes(plan: Plan) -> Iterator[str]:
     """Yields notes on what the estimates assume and omit."""
     forecast = plan.memory
     yield f"Not checked until the run starts: {'; '.join(plan.unchecked)}."
@@ -364,10 +343,6 @@ def notes(cfg: DictConfig, plan: Plan) -> Iterator[str]:
     yield from added_notes(plan.added)
     if exceeding_phase(forecast) is None:
         yield from hours_notes(plan)
-        if plan.segment_tokens:
-            yield plan_note(cfg, plan.segment_tokens, plan.speedups)
-        if max_staleness := cfg.datamodule.max_staleness:
-            yield f"trial=true measures the waiting that max_staleness={max_staleness} saves."
 
 
 def added_notes(added: AddedResponses | None) -> Iterator[str]:

@@ -27,7 +27,6 @@ from rlzoo.models.gpu_specs import Gpu
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
-BETWEEN_STEPS = ("pilots", "validation", "planning")
 # A plan multiplies the time by data sheets with these lower and upper factors. They are fitted to
 # contain the steps that other libraries have published (experiments/layouts/published.md).
 ENGINE_RANGE = (0.9, 1.2)
@@ -133,8 +132,3 @@ def hours_range(hours: Mapping[str, float]) -> tuple[float, float]:
     low = sum(PHASE_RANGES[phase][0] * value for phase, value in hours.items())
     high = sum(PHASE_RANGES[phase][1] * value for phase, value in hours.items())
     return low, high
-
-
-def step_hours(hours: dict[str, float]) -> float:
-    """Returns the total hours of the rollout steps, without the work done between steps."""
-    return sum(value for name, value in hours.items() if name not in BETWEEN_STEPS)

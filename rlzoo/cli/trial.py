@@ -18,12 +18,11 @@ from typing import TYPE_CHECKING
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.cli.staleness_trial import StalenessCheck, read_outlook
 from rlzoo.cli.trial_advice import FOLDER, Syntax, advice_lines
 from rlzoo.cli.trial_callback import Trial, say
 from rlzoo.cli.trial_report import signal_lines
 from rlzoo.cli.trial_result import TrialResult
-from rlzoo.cli.trial_time import run_hours, run_work, time_lines
+from rlzoo.cli.trial_time import run_hours, time_lines
 from rlzoo.config.assembly.given import SETTINGS_ONLY, Given
 from rlzoo.config.assembly.memory import fit_memory
 from rlzoo.config.assembly.resolve import resolve_data
@@ -83,7 +82,6 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
         response_room=context and context - whole.datamodule.max_prompt_tokens,
     )
     trial = Trial(whole, result)
-    staleness = StalenessCheck(whole)
 
     def resolve_whole(step: DictConfig, algo: PolicyAlgorithm, sampler: Sampler | None) -> None:
         forecast = fit_memory(whole, Given(sampler=sampler), size=size, algo=algo)
@@ -97,15 +95,12 @@ def try_run(cfg: DictConfig, syntax: Syntax = Syntax.COMMAND) -> None:
     if is_reduced:
         say("On a CPU, a trial makes small rollout steps. One of them may still take many minutes.")
     with restored_state(find_sampler(cfg, SETTINGS_ONLY)):
-        train(one_step(cfg, whole, is_reduced), [trial, staleness], prepare=resolve_whole)
+        train(one_step(cfg, whole, is_reduced), [trial], prepare=resolve_whole)
     if is_first():
         folder = Path(cfg.run_dir) / FOLDER
         # summary.json marks a finished run. Without it, the next trial moves this one aside.
         (folder / "summary.json").unlink()
         result.num_validated = count_prompts(whole).validated
-        if staleness.obstacle is None:
-            work = run_work(whole, result)
-            result.outlook = read_outlook(whole, folder, result.episode_seconds, work)
         hours = run_hours(whole, result)
         say("", *signal_lines(result), *time_lines(whole, result, hours))
         for line in advice_lines(whole, result, hours, syntax):

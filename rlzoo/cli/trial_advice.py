@@ -8,8 +8,6 @@ from typing import NamedTuple
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.cli.partial_gain import is_set, trial_advice
-from rlzoo.cli.staleness_trial import staleness_advice
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import SMALL_IMAGE, YOURS, Basis, Signal
 from rlzoo.compatibility.defaults import is_given
@@ -108,12 +106,9 @@ def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) ->
     if yours.image_tokens >= MANY_IMAGE_TOKENS and not on_gpu(cfg):
         reason = f"The images of a prompt take {yours.image_tokens:,.0f} tokens, which is slow."
         yield Advice({"max_image_pixels": SMALL_IMAGE}, reason)
-    if against_waiting := waiting_advice(cfg, trial):
-        yield Advice(*against_waiting)
     if hours > 1 and not on_gpu(cfg):
         # A run is refused if its length limit is no higher than `partial_rollout_tokens`.
-        is_cut_advised = against_waiting and against_waiting[0].get("partial_rollout_tokens")
-        keeps_limit = longer or is_set(cfg) or is_cut_advised
+        keeps_limit = longer or cfg.datamodule.get("partial_rollout_tokens")
         yield short_run_advice(cfg, 0 if keeps_limit else best.longest_correct)
 
 
@@ -219,13 +214,6 @@ def why_few_teach(signal: Signal, basis: Basis, syntax: Syntax) -> str | None:
         " questions or a larger model, or train on worked solutions first"
         f" ({syntax.write({'algo': 'sft'})})."
     )
-
-
-def waiting_advice(cfg: DictConfig, trial: TrialResult) -> tuple[Values, str] | None:
-    """Advises either `max_staleness` or partial rollouts, since a run cannot use both."""
-    if trial.outlook and (overlap := staleness_advice(cfg, trial.outlook)):
-        return overlap
-    return trial_advice(cfg, trial.gain) if trial.gain else None
 
 
 def short_run_advice(cfg: DictConfig, longest_correct: int) -> Advice:

@@ -1,5 +1,6 @@
 """The `trial=true` callback: it measures rollout steps and generates extra responses."""
 
+import copy
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -11,12 +12,11 @@ from lightning import Callback
 from omegaconf import DictConfig
 
 from rlzoo.callbacks.state import Run
-from rlzoo.cli.partial_gain import Gain, generation_seconds, segment_tokens_of
 from rlzoo.cli.trial_advice import LITTLE
 from rlzoo.cli.trial_report import describe_grades, first_result
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import YOURS, Basis, Signal, basis_of, find_sources, training_mask
-from rlzoo.cli.trial_time import GENERATED
+from rlzoo.config.assembly.checks import check_partial_rollouts, check_staleness
 from rlzoo.config.assembly.memory import val_response_tokens
 from rlzoo.config.folder import conf_dir
 from rlzoo.data.mixture import TemplateBySource
@@ -92,19 +92,18 @@ class Trial(Callback):
         self.cfg = cfg
         self.result = result
         self.clock = StepClock()
-        self.segment_tokens: int | None = None
         self.val_params: SamplingParams | None = None
         self.num_rounds = 0
         self.data: RolloutDataModule | None = None
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self.data = data = trainer.datamodule
-        self.segment_tokens = segment_tokens_of(self.cfg, data.sampler)
         if self.cfg.callbacks.get("validation"):
             self.val_params = longest_validation(self.cfg, data, self.result.max_tokens)
             data.reserve_context(data.max_prompt_tokens, self.val_params.max_response_tokens)
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        check_asynchronous_settings(self.cfg, pl_module, trainer.datamodule)
         pl_module.loop.run.generator.on_graded = self.print_round
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
@@ -150,7 +149,6 @@ class Trial(Callback):
             parts = run.generator.reward.parts
             result.incentive_watch = IncentiveWatch(parts, data.tokenizer.decode, step_share=1.0)
         result.incentive_watch.add(rollouts)
-        result.episode_seconds.append([x.seconds for x in rollouts.episodes if x is not None])
         if is_first_step:
             run.generator.on_graded = None
             self.describe_step(run, algo, rollouts)
@@ -162,8 +160,6 @@ class Trial(Callback):
         else:
             # Progress bars are hidden after the first step, since a trial may have a hundred steps.
             run.bars.enabled = False
-        if run.ended_by and self.segment_tokens and not algo.extends_rollouts:
-            result.gain = self.try_partial_rollouts(run, algo, rollouts, self.segment_tokens)
 
     def time_step(self, ledger: Ledger, algo: Any, is_first_step: bool) -> None:
         """Updates the mean costs per rollout step, and separates the one-time start-up costs."""
@@ -233,32 +229,28 @@ class Trial(Callback):
             rollouts = run.generator.generate(encoded, [group] * len(encoded), "pilot", 0)
             result.signals[name] = Signal.of(rollouts, result.basis)
 
-    def try_partial_rollouts(self, run: Run, algo: Any, rollouts: Rollouts, tokens: int) -> Gain:
-        """Measures the time that partial rollouts would save, by generating one step with them.
 
-        All ranks must call it.
-        """
-        result = self.result
-        step = sum(result.seconds.values())
-        longest = int(rollouts.lengths.max())
-        sizes = self.cfg.datamodule
-        is_cut = result.max_tokens is not None and result.max_tokens < sizes.max_response_tokens
-        if is_cut or result.step_responses != sizes.responses_per_step:
-            return Gain(tokens, longest, step, None)
-        if longest <= tokens:
-            return Gain(tokens, longest, step, 0.0)
-        say("Measuring partial rollouts: the responses of one step are generated again.")
-        algo.loop.sync_weights()
-        partial = generation_seconds(run.generator, rollouts, tokens) / len(rollouts)
-        sampling = sum(result.seconds.get(f"sampling/{stream}", 0.0) for stream in GENERATED)
-        whole = sampling / sum(result.counts[f"responses/{stream}"] for stream in GENERATED)
-        saved = (whole - partial) * result.counts["responses/train"]
-        # This run reuses the engine's log-probs as the old log-probs, which saves a forward pass.
-        # With partial rollouts, tokens from older weights would need that pass. So the pass's time
-        # is subtracted from the time that partial rollouts save.
-        if algo.logprob_passes.engine_is_exact:
-            saved -= (1 - 1 / updates_per_step(algo)) * result.seconds.get("training", 0.0) / 3
-        return Gain(tokens, longest, step, saved)
+def check_asynchronous_settings(cfg: DictConfig, algo: Any, data: RolloutDataModule) -> None:
+    """Raises the UserError that the full run would for `partial_rollout_tokens` or `max_staleness`.
+
+    The trial's own steps are on-policy, so the settings are restored on a copy of its data module.
+    """
+    settings = cfg.datamodule
+    data = copy.copy(data)
+    data.prefetch = cfg.pipeline != "none"
+    data.partial_rollout_tokens = settings.partial_rollout_tokens
+    data.max_staleness = settings.max_staleness
+    if data.partial_rollout_tokens is not None:
+        check_partial_rollouts(
+            data.partial_rollout_tokens,
+            settings.max_response_tokens,
+            data.sampler,
+            has_tools=data.environment is not None,
+            prefetch=data.prefetch,
+            replay=data.replay,
+        )
+    if data.max_staleness:
+        check_staleness(algo, data)
 
 
 def start_reward(generator: RolloutGenerator) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rlzoo.callbacks.source_metrics import accept_rate
+from rlzoo.callbacks.source_metrics import accept_rate, mean_reward
 from rlzoo.cli.plan_tables import table
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import YOURS, Basis, Signal, Sources
@@ -32,7 +32,7 @@ def describe_grades(rollouts: Rollouts) -> str:
     """Returns a text such as "70% correct", or the mean reward if correctness is not graded."""
     correct = accept_rate(rollouts).get("accept_rate")
     if correct is None:
-        return f"mean reward {float(rollouts.rewards.mean()):.3g}"
+        return f"mean reward {mean_reward(rollouts):.3g}"
     return f"{format_share(correct)} correct"
 
 

@@ -3,8 +3,6 @@
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from rlzoo.cli.partial_gain import Gain
-from rlzoo.cli.staleness_trial import Outlook
 from rlzoo.cli.trial_signal import Basis, Signal, Sources
 from rlzoo.rewards.incentives.watch import IncentiveWatch
 from rlzoo.samplers.base import Sampler
@@ -31,10 +29,6 @@ class TrialResult:
             `max_prompt_tokens`; None if the context is not limited.
         val_lengths: the lengths, in tokens, of some responses that represent those of validation.
         num_validated: the number of questions in the run's validation split.
-        episode_seconds: for each step, the time that each episode spent in its tools or its agent.
-        gain: the time that partial rollouts would save.
-        outlook: the simulated steps from which the effect of `max_staleness` is predicted; None if
-            the run cannot use that setting, or if the trial wrote no metrics.csv.
         incentive_watch: looks for rewards that favour wrong responses. One step may fill its whole
             window of recent groups, whereas a real run takes only a smaller sample of each step.
     """
@@ -54,7 +48,4 @@ class TrialResult:
     response_room: int | None = None
     val_lengths: list[int] = field(default_factory=list)
     num_validated: int | None = None
-    episode_seconds: list[list[float]] = field(default_factory=list)
-    gain: Gain | None = None
-    outlook: Outlook | None = None
     incentive_watch: IncentiveWatch | None = None

@@ -5,9 +5,7 @@ from collections.abc import Iterator
 
 from omegaconf import DictConfig
 
-from rlzoo.cli.partial_gain import is_set, trial_note
 from rlzoo.cli.plan_work import Work, count_work, uncounted_validations
-from rlzoo.cli.staleness_trial import speedup_of_setting, staleness_note
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import YOURS
 from rlzoo.config.assembly.memory import val_response_tokens
@@ -92,8 +90,6 @@ def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:
     """Estimates the seconds for the steps and responses in `work`, at the trial's speed."""
     seconds = {k: s for k, s in trial.seconds.items() if k.partition("/")[2] not in GENERATED}
     per_step = sum(seconds.pop(name, 0.0) for name in FIXED_PHASES)
-    if trial.gain and is_set(cfg):
-        per_step -= trial.gain.saved_seconds or 0.0
     per_pilot = seconds.pop("planning", 0.0) / trial.step_pilots if trial.step_pilots else 0.0
     generation = generation_seconds_per(trial, "responses")
     per_response = generation + sum(seconds.values()) / trial.counts["responses/train"]
@@ -101,8 +97,7 @@ def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:
     pilots = work.pilots * per_pilot + (work.pilots - work.reused) * generation
     validated_tokens = work.validated * work.validated_length * work.mean
     validation = validated_tokens * generation_seconds_per(trial, "tokens")
-    speedup = speedup_of_setting(cfg, trial.outlook)
-    return trial.start_seconds + steps / speedup + pilots + validation
+    return trial.start_seconds + steps + pilots + validation
 
 
 def duration(hours: float) -> str:
@@ -132,10 +127,9 @@ def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[st
     yield from lower_bound_notes(cfg, trial, ended_by)
     if cfg.pipeline != "none":
         yield "The trial does not generate during its updates, so the run's pipeline may be faster."
-    if trial.gain and (note := trial_note(cfg, trial.gain)):
-        yield note
-    if trial.outlook and (note := staleness_note(cfg, trial.outlook)):
-        yield note
+    for name in ("partial_rollout_tokens", "max_staleness"):
+        if value := cfg.datamodule[name]:
+            yield f"The trial's steps are on-policy, so with {name}={value} the run may be faster."
 
 
 def lower_bound_notes(cfg: DictConfig, trial: TrialResult, ended_by: str) -> Iterator[str]:

@@ -7,9 +7,9 @@ and calls it again. The times are columns of the data, so a step has the same on
 run is a process of its own, without validation and checkpoints, and has one update a step. The last
 line is JSON with, for each value of `--staleness`,
     seconds: from the start of the first episode to the end of the last step;
-    speedup: the seconds of the run with 0 over these; predicted_speedup: what its report predicts;
+    speedup: the seconds of the run with 0 over these;
     same_prompts: whether each step had the prompts of the first run, in their order;
-    idle_share: `time/idle_share` over all steps; largest_age: of a token, in updates;
+    idle_share: the mean of `time/idle_share`; largest_age: of a token, in updates;
     peak_episodes, peak_threads, peak_mb: at once in the trainer's process;
     load: of the machine, over the last minute of the run.
 """
@@ -25,11 +25,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from statistics import fmean
 from typing import Any
 
 from rlzoo.errors import UserError, check_at_least
 from rlzoo.evaluation.report.runs import read_run
-from rlzoo.evaluation.report.staleness_gain import idle_share, measured_steps, predict
 from rlzoo.models.loading import TINY
 from rlzoo_bench.helpers._runs import BARE
 
@@ -97,19 +97,17 @@ def measure(run_dir: Path, overrides: Sequence[str]) -> Figures:
         print(done.stdout, file=sys.stderr)
         done.check_returncode()
     figures: Figures = json.loads(file.read_text())
-    share = idle_share(measured_steps(read_run(run_dir)))
+    share = fmean(read_run(run_dir).values("time/idle_share"))
     return figures | {"idle_share": round(share, 3), "load": round(os.getloadavg()[0], 1)}
 
 
-def compare(runs: dict[int, Figures], folder: Path, has_server: bool) -> None:
+def compare(runs: dict[int, Figures]) -> None:
     """Adds to the figures of each run those that need another one."""
     prompt_ids = [figures.pop("prompt_ids") for figures in runs.values()]
-    for (max_staleness, figures), ids in zip(runs.items(), prompt_ids, strict=True):
+    for figures, ids in zip(runs.values(), prompt_ids, strict=True):
         figures["same_prompts"] = ids == prompt_ids[0]
         if 0 in runs:
-            prediction = predict(measured_steps(read_run(folder / "0")), max_staleness, has_server)
             figures["speedup"] = round(runs[0]["seconds"] / figures["seconds"], 2)
-            figures["predicted_speedup"] = round(prediction.speedup, 2)
 
 
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
@@ -146,5 +144,5 @@ def main(argv: Sequence[str]) -> None:
             overrides = [*run_overrides(args, questions), *engine, setting]
             runs[max_staleness] = measure(folder / str(max_staleness), overrides)
             print(f"{setting}: {runs[max_staleness]['seconds']:.1f} s", flush=True)
-        compare(runs, folder, has_server=args.engine == "vllm_server")
+    compare(runs)
     print(json.dumps(runs))

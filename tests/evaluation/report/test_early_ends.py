@@ -4,8 +4,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from rlzoo.evaluation.report.diagnosis import cut_off_shares, diagnose
+from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import Run
+from rlzoo.evaluation.report.thresholds import cut_off_shares
 
 NOTHING_WORKS = {  # the metrics of a run in which no episode is correct
     "rollout_step": 1,

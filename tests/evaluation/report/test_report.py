@@ -202,10 +202,10 @@ PROBLEMS = {
         "degenerate_groups": [0.9] * 5,
         "accept_rate": [0.9] * 5,
     },
-    "The log-prob mismatch of engine and trainer grows": {"logprob_gap/mean": [0.001] + [0.05] * 6},
-    "Hardly any token has an advantage": {"wasted_tokens": [1.0], "degenerate_groups": [0.2]},
+    "Engine and trainer often wait": {"time/idle_share": [0.75], "time/sampling/train": [10.0]},
+    "Generating pilots is slow": {"time/sampling/pilot": [9.0], "time/training": [5.0]},
     "Responses are unverifiable": {"unverifiable": [0.2] * 5},
-    "Updates were skipped": {"skipped/non_finite": [0.0, 3.0], "updates": [4.0, 8.0]},
+    "Gradients are NaN or infinite": {"skipped/non_finite": [0.0, 3.0], "updates": [4.0, 8.0]},
     "The entropy has collapsed": {"entropy": [0.3] + [0.001] * 6},
     "Checkpointing is slow": {"time/checkpointing": [9.0, 9.0], "time/training": [5.0, 5.0]},
     "Validation has not improved": {"val/avg_at_8": [0.5, 0.4]},
@@ -224,10 +224,8 @@ NUMBER_PROBLEMS = {
     "The reward has not risen": {"val/reward": [0.5, 0.4]},
     "The reward was higher before": {"val/reward": [0.3, 0.8, 0.5], "val/stderr": [0.02] * 3},
     "The reward has risen": {},
-    "Responses are truncated": {"truncated": [0.1, 0.5], "length/mean": [20.0, 24.0]},
-    "Responses have no reward": {"unverifiable": [0.2, 0.2]},
+    "Responses are unverifiable": {"unverifiable": [0.2, 0.2]},
     "Most groups have no training signal": {"degenerate_groups": [0.9, 0.9]},
-    "Updates were skipped": {"skipped/empty": [0.0, 3.0], "updates": [4.0, 8.0]},
 }
 
 
@@ -271,15 +269,10 @@ def test_equal_rewards_with_advantages_are_no_problem():
 
 
 def test_cause_of_a_collapse_comes_before_small_findings():
-    columns = {"approx_kl": [0.01, 0.03], "lr": [5e-4, 1e-3], "val/stderr": [0.05, 0.05]}
-    columns |= {"skipped/empty": [0, 1], "updates": [0, 11], "time/sampling/val": [9, 9]}
+    columns = {"approx_kl": [0.01, 0.3], "val/stderr": [0.05, 0.05], "time/sampling/val": [9, 9]}
     findings = diagnose(make_run(**columns, **{"val/avg_at_8": [0.383, 0.125]}))
-    assert [finding.title for finding in findings] == [
-        *("Updates are too large", "Validation has fallen"),
-        *("Updates were skipped", "Validation is slow"),
-    ]
-    assert "0.001" in findings[0].evidence and "best 12.5%" in findings[1].evidence
-    assert "too large" not in str(diagnose(make_run(**columns))), "the same updates, but it learns"
+    titles = ["Updates are too large", "Validation has fallen", "Validation is slow"]
+    assert [finding.title for finding in findings] == titles
 
 
 def test_learning_rate_is_named_once():
@@ -555,14 +548,28 @@ def test_average_of_some_suites_names_them():
         ({"val/avg_at_8": [1.0, 1.0]}, "train longer"),
         ({"val/avg_at_8": [26 / 30, 1.0], "val/stderr": [0.063, 0.0]}, "train longer"),
         ({"entropy": [0.3] + [0.001] * 6, "accept_rate": [0.3] + [1.0] * 6}, "Lower lr"),
-        (PROBLEMS["Updates were skipped"], "trainer.precision"),
-        ({"time/checkpointing": [9.0, 9.0]}, "asynchronous"),
-        ({"time/teacher": [9.0, 9.0]}, "vllm serve"),
+        ({"time/idle_share": [0.75], "time/sampling/train": [0.1]}, "max_staleness"),
     ],
 )
 def test_advice_that_would_change_nothing_is_left_out(columns, advice):
-    config = {"callbacks.checkpoint.asynchronous": True, "algo.teacher": "http://localhost:8000"}
-    assert advice not in str(diagnose(make_run(**columns)._replace(config=config)))
+    assert advice not in str(diagnose(make_run(**columns)))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"config": {"datamodule.max_staleness": 1}},
+        {"environment": {"staleness_obstacle": "rounds"}},
+    ],
+)
+def test_staleness_is_advised_only_where_it_can_be_set(change):
+    run = make_run(**PROBLEMS["Engine and trainer often wait"])
+    assert "max_staleness" not in str(diagnose(run._replace(**change)))
+
+
+def test_reward_that_only_ranks_is_not_judged_by_its_mean():
+    columns = dict.fromkeys(("val/reward", "reward", "reward/rank"), [0.5, 0.5 + 1e-8, 0.5])
+    assert diagnose(make_number_run(**columns)) == []
 
 
 def test_part_that_skips_a_step_can_gain_most():

@@ -12,7 +12,6 @@ from rlzoo.cli.study.drift import measure_drift
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report import html
-from rlzoo.evaluation.report.diagnosis import few_correct
 from rlzoo.evaluation.report.objective import load_groups
 from rlzoo.evaluation.report.responses import rollout_data
 from rlzoo.evaluation.report.runs import Run
@@ -53,7 +52,6 @@ def stored(step: Rollouts, folder: Path, config: dict[str, str] = FUNCTION) -> R
 
 
 READERS = {
-    "diagnosis": lambda run, _: [*few_correct(run)],
     "objective": lambda run, _: load_groups(run.folder / "rollouts")[1],
     "means": lambda run, _: [x["group_means"] for x in rollout_data(run)["rows"][:1]],
     "why": lambda run, _: read_sample(run.folder).groups,
@@ -81,24 +79,18 @@ def test_generated_responses_count_by_the_own_accuracy(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("config", "answers", "num_missing", "evidence"),
+    ("config", "answers", "num_missing"),
     [
-        (FUNCTION, [None] * 4, 0, "100% of the last answers are wrong"),
-        (FUNCTION, ["7", None, None, None], 2, "100% of the last answers are wrong"),
-        (MIXTURE, [None, None, None, "7"], 0, "100% of the last answers are wrong"),
-        (VERIFIER, [None] * 4, 4, "100% of the last responses have no answer"),
+        (FUNCTION, [None] * 4, 0),
+        (FUNCTION, ["7", None, None, None], 2),
+        (MIXTURE, [None, None, None, "7"], 0),
+        (VERIFIER, [None] * 4, 4),
     ],
 )
-def test_unrecorded_answer_is_not_missing(config, answers, num_missing, evidence, tmp_path):
+def test_unrecorded_answer_is_not_missing(config, answers, num_missing, tmp_path):
     step = make_step([(group, "own", False) for group in (0, 0, 0, 1)])
     run = stored(replace(step, answers=answers), tmp_path, config)
-    assert next(few_correct(run)).evidence.startswith(evidence)
     assert sum(row["lacks_answer"] for row in rollout_data(run)["rows"]) == num_missing
-
-
-def test_run_without_files_has_no_share_of_wrong_answers(tmp_path):
-    (finding,) = few_correct(Run(tmp_path, VERIFIER, {}, {}, {"accept_rate": [0.0]}))
-    assert "wrong" not in finding.evidence
 
 
 @pytest.mark.slow
@@ -116,7 +108,7 @@ def test_luffy_that_solves_nothing_is_reported_so(tmp_path):
     run = rlzoo.train(algo="luffy", data=rows, reward=has_answer, run_dir=str(tmp_path), **settings)
     (page,) = page_data(run.path / "report.html")["runs"]
     assert page["budgets"]["responses"]["none correct"] == [16]
-    assert "100% of the last answers are wrong" in str(page["findings"])
+    assert "0.0% of the last responses are correct" in str(page["findings"])
     assert [row["origin"] for row in page["rollouts"]["rows"]].count("given") == 4
     logprobs = run.rollouts.query("not added").sampler_logprobs.explode()
     assert measure_drift(run.path)["along"]["0"]["entropy"] == pytest.approx(-logprobs.mean(), 1e-4)
