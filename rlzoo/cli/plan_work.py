@@ -23,8 +23,7 @@ class Work(NamedTuple):
     # skipped.
     updates: int
     responses: int  # The number of responses for training.
-    # The number of epochs begun. The sampler is assumed to decide once per epoch how many responses
-    # each prompt gets.
+    # How often the sampler decides how many responses each prompt gets.
     plans: int
     # The number of pilot responses, which are sampled to estimate a prompt's difficulty.
     pilots: int
@@ -81,7 +80,6 @@ def count_work(
     costs, length = expected_length(cfg, mean, updates, added, sampler, sampled)
     last_step, ended_by = length or (costs.steps_per_epoch, None)
     steps = steps or last_step
-    plans = math.ceil(steps / costs.steps_per_epoch)
     # The validation interval is computed from `responses_per_step` plus the pilot responses, which
     # are sampled to estimate prompt difficulty. This holds even if a sampler generates more
     # responses per rollout step.
@@ -100,8 +98,8 @@ def count_work(
         steps=steps,
         updates=steps * costs.updates,
         responses=steps * costs.responses,
-        plans=plans,
-        pilots=plans * costs.pilots,
+        plans=costs.num_allocations(steps),
+        pilots=costs.num_pilots(steps),
         reused=steps * costs.reused // costs.steps_per_epoch,
         validations=times,
         validated=validated,

@@ -59,6 +59,17 @@ class StepCosts(NamedTuple):
     reused: int = 0
     # The number of responses that `extend_rollouts` generates in addition to `responses`.
     added: int = 0
+    # The number of steps for which the sampler generates pilots at once. None means an epoch.
+    steps_per_allocation: int | None = None
+
+    def num_allocations(self, steps: int) -> int:
+        """Returns how often the sampler sets budgets in the first `steps` rollout steps."""
+        return math.ceil(steps / (self.steps_per_allocation or self.steps_per_epoch))
+
+    def num_pilots(self, steps: int) -> int:
+        """Returns the number of pilots that the first `steps` rollout steps generate."""
+        allocations = self.num_allocations(steps)
+        return allocations * self.pilots // self.num_allocations(self.steps_per_epoch)
 
     @property
     def mean_responses(self) -> float:
@@ -107,6 +118,14 @@ def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
     return "first_step" if reuse == "first_step" else bool(reuse)
 
 
+def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
+    """Returns how many rollout steps a sampler's allocation of responses to prompts covers.
+
+    None means a whole epoch. `sampler` may be an instance or a class.
+    """
+    return 1 if getattr(sampler, "per_step", False) else refresh_every
+
+
 def step_costs(sampler: object, data: Any, updates: int, prompts: int) -> StepCosts:
     """Computes a rollout step's costs from the settings.
 
@@ -126,6 +145,7 @@ def step_costs(sampler: object, data: Any, updates: int, prompts: int) -> StepCo
         pilots=prompts * pilots,
         steps_per_epoch=prompts * data.responses_per_prompt // data.responses_per_step or 1,
         reused=prompts * reused,
+        steps_per_allocation=allocation_steps(sampler, getattr(data, "refresh_every", None)),
     )
 
 
@@ -139,13 +159,12 @@ def run_length(
     after `done`.
     """
     done = done or Spent()
-    epochs_begun = math.ceil(done.steps / costs.steps_per_epoch)
 
     def responses(steps: int) -> int:
-        epochs = math.ceil(steps / costs.steps_per_epoch) - epochs_begun
+        pilots = costs.num_pilots(steps) - costs.num_pilots(done.steps)
         in_steps = (steps - done.steps) * (costs.responses + costs.added)
         reused = (steps - done.steps) * costs.reused // costs.steps_per_epoch
-        return done.responses + in_steps + epochs * costs.pilots - reused
+        return done.responses + in_steps + pilots - reused
 
     def own_responses(steps: int) -> int:
         return responses(steps) - done.added - (steps - done.steps) * costs.added
