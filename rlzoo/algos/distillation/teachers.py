@@ -29,12 +29,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-SAME_END = (
-    "Choose an instruction-tuned policy, or set eos_token in its tokenizer_config.json to that of"
-    " the teacher and first train it with algo=sft."
-)
-# A smaller rise in the share of truncated responses may be noise.
-MIN_RISE = 0.1
 # A teacher is a directory, a hub name, a server's address, or a function that builds the model.
 Teacher = PathText | PolicyFactory
 # Either a single teacher, or a mapping from a data column's values to teachers. Each prompt's value
@@ -86,9 +80,6 @@ class Teachers:
         elif teacher is not None:
             self.models = {"teacher": as_teacher(teacher)}
         self.servers: dict[str, ScoringServer] = {}
-        # The lowest share of truncated responses in any step so far. It becomes None once
-        # `warn_if_endless` has warned.
-        self.least_truncated: float | None = 1.0
         self.check_temperature(temperature)
 
     def check_temperature(self, temperature: float) -> None:
@@ -168,7 +159,6 @@ class Teachers:
         Without a teacher model, the recorded log-probs are used instead. Nothing is computed if the
         teachers run in each training pass on `groups`, or if the loss uses no advantages.
         """
-        self.warn_if_endless(rollouts)
         if student.traits.compares_distributions or not student.uses_advantages:
             return
         if not self.models:
@@ -206,24 +196,6 @@ class Teachers:
         return credit._replace(
             advantages=[a + self.coef * train * (t - p) for a, train, p, t in terms]
         )
-
-    def warn_if_endless(self, rollouts: Rollouts) -> None:
-        """Warns once if more and more responses are cut off at the length limit.
-
-        The warning comes when the share of untruncated responses falls below half of its peak so
-        far, and by more than `MIN_RISE`.
-        """
-        if self.least_truncated is None or not len(rollouts):
-            return
-        truncated = float(rollouts.truncated.float().mean())
-        self.least_truncated = min(self.least_truncated, truncated)
-        if truncated - self.least_truncated > max((1 - self.least_truncated) / 2, MIN_RISE):
-            log.warning(
-                f"{truncated:.0%} of the responses of rollout step {rollouts.rollout_step} reach"
-                f" the length limit, {self.least_truncated:.0%} did before. The teacher may end its"
-                f" responses with another token than the policy. {SAME_END}"
-            )
-            self.least_truncated = None
 
 
 def as_teacher(given: Teacher | os.PathLike[str]) -> Teacher:
@@ -289,5 +261,7 @@ def check_tokenizers(tokenizer: Any, teacher: str) -> None:
     if other.eos_token_id not in eos_token_ids(limits_of(tokenizer).path, tokenizer):
         log.warning(
             f"algo.teacher={teacher} ends responses with {other.eos_token!r}, the policy with"
-            f" {tokenizer.eos_token!r}: the policy would learn not to end them. {SAME_END}"
+            f" {tokenizer.eos_token!r}: the policy would learn not to end them. Choose an"
+            " instruction-tuned policy, or set eos_token in its tokenizer_config.json to that of"
+            " the teacher and first train it with algo=sft."
         )

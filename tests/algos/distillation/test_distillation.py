@@ -155,15 +155,6 @@ def test_teacher_with_another_end_token_is_reported(tmp_path, caplog):
     assert "ends responses with '7', the policy with" in caplog.text
 
 
-def test_policy_that_no_longer_ends_responses_is_reported_once(caplog):
-    teachers, rollouts = Teachers("http://localhost:1"), recorded_rollouts((10,))
-    for truncated in (3, 1, 5, 6, 10):
-        rollouts.truncated = torch.arange(10) < truncated
-        teachers.warn_if_endless(rollouts)
-        assert len(caplog.records) == (truncated >= 6)
-    assert "60% of the responses of rollout step 3 reach the length limit, 10% did" in caplog.text
-
-
 def advantages_with_hints(name, rewards):
     """Mean advantage of each response, and the hints of the algorithm."""
     algo, rollouts = build(name), judged(recorded_rollouts((3, 2)), rewards)
@@ -372,14 +363,6 @@ def test_a_missing_teacher_is_an_error_at_the_start(tmp_path):
     column = ("algo.teacher={1: tiny}", "algo.teacher_column=level")
     assert "no model for level=" in warm.refused(tmp_path, *OPD, *column)
     assert not (tmp_path / "rollouts").exists()
-
-
-def test_teacher_is_not_blamed_if_responses_hardly_ever_ended(caplog):
-    teachers, rollouts = Teachers("http://localhost:1"), recorded_rollouts((32,))
-    for truncated in (32, 31, 32):
-        rollouts.truncated = torch.arange(32) < truncated
-        teachers.warn_if_endless(rollouts)
-    assert not caplog.records
 
 
 def test_replicas_of_a_teacher_must_serve_one_model(monkeypatch):
