@@ -78,4 +78,5 @@ def is_made_for_bfloat16(path: str, model: PretrainedConfig) -> bool:
     """
     folder = local_folder(path)
     trainer = (training_settings(folder) if folder else {}).get("trainer") or {}
-    return model.dtype == torch.bfloat16 or str(trainer.get("precision")).startswith("bf16")
+    dtypes = model.dtype, model.get_text_config().dtype
+    return torch.bfloat16 in dtypes or str(trainer.get("precision")).startswith("bf16")

@@ -4,7 +4,7 @@ import pytest
 import torch
 import yaml
 from omegaconf import OmegaConf
-from transformers import LlamaConfig
+from transformers import LlamaConfig, LlavaConfig
 
 from rlzoo.config.assembly import precision
 from rlzoo.config.assembly.precision import resolve_precision
@@ -48,6 +48,12 @@ def test_models_and_processors_that_keep_float32(tmp_path, monkeypatch):
     assert chosen(tmp_path, dtype="float32") == "32-true"
     monkeypatch.setattr(precision, "has_bfloat16_products", lambda: False)
     assert chosen(tmp_path) == "32-true"
+
+
+def test_bfloat16_may_be_named_only_for_the_text_model(tmp_path):
+    config = LlavaConfig(text_config=LlamaConfig(dtype="bfloat16"))
+    assert precision.is_made_for_bfloat16(str(tmp_path), config)
+    assert not precision.is_made_for_bfloat16(str(tmp_path), LlavaConfig())
 
 
 def test_policy_of_a_run_in_bfloat16_takes_it_again(tmp_path):
