@@ -78,8 +78,9 @@ def translate(key: str, value: str, keys: Collection[str], or_similar: bool = Fa
     """
     name = key.removeprefix("actor_rollout_ref.")
     if name not in names() and "." not in name and name not in OPTIONAL_KEYS:
-        # The name may be the last component of a verl key, or it may be misspelt.
-        full = [other for other in names() if other.endswith(f".{name}")]
+        # The name may be the last component of a verl key, or it may be misspelt. A single word,
+        # such as `metric`, is too common to be taken for verl's.
+        full = [other for other in names() if other.endswith(f".{name}") and "_" in name]
         close = difflib.get_close_matches(name, names(), 1, MIN_SIMILARITY) if or_similar else []
         name = key = [*full, *close, key][0]
     row = names().get(name)

@@ -37,7 +37,7 @@ Loss:
     to: algo
     values: {grpo: grpo, grpo_vectorized: grpo, gae: ppo, rloo: rloo, rloo_vectorized: rloo, reinforce_plus_plus_baseline: reinforce_pp_baseline, gdpo: gdpo}
   - {trl: scale_rewards, verl: algorithm.norm_adv_by_std_in_grpo, to: algo.scale_by_std, values: {group: "true", none: "false", "true": "true", "false": "false"}}
-  - {trl: epsilon, to: algo.clip_low=VALUE algo.clip_high=VALUE, note: "`epsilon_high` replaces the second"}
+  - {trl: epsilon, to: algo.clip_low=VALUE algo.clip_high=VALUE, note: "`epsilon_high` replaces the second", python: 'both clip_low and clip_high'}
   - {verl: actor.clip_ratio, to: algo.clip_low=VALUE algo.clip_high=VALUE}
   - {verl: actor.clip_ratio_low, to: algo.clip_low=VALUE}
   - {trl: epsilon_high, verl: actor.clip_ratio_high, to: algo.clip_high=VALUE}

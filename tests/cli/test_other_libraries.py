@@ -6,7 +6,7 @@ import pytest
 
 from rlzoo.config.composition import UnknownKeys, hydra_config
 from rlzoo.config.names import all_keys
-from rlzoo.config.other_libraries import KEY, full_key, settings
+from rlzoo.config.other_libraries import KEY, advice_for_program, full_key, settings, translate
 from rlzoo.config.program import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
@@ -70,6 +70,16 @@ def test_setting_of_trl_or_verl_is_translated(override, words):
     with pytest.raises(UnknownKeys) as raised, hydra_config([override]):
         pass
     assert words in message_of(raised.value)
+
+
+@pytest.mark.parametrize("word", ["metric", "n", "enable", "len", "path"])
+def test_single_word_is_not_taken_for_a_key_of_verl(word):
+    assert translate(word, "1", ()) is None
+
+
+def test_epsilon_sets_both_bounds_in_a_program():
+    advice = advice_for_program("epsilon", ("clip_low", "clip_high"))
+    assert "clip_low" in advice and "clip_high" in advice
 
 
 def test_setting_that_is_added_with_a_plus_is_translated():
