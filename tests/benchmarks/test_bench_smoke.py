@@ -247,13 +247,15 @@ def test_verdicts(capsys, tmp_path):
     ]
     rows = [{"answer": a, "response": rf"\boxed{{{b}}}", "correct": c} for a, b, c in labels]
     (tmp_path / "labels.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    solutions = [{"answer": f"He needs 3*6=<<3*6=18>>18 days to rest.\n#### {x}"} for x in (18, 19)]
+    (tmp_path / "solutions.jsonl").write_text("\n".join(map(json.dumps, solutions)))
     (tmp_path / "references_a.jsonl").write_text('{"answer": 7}')
     result = figures("verdicts", capsys, str(tmp_path))
     errors = {
         name: [result["labels"][f"{name}_false_{kind}"] for kind in ("accepts", "rejects")]
         for name in ("rlzoo", "rounded", "math_verify")
     }
-    assert errors == {"rlzoo": [1, 1], "rounded": [1, 0], "math_verify": [2, 1]}
+    assert errors == {"rlzoo": [1, 2], "rounded": [1, 1], "math_verify": [2, 2]}
     assert (result["laws"]["wrong"], result["laws"]["rlzoo_false_accepts"]) == (4, 0)
 
 

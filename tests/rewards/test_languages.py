@@ -110,18 +110,7 @@ WORDS = [
     ("Sí", boxes(r"\text{sí}"), boxes("No")),
 ]
 PUBLIC_SETS = [
-    (r"The largest number of tiles is \(6\).",
-     boxes("6", r"\text{The largest number of tiles is } 6"),
-     boxes("7", r"\text{The smallest number of tiles is } 6")),
-    ("There are 12 solutions.", boxes("12"), boxes("2")),
-    (r"\text{The area is } \frac{\pi}{2}", boxes(r"\pi/2"), boxes(r"\pi")),
-    (r"The smallest value of \(a_{10}\) is \(248\).", boxes("248"), boxes("10")),
-    (r"There are 4 possible values of \( P \).", boxes("4"), boxes("5")),
     (r"\[ P(x) = c(x+3) \text{ for any constant } c. \]", boxes("P(x)=c(x+3)"), []),
-    ("最大值为6", boxes("6"), boxes("7")),
-    *((sentence, boxes("31"), boxes("32", "1")) for sentence in (
-        "The least such $n$ is 31.", "The least odd $n > 1$ is 31.", "31 is the least such n",
-        "Hence, the least $n$ is $31$.", "The 5th term is 31.", "The sum of all roots is 31.")),
     ("The value is at least 3", [], boxes("3")),
     ("The least n is not 3", [], boxes("3")),
     ("All multiples of 3", [], boxes("3")),
@@ -134,17 +123,6 @@ PUBLIC_SETS = [
     ("(3, 7)", ["So the point is (3, 7)."], ["So the point is (7, 3)."]),
     ("AD", boxes(r"A \text{ and } D", "A和D", r"\text{A}, \text{D}"), boxes(r"A \text{ and } C")),
 ]
-LAST_LINES = [
-    ("58", ["The sides give \\boxed{50}; add 8 corners.\n\nAnswer: 58",
-            "\\boxed{\\frac{51}{7}}, so m + n is asked.\n**Final Answer:** $58$",
-            "\\boxed{50}\nAdd 8.\nAnswer: 58 tiles", "\\boxed{50}\nОтвет: 58",
-            "\\boxed{58}\nAnswer: B", "\\boxed{58}\n\nQuestion: What is 3 + 4?\nAnswer: 7"],
-     ["The sides give \\boxed{58}; add 8 corners.\n\nAnswer: 66"]),
-    (r"\frac13", ["\\boxed{\\frac{1}{3}}\nAnswer: 0.33",
-     "\\boxed{\\frac{1}{3}}\nAnswer: 1 in 3"], []),
-    ("120", ["\\boxed{120}\nAnswer: 2 hours"], []),
-    ("B", ["\\boxed{B}\nAnswer: 12"], []),
-]
 # fmt: on
 TABLES = {
     "guesses": GUESSES,
@@ -154,7 +132,6 @@ TABLES = {
     "statements": STATEMENTS,
     "words": WORDS,
     "public_sets": PUBLIC_SETS,
-    "last_lines": LAST_LINES,
 }
 
 

@@ -3,6 +3,8 @@
 A file has a JSON object on each line, with `answer`, `response` and `correct`, and optionally
 `question` and `tolerance`. Rows in which `correct` is null are not counted. A file whose name
 begins with `references_` needs only `answer`, and is checked against the laws of `_laws.py`.
+A row of GSM8K, which has no `response`, counts as a correct one: its worked solution without the
+calculator notes and the line `####`.
 
 rlzoo grades as in training. An unverifiable response earns nothing, so it counts as rejected. The
 last line is JSON with the totals. experiments/verifier/README.md has results.
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -23,6 +26,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from rlzoo.data.cell_text import normalize_number
+from rlzoo.data.rows import CALCULATOR_NOTE
 from rlzoo.errors import UserError
 from rlzoo.evaluation.tables import markdown_table
 from rlzoo.rewards.base import Verdict
@@ -78,6 +82,9 @@ def cases_of_row(row: dict[str, Any], location: str, with_laws: bool) -> Iterato
     if with_laws:
         for law, response, is_correct in law_cases(answer, question):
             yield Case(location, question, answer, response, is_correct, tolerance, law)
+    elif "response" not in row and "####" in answer:
+        solution, _, result = re.sub(CALCULATOR_NOTE, "", answer).rpartition("####")
+        yield Case(location, question, result.strip(), solution.strip(), True, tolerance)
     elif row["correct"] not in (True, False) or not isinstance(row["response"], str):
         raise TypeError("correct or response")
     else:

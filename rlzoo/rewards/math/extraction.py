@@ -1,10 +1,9 @@
 r"""Finds the final answer in a response.
 
 Only the text after the model's thinking counts, and within it only the last `<answer>` element. The
-answer is the last `\boxed{...}`, or several boxes that belong together, unless the last line states
-another answer. Without a box, it is the text after the last "the answer is", "answer:" or `####`,
-or a JSON field "answer". Failing that, it is the last line, or the last number or formula near the
-end of the response.
+answer is the last `\boxed{...}`, or several boxes that belong together. Without a box, it is the
+text after the last "the answer is", "answer:" or `####`, or a JSON field "answer". Failing that, it
+is the last line, or the last number or formula near the end of the response.
 
 If the prompt opens the thinking, `rlzoo.rewards.inputs.with_opening_tag` first adds that tag.
 
@@ -30,7 +29,6 @@ from rlzoo.rewards.math.languages import (
     in_english,
     with_spaces,
 )
-from rlzoo.rewards.math.spelling import number
 from rlzoo.rewards.math.text_commands import unwrap_text
 from rlzoo.rewards.math.units import changes_number
 
@@ -212,7 +210,6 @@ _GUESS = re.compile(
     r"[$*\\( ]{0,4}(-?\d{1,20}(?:[./]\d{1,20})?)[$*\\) ]{0,5}(?=\.(?!\d)|[!?\n]|$)(?!\? No\b)"
 )
 _QUESTION_HEADING = re.compile(r"\b(?:Question|Problem|Q)\b[\s\d*]{0,9}:")
-_NEW_QUESTION = re.compile(rf"[?？]|{_QUESTION_HEADING.pattern}")
 # Two \boxed values may form one answer if they are at most _FAR characters apart. If they are
 # closer than _NEAR, no word such as "and" is needed between them. math-verify does the same.
 _FAR = 70
@@ -241,15 +238,13 @@ def final_answers(text: str) -> tuple[str, ...]:
     Boxes joined only by a comma, "and" or "or" are one answer with several parts. If other words
     stand between two nearby boxes, the second may belong to the first or replace it. One reading is
     then the last box, and the other is all of them. Empty and unclosed boxes are ignored. The text
-    after the last box may add to the answer, or replace it.
+    after the last box may add to the answer.
     """
     boxes = closed_boxes(text)
     readings = _box_readings(text, boxes)
     if not readings:
         return ()
     rest = text[boxes[-1].end :]
-    if later := _later_answer(rest, readings[-1]):
-        return (later,)
     return tuple(reading + _continuation(rest, boxes[-1].content) for reading in readings)
 
 
@@ -286,37 +281,6 @@ def _continuation(rest: str, content: str) -> str:
     guess = _OTHER_INTEGER.match(after)
     is_integer = content.removeprefix("-").isdigit()
     return f", {guess[1]}" if guess and is_integer and guess[1] != content else ""
-
-
-def _later_answer(rest: str, boxed: str) -> str | None:
-    """Returns the answer stated in the last line, if it replaces an earlier boxed result.
-
-    The line does not count if it may restate the box in another form: with the same numbers, as a
-    decimal number or percentage for a fraction, or as the value of an option.
-
-    Args:
-        rest: the text after the last box.
-    """
-    before, _, line = rest.rstrip().rpartition("\n")
-    if "\n" not in rest.rstrip() or _NEW_QUESTION.search(rest) or not re.search(r"\d", boxed):
-        return None
-    statement = explicit_statement(line[-MAX_CHARS:])
-    if statement is None:
-        return None
-    answer = statement.phrase.strip(" *")
-    numbers = re.findall(r"\d+", answer.replace(",", ""))
-    # A later answer in words may only restate the boxed one, as "2 hours" restates 120 minutes. So
-    # it replaces the boxed answer only if a further calculation led to it.
-    if PROSE.search(answer):
-        has_work = re.search(r"\d", before) and re.fullmatch(r"\d+ [^\d]+", answer)
-        answer = (statement.expression or "") if has_work else ""
-    is_restated = set(numbers) <= set(re.findall(r"\d+", re.sub(r"\{,\}|,|\\[,!]", "", boxed)))
-    is_restated = is_restated and answer.strip("$") != f"-{boxed}"
-    old, new = number(boxed), number(answer.strip("$"))
-    if old is not None and new is not None:
-        is_restated = old == new
-    may_be_rounded = re.search(r"\d\.\d|%|≈|approx", answer) and not boxed.isdigit()
-    return None if is_restated or may_be_rounded else answer
 
 
 def joined_boxes(text: str) -> list[str]:
@@ -730,7 +694,7 @@ def _find_expression(text: str, last: bool) -> str | None:
         end += 1 + percent[0].count(" ")
         if " ".join(tokens[end : end + 2]).startswith(("or more", "or less")):
             end += 2
-    elif changes_number(tokens[end : end + 2], several="and" in tokens[start:end]):
+    elif changes_number(tokens[end:], several="and" in tokens[start:end]):
         end = len(tokens)
     elif _BOUND_OR_SCALE.match(" ".join(["0", *tokens[end:]])):
         end = len(tokens)

@@ -95,7 +95,7 @@ def _percent_sign(match: re.Match[str]) -> str:
 def _without_remark(match: re.Match[str]) -> str:
     """Removes words after a percentage, such as "increase", unless they change its value."""
     has_alternative = re.search(r"\bor (?:more|less|\d)", match[1])
-    return match[0] if has_alternative or changes_number(re.findall(r"\w+", match[1])[:2]) else ""
+    return match[0] if has_alternative or changes_number(re.findall(r"\w+", match[1])) else ""
 
 
 def _without_degrees(match: re.Match[str]) -> str:

@@ -6,7 +6,7 @@ The letters in `\pi r^2 h` and `3+4t` are kept as variables. `variables.py` deci
 
 import re
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 
 from rlzoo.rewards.math.languages import FOREIGN
 from rlzoo.rewards.math.text_commands import TEXT, WRAPPED, unwrap_text
@@ -19,7 +19,6 @@ _EVERYDAY = (
 ).split()
 # "pm" is excluded: "3 pm" is a time of day.
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
-_LOWER_CASE_UNITS = frozenset(map(str.lower, UNITS))
 _METRES = re.compile(r"m(?:/s)?(?:\^\{?[23]\}?)?")  # matches units such as m^2 and m/s^2
 # These units are recognized even without a space after the number, as in 5km. Other units normally
 # need a space, because 2nm and 3mg may be products of variables.
@@ -34,6 +33,11 @@ _QUALIFIERS = frozenset(
     " trillion half halves thirds fourths fifths with otherwise else while but over am pm".split()
 )
 _IN_SENTENCES = _QUALIFIERS - frozenset("for and is are not with while but where over".split())
+# In a sentence, these words change a number only if they lead to another value, as in "18 to 20",
+# and not in "18 minutes to walk to school".
+_CONNECTIVES = frozenset("to through until than if when".split())
+# Matches a word that is a value: it has a digit, or is a formula or a variable.
+_OTHER_VALUE = re.compile(r"[\d$\\=]|^[b-hj-z]$")
 # After several numbers, these words are not units but change the meaning, as in "3 and 3 more".
 _COMPARISONS = frozenset("more less fewer extra additional".split())
 _FUNCTIONS = frozenset(
@@ -93,19 +97,23 @@ def changes_number(words: Sequence[str], several: bool = False) -> bool:
     Other examples are `12 feet 3` and `7 dozen`.
 
     Args:
+        words: the rest of the sentence. Only its first two words can change the number.
         several: whether the words follow several numbers, as in `3 and 3 more`.
     """
     words = [word.strip(".,;:!?*").lower() for word in words]
-    qualifiers = _IN_SENTENCES | _COMPARISONS if several else _IN_SENTENCES
-    if words and len(words[0]) > 2 and _may_be_product(words[0]) and not _has_only_units(words[0]):
+    if words and len(words[0]) > 2 and _is_product(words[0]):
         return True  # The word is a product of variables, as in "3 abc".
-    has_number = any(word.replace(".", "").isdigit() for word in words[1:])
-    return has_number or not qualifiers.isdisjoint(words)
+    qualifiers = _IN_SENTENCES | _COMPARISONS if several else _IN_SENTENCES
+    if _is_prose(words):
+        qualifiers -= _CONNECTIVES
+    has_number = any(word.replace(".", "").isdigit() for word in words[1:2])
+    return has_number or not qualifiers.isdisjoint(words[:2])
 
 
-def _has_only_units(word: str) -> bool:
-    """Tells whether a word in lower case consists of units, as `m/s` and `(cm)` do."""
-    return _LOWER_CASE_UNITS.issuperset(re.split("[/·]", word.strip("()")))
+def _is_prose(words: Sequence[str]) -> bool:
+    """Returns whether the first connective is followed by words, none of which is a value."""
+    clause = [*dropwhile(lambda word: word not in _CONNECTIVES, words)][1:]
+    return bool(clause) and not any(map(_OTHER_VALUE.search, clause))
 
 
 def _number_before_unit(answer: str, attached: bool, several: bool = False) -> str | None:

@@ -8,13 +8,12 @@ whose reference answer is a number.
 import re
 from collections.abc import Callable
 from fractions import Fraction
-from functools import lru_cache
 
 from rlzoo.rewards.base import Verdict
-from rlzoo.rewards.math.extraction import NEGATION, PROSE
-from rlzoo.rewards.math.languages import ENGLISH_SCALES, FOREIGN, IS, comparable_word, in_digits
+from rlzoo.rewards.math.extraction import NEGATION
+from rlzoo.rewards.math.languages import ENGLISH_SCALES, comparable_word, in_digits
 from rlzoo.rewards.math.options import choice_set, named_letters, split_question
-from rlzoo.rewards.math.references import FOREIGN_TEXT, unusable_reference
+from rlzoo.rewards.math.references import FOREIGN_TEXT
 from rlzoo.rewards.math.spelling import FUNCTION_OF_DEGREES, finish, normalise, number, with_units
 from rlzoo.rewards.math.text_commands import unwrap_text
 from rlzoo.rewards.math.variables import mark_variables
@@ -28,30 +27,6 @@ TOLERANCE = 0.01
 # Matches an answer that consists of words. `p - q` and `ab` are expressions, and do not match.
 TEXT_ANSWER = re.compile(
     r"(?=.*[A-Za-z]{3})[A-Za-z][A-Za-z' -]{3,}|[A-Z]{3}|[A-Z][a-z]{2,} [A-Za-z0-9' -]+"
-)
-# Matches a sentence that states a value: "The largest number is 6", "He needs 6 tiles", "6 is the
-# minimum".
-_SENTENCE = re.compile(
-    rf"(?P<words>(?:[A-Za-z{FOREIGN}' -]|_\{{\w+\}}|_\d|\([a-z]\)){{0,80}}?"
-    rf"(?:{IS}|:|\b(?:ha[sd]|have|needs?|takes?|costs?|gets?"
-    r"|exists?|(?i:total|maximum|minimum)(?: value)?(?: of)?)\b)(?: exactly| equal to)?)"
-    r"\s*(?P<value>[-\d\\(\[].*)|(?P<first>[-\d./]+) (?P<rest>is the [a-z ]+)"
-)
-# Matches a number followed by what it counts, such as "4 possible values of P".
-_COUNTED = re.compile(r"(\d+) [a-z]{4,}(?: [A-Za-z]+)*")
-# Matches words such as "not", "if" and "than". A sentence with such a word cannot be reduced to the
-# number in it, because the word adds meaning.
-_CONDITION = re.compile(
-    r"\b(?:no|not|never|if|when|unless|except|or|and|all|any|every|than|least|most|from|up|between"
-    r"|multiples?|divisible|powers?|roots?|times|twice|half|mod|odd|even|close|next)\b|[不非没]",
-    re.IGNORECASE,
-)
-# Matches a sentence such as "The least odd n > 1 is 31". Words like "least" and "odd" only describe
-# the value here, so the sentence can be reduced to its number.
-_NAMED_VALUE = re.compile(
-    r"(?!.*\b(?:no|not|never|if|when|unless|except|at)\b)"
-    r"(?:(?:[A-Za-z]+,? )?(?:[Tt]he|[Ll]east) (?:(?! is | are ).){1,80} (?:is|equals) ?"
-    r"(?P<value>[-\d\\(\[].*)|(?P<first>[-\d./]+) is the (?:least|most|next) [a-z ]+)"
 )
 _BASE = re.compile(r"(?:[a-z] ?= ?)?(-?[0-9A-F.]+)_\{?(\d+)\}?")
 _RELATION = re.compile(r"(?:[<>]=?|\\(?:[lg](?:eq?|t)|neq?)(?![a-z]))\s*")
@@ -112,7 +87,7 @@ def compare_by_value(
     Both must be results of `with_units`.
     """
     wanted, answer = mark_variables(wanted, answer, question)
-    for pair in _with_scales(*_without_sentence(wanted, answer)):
+    for pair in _with_scales(wanted, answer):
         verdict = _compare_answers(*pair, compare)
         if verdict is Verdict.RIGHT:
             break
@@ -227,7 +202,7 @@ def bare_values(wanted: str, answer: str, question: str) -> list[tuple[str, str]
     # If the question lists options, a label chooses one, however close its value is to another.
     if not split_question(question).options:
         wanted, answer = _without_label(wanted, answer)
-    return [_bare_pair(*pair) for pair in _with_scales(*_without_sentence(wanted, answer))]
+    return [_bare_pair(*pair) for pair in _with_scales(wanted, answer)]
 
 
 def _bare_pair(wanted: str, answer: str) -> tuple[str, str]:
@@ -308,42 +283,6 @@ def _with_scales(wanted: str, answer: str) -> list[tuple[str, str]]:
     if (scaled[0] == wanted) == (scaled[1] == answer):
         return [scaled]
     return [(SCALE.sub("", wanted), SCALE.sub("", answer)), scaled]
-
-
-def _without_sentence(wanted: str, answer: str) -> tuple[str, str]:
-    """Reduces a reference answer that is a short sentence to the value that it states.
-
-    The words are kept if the answer is such a sentence too, because "The minimum is 6" differs from
-    "The maximum is 6".
-    """
-    value = _value_of_sentence(wanted)
-    if value is None:
-        return wanted, answer
-    if _value_of_sentence(answer) is None:
-        return value, answer
-    return as_plain_text(wanted), as_plain_text(answer)
-
-
-@lru_cache(maxsize=4096)
-def _value_of_sentence(text: str) -> str | None:
-    """Returns the value that a short sentence states, or None for any other text."""
-    plain = as_plain_text(text)
-    sentence = _unconditional_sentence(plain) or _NAMED_VALUE.fullmatch(plain)
-    if sentence is None or unusable_reference(text):
-        return None
-    value = sentence["value"] or sentence["first"]
-    if (count := _COUNTED.fullmatch(value)) and not _CONDITION.search(value):
-        value = value if SCALE.search(value) else count[1]
-    return None if PROSE.search(finish(SCALE.sub("", value))) else value
-
-
-def _unconditional_sentence(text: str) -> re.Match[str] | None:
-    sentence = _SENTENCE.fullmatch(text)
-    if sentence is None:
-        return None
-    words = sentence["words"] or sentence["rest"]
-    is_prose = PROSE.search(words) and len(words) > 2
-    return sentence if is_prose and not _CONDITION.search(words) else None
 
 
 def _without_modulus(wanted: str, answer: str) -> tuple[str, str]:
