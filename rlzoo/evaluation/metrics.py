@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import combinations, permutations
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,36 +22,12 @@ from rlzoo.evaluation.statistics import (
 )
 from rlzoo.evaluation.tables import interval, markdown_table, percent
 from rlzoo.rewards.base import Verdict
-from rlzoo.rewards.math.grading import copies_question
 from rlzoo.rewards.math.spelling import with_units
+from rlzoo.rewards.math.votes import AnswerPair, Verify, equal_pairs
 
 # Wrong answers are cut to this many characters before the majority vote compares them.
 MAX_ANSWER_CHARS = 200
 NUMBER = re.compile(r"(\d+(?:\.\d+)?)")
-
-
-class Verify(Protocol):
-    """Grades each response against its reference answer, as `VerifierPool.verify` does."""
-
-    def __call__(
-        self,
-        reference_answers: Sequence[str],
-        responses: Sequence[str],
-        *,
-        questions: Sequence[str],
-    ) -> Sequence[Verdict]: ...
-
-
-class AnswerPair(NamedTuple):
-    """Two wrong answers to a question, of which one takes the place of the reference answer."""
-
-    question: str
-    reference: str
-    answer: str
-
-    @property
-    def response(self) -> str:
-        return rf"\boxed{{{self.answer}}}"
 
 
 def suite_metrics(
@@ -190,29 +166,6 @@ def merge_equal_answers(votes: Sequence[tuple[str, Counter[str]]], verify: Verif
         for first, second in combinations(ranked, 2):
             if (question, first, second) in equal and first in answers and second in answers:
                 answers[first] += answers.pop(second)
-
-
-def equal_pairs(pairs: Sequence[AnswerPair], verify: Verify) -> set[AnswerPair]:
-    """Returns the pairs in which each answer is correct if the other is the reference answer.
-
-    One direction is not enough, since the reference answer 0 accepts any equation that ends in 0.
-    The exception is a direction in which the verifier only rejects a copy from the question.
-
-    Args:
-        pairs: every pair must be there in both orders.
-    """
-    verdicts = verify(
-        [pair.reference for pair in pairs],
-        [pair.response for pair in pairs],
-        questions=[pair.question for pair in pairs],
-    )
-    accepted = {x for x, verdict in zip(pairs, verdicts, strict=True) if verdict == Verdict.RIGHT}
-    equal = set()
-    for pair in accepted:
-        other = AnswerPair(pair.question, pair.answer, pair.reference)
-        if other in accepted or copies_question(other.question, other.reference, other.response):
-            equal |= {pair, other}
-    return equal
 
 
 def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:

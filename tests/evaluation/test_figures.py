@@ -32,6 +32,7 @@ from rlzoo.evaluation.statistics import (
 )
 from rlzoo.evaluation.tables import latex_table
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.math.extraction import boxed_answer
 
 
 def drawn(num_questions: int, k: int, seed: int = 0) -> torch.Tensor:
@@ -222,12 +223,9 @@ def test_equal_wrong_answers_in_other_spellings_vote_together():
 
     def verify(reference_answers, responses, questions):
         half = {r"\frac{1}{2}", r"\frac12", "0.5", "0.50"}
-        texts = [text.removeprefix(r"\boxed{").removesuffix("}") for text in responses]
-        asked.extend(reference_answers)
-        return [
-            Verdict({reference_answer, text} <= half)
-            for reference_answer, text in zip(reference_answers, texts, strict=True)
-        ]
+        pairs = [{*map(boxed_answer, x)} for x in zip(reference_answers, responses, strict=True)]
+        asked.extend(itertools.chain(*pairs))
+        return [Verdict(pair <= half) for pair in pairs]
 
     assert majority_scores(found, verify).tolist() == [0, 0]  # 3 for a half, 2 for the right answer
     assert asked and not {"1", "2", "3", "5"} & {*asked}

@@ -3,7 +3,7 @@
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -15,6 +15,7 @@ from rlzoo.rewards.math.options import split_label, split_question
 from rlzoo.rewards.math.references import unusable_reference
 from rlzoo.rewards.math.spelling import with_units
 from rlzoo.rewards.math.verifier import MathReward
+from rlzoo.rewards.math.votes import AnswerPair, equal_pairs
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.warn_once import WarnOnce
@@ -26,22 +27,15 @@ MAX_CANDIDATES = 8
 log = logging.getLogger(__name__)
 
 
-class Pair(NamedTuple):
-    candidate: str
-    answer: str
-    # The question's text, which gives the options, variables and matrices.
-    question: str
-
-
 @checked
 class MajorityVote(MathReward):
     """Rewards agreement with the majority answer of the group (TTRL, arXiv:2504.16084).
 
     A response with the majority answer gets 1, and any other gets the reward `wrong`.
 
-    Answers that the verifier calls equal vote together. In a tie, the most frequent spelling wins,
-    then the first. A response votes only if its answer passes `may_win`. Unlike in the paper, all
-    responses that vote also train, unless a sampler leaves some out.
+    Two answers vote together if the verifier accepts each for the other. In a tie, the most
+    frequent spelling wins, then the first. A response votes only if its answer passes `may_win`.
+    Unlike in the paper, all responses that vote also train, unless a sampler leaves some out.
 
     In training, a response counts as correct if it agrees with the majority. Reference answers are
     used only for the logged column `reference`. A validation grades by reference answers, as
@@ -109,31 +103,20 @@ class MajorityVote(MathReward):
         counts = [Counter(answer for i in rows if (answer := answers[i])) for rows in groups]
         questions = [prompts[rows[0]].full_question for rows in groups]
         pairs = [
-            Pair(x, answer, question)
+            AnswerPair(question, x, answer)
             for votes, question in zip(counts, questions, strict=True)
             for x in candidates(votes)
             for answer in votes
         ]
-        equal = self.equal_pairs(pairs)
+        equal = equal_pairs(pairs, self.verify)
         agrees = [False] * len(answers)
         for rows, votes, question in zip(groups, counts, questions, strict=True):
             camps = [
-                [i for i in rows if (x, answers[i], question) in equal] for x in candidates(votes)
+                [i for i in rows if (question, x, answers[i]) in equal] for x in candidates(votes)
             ]
             for i in max(camps, key=len, default=[]):
                 agrees[i] = True
         return agrees
-
-    def equal_pairs(self, pairs: Sequence[Pair]) -> set[Pair]:
-        """Returns the pairs whose two answers the verifier calls equal."""
-        unequal_texts = [pair for pair in dict.fromkeys(pairs) if pair.candidate != pair.answer]
-        verdicts = self.verify(
-            [rf"\boxed{{{pair.candidate}}}" for pair in unequal_texts],
-            [rf"\boxed{{{pair.answer}}}" for pair in unequal_texts],
-            questions=[pair.question for pair in unequal_texts],
-        )
-        checked_pairs = zip(unequal_texts, verdicts, strict=True)
-        return set(pairs) - {pair for pair, verdict in checked_pairs if verdict != Verdict.RIGHT}
 
     def warn_of_missing_answers(self) -> None:
         self.warn_once(
