@@ -112,6 +112,19 @@ def test_a_schedule_that_ends_before_the_run_is_refused():
     assert len(learning_rates(OneCycleLR(optimizer(), LR, total_steps=3), 3)) == 3
 
 
+def test_length_of_a_run_with_a_token_limit_is_not_guessed(caplog):
+    check_schedule(composed(["limits.max_tokens=3000", "algo.scheduler.num_warmup_steps=1000"]))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(("algo", "is_refused"), [("grpo", True), ("ppo", False)])
+def test_schedule_may_have_a_rate_for_each_group(algo, is_refused):
+    target = "_target_: torch.optim.lr_scheduler.OneCycleLR, _partial_: true, _convert_: all"
+    schedule = f"+algo.scheduler={{{target}, max_lr: [1e-4, 1e-3], total_steps: 50}}"
+    _, problems = build_trial(composed([f"algo={algo}", "~algo.scheduler", schedule]))
+    assert bool(problems) == is_refused
+
+
 class OwnParameters(GRPO):
     """A user's algorithm, which may train matrices only."""
 

@@ -11,11 +11,10 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config.composition import overrides_given
-from rlzoo.config.config_file import without_saved_settings
+from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.config.names import to_container
+from rlzoo.config.origins import user_settings
 from rlzoo.config.placeholders import expected_length, is_supervised, written_passes
-from rlzoo.config.program import keywords_given
 from rlzoo.config.schema import raise_problems
 from rlzoo.config.signatures import HYDRA, class_path, is_listed
 from rlzoo.config.subclasses import overridden_defaults
@@ -41,10 +40,9 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
     if algorithm_takes_lr:
         references += "${lr}"
     unused = []
-    for override in (*without_saved_settings(overrides_given()), *keywords_given()):
-        key = override.lstrip("+").partition("=")[0]
+    for key, override in user_settings(cfg).items():
         group = key.partition(".")[0]
-        only_referenced = key in ("lr", "critic_lr") or group == "sizes"
+        only_referenced = key in ("lr", "critic_lr") or key.startswith("sizes.")
         if (only_referenced and f"${{{key}}}" not in references) or (
             supervised and group in rollout_settings
         ):
@@ -54,7 +52,8 @@ def warn_unused(cfg: DictConfig, algorithm_takes_lr: bool = False) -> None:
         elif key == "sizes.max_responses":
             warn_of_replaced_passes(cfg)
     if unused and is_first():
-        log.warning(f"{', '.join(unused)} has no effect: no component of this run reads it.")
+        names = ", ".join(dict.fromkeys(unused))
+        log.warning(f"{names} has no effect: no component of this run reads it.")
     if cfg.resume == "weights" and cfg.ckpt_path is None and is_first():
         log.warning("resume=weights has no effect without a checkpoint. Set ckpt_path too.")
 
@@ -105,8 +104,10 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
         The schedule (None if there is none), and a dict from each faulty setting to its problem.
     """
     shapes = [(1, 1), (1,)] if trains_vectors(cfg) else [(1, 1)]
-    parameters = [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]
-    made: Any = [{"name": "policy", "params": parameters}]
+    made: Any = [
+        {"name": "policy", "params": [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]}
+        for _ in range(count_groups(cfg))
+    ]
     for name in ("optimizer", "scheduler"):
         node = cfg.algo.get(name)
         key = f"algo.{name}"
@@ -126,6 +127,19 @@ def build_trial(cfg: DictConfig) -> tuple[Any, dict[str, str]]:
         if isinstance(made, torch.optim.SparseAdam) and has_default_parameters(cfg):
             return None, {key: "is SparseAdam, which needs sparse gradients. Use Adam."}
     return made, {}
+
+
+def count_groups(cfg: DictConfig) -> int:
+    """Returns the number of parameter groups on which to try the optimizer and the schedule.
+
+    An algorithm's own groups are unknown until its models exist. A list in the schedule's settings
+    may have a value for each of them.
+    """
+    node = cfg.algo.get("scheduler")
+    hook = getattr(target_of(cfg.algo), "parameter_groups", None)
+    if hook is PolicyAlgorithm.parameter_groups or not isinstance(node, DictConfig):
+        return 1
+    return max([1, *(len(value) for value in node.values() if OmegaConf.is_list(value))])
 
 
 def trains_vectors(cfg: DictConfig) -> bool:
@@ -189,6 +203,9 @@ def check_schedule(
             f"algo.scheduler ({settings}) {error}, but the run makes up to {updates:,}. Make it as"
             " long as the run, or lower limits.max_updates."
         ) from error
+    # Under a limit on tokens, shorter responses make the run longer than `updates`.
+    if OmegaConf.select(cfg, "limits.max_tokens"):
+        return
     problem = schedule_problem(rates, float(schedule.optimizer.param_groups[0]["initial_lr"]))
     if problem and "restarts" not in settings.lower():
         log.warning(
