@@ -140,9 +140,11 @@ def validations(
         cost = sum(cost for every, cost, _ in costs if every is None)
         interval = math.ceil(cost * (1 - VALIDATION_SHARE) / VALIDATION_SHARE / per_step)
     by_limit = Counter[int]()
+    counts = []
     for every, cost, tokens in costs:
-        by_limit[tokens] += count_validations(steps, interval if every is None else every) * cost
-    return count_validations(steps, interval), by_limit
+        counts.append(count_validations(steps, interval if every is None else every))
+        by_limit[tokens] += counts[-1] * cost
+    return max(counts), by_limit
 
 
 def suites(cfg: DictConfig) -> dict[str, DictConfig]:

@@ -61,6 +61,11 @@ def test_pattern_is_local_if_it_matches(tmp_path):
     assert plan_data.is_local(data)
 
 
+def test_benchmark_with_its_own_interval_adds_validations():
+    work = count_work(compose("val_every=0", "eval=gsm8k", "eval.gsm8k.every=1"), 10)
+    assert work.validations == work.steps + 1 > 2
+
+
 def test_validation_is_counted_as_the_callback_is_set():
     cfg = compose("callbacks.validation.every=1", "eval=gsm8k", "eval.gsm8k.split=val")
     work = count_work(cfg, 10)
