@@ -3,6 +3,7 @@
 import dis
 import inspect
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import pairwise
 from types import CodeType
 
@@ -17,6 +18,8 @@ def names_used_by(cls: type, on_self: bool = False) -> Iterator[str]:
     """
     for name, member in vars(cls).items():
         function = member.fget if isinstance(member, property) else member
+        if isinstance(member, cached_property):
+            function = member.func
         if callable(function) and (code := getattr(inspect.unwrap(function), "__code__", None)):
             yield from {*(attributes_of_self(code) if on_self else names_in(code))} - {name}
 

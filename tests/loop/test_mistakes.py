@@ -1,5 +1,6 @@
 """What a run says of a subclass's mistakes, and that it says nothing of sound classes."""
 
+from functools import cached_property
 from types import SimpleNamespace
 
 import pytest
@@ -61,6 +62,7 @@ def test_method_with_nearly_a_hooks_name(name, hook):
         {"total_loss": lambda self, *inputs: [self.compute_loss(x) for x in inputs]},
         {"total_loss": torch.no_grad()(lambda self: self.compute_loss())},
         {"value": property(lambda self: self.compute_loss())},
+        {"value": cached_property(lambda self: self.compute_loss())},
     ],
 )
 def test_helper_is_no_misnamed_hook(members):
