@@ -10,9 +10,8 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import SMALL_IMAGE, YOURS, Basis, Signal
-from rlzoo.compatibility.defaults import is_given
 from rlzoo.config.answers import has_verifier
-from rlzoo.config.program import names_given
+from rlzoo.config.origins import is_set_by_user
 from rlzoo.data.prompt_log import MANY_IMAGE_TOKENS
 from rlzoo.logs.progress import format_count
 from rlzoo.memory.workload import on_gpu
@@ -94,7 +93,7 @@ def advice(cfg: DictConfig, trial: TrialResult, hours: float, syntax: Syntax) ->
     name = best_template(trial.signals, trial.basis, counts_tokens=not on_gpu(cfg))
     best = trial.signals[name]
     if name != YOURS:
-        yield template_advice(name, best, syntax)
+        yield template_advice(cfg, name, best, syntax)
     longer = length_advice(cfg, trial, best)
     if longer:
         yield longer
@@ -135,7 +134,7 @@ def best_template(signals: Mapping[str, Signal], basis: Basis, counts_tokens: bo
     return name if is_better or (counts_tokens and is_shorter) else YOURS
 
 
-def template_advice(name: str, signal: Signal, syntax: Syntax) -> Advice:
+def template_advice(cfg: DictConfig, name: str, signal: Signal, syntax: Syntax) -> Advice:
     values = {"template": name}
     if signal.teaching is None:
         result = f"{signal.correct:.0%} of the responses are correct"
@@ -143,7 +142,7 @@ def template_advice(name: str, signal: Signal, syntax: Syntax) -> Advice:
         result = f"{signal.teaching} of {format_count(signal.prompts, 'prompt')} teach"
     length = f"responses have {signal.tokens:.0f} tokens"
     reason = f"With {syntax.write(values)}, {result}, and {length}."
-    if keys := [key for key in NO_TEXTS if is_given(f"data.template.{key}", names_given())]:
+    if keys := [key for key in NO_TEXTS if is_set_by_user(cfg, f"data.template.{key}")]:
         reason += f" Leave out your {' and '.join(keys)}, which would override it."
     return Advice(values, reason)
 

@@ -76,8 +76,9 @@ def test_advised_template_leads_in_the_explained_column():
 def test_advice_respects_the_other_settings():
     (values,) = advised(WELL, 30, settings(partial_rollout_tokens=100))
     assert "max_response_tokens" not in values
-    with configured_by([], {"system": "Be brief."}):
-        assert "Leave out your system" in text(POOR, others={"number": WELL})
+    trial = TrialResult(signals={"yours": POOR, "number": WELL})
+    with configured_by([], {"system": "Be brief."}) as cfg:
+        assert "Leave out your system" in next(advice(cfg, trial, 0.1, Syntax.COMMAND)).reason
 
 
 def test_template_that_makes_answers_wrong_is_not_advised():
