@@ -401,6 +401,15 @@ def test_same_metrics(capsys):
 
 
 @pytest.mark.heavy
+def test_same_settings(capsys):
+    with pytest.raises(SystemExit) as ended:
+        command.main(["same_settings", str(warm.ROOT), "conf/experiment/gsm8k_lora.yaml"])
+    last_line = capsys.readouterr().out.splitlines()[-1]
+    assert last_line == "1 commands, 0 of them refused, 0 differences"
+    assert not ended.value.code
+
+
+@pytest.mark.heavy
 def test_host_work(capsys):
     command.main(["host_work", str(warm.ROOT), "--responses", "64", "--tokens", "800"])
     name, *figures = capsys.readouterr().out.splitlines()[-1].split()
