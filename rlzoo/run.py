@@ -31,10 +31,12 @@ from rlzoo.config.composition import (
     escape_file_texts,
     flags_first,
     hydra_config,
+    overrides_given,
     quoted_homes,
 )
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import refuse_passed_by_run
+from rlzoo.config.origins import record_overrides
 from rlzoo.config.sweeps import (
     JobFailed,
     is_search,
@@ -192,9 +194,9 @@ def job_score(cfg: DictConfig) -> float | None:
 
 def run_one(cfg: DictConfig, sweep: bool) -> None:
     try:
-        # Escape `${` in prompt texts, so that Hydra does not interpolate it. This step is needed if
-        # the command line has Hydra's flags: Hydra then composed `cfg` itself, without escaping the
-        # texts.
+        # If the command line has Hydra's flags, Hydra has composed `cfg` itself. It has then
+        # neither recorded who set the settings, nor escaped `${` in prompt texts.
+        record_overrides(cfg, overrides_given())
         escape_file_texts(cfg)
         refuse_passed_by_run(cfg)
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():

@@ -18,7 +18,6 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
-from rlzoo.compatibility.defaults import is_given
 from rlzoo.config import local
 from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
@@ -42,8 +41,9 @@ from rlzoo.config.composition import (
 )
 from rlzoo.config.config_file import chosen_groups
 from rlzoo.config.environment_class import is_agent_node
+from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.other_libraries import explain
-from rlzoo.config.program import configured_by, names_given, split_settings
+from rlzoo.config.program import configured_by, split_settings
 from rlzoo.config.schema import check_run_paths, check_settings
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.sources import expand_sources
@@ -238,7 +238,7 @@ def asks_for_cpu(cfg: DictConfig, settings: Mapping[str, Any]) -> bool:
     if began_before(0, 9):
         # Such runs have the CPU's defaults with `trainer={...}`, but not with `accelerator="cpu"`.
         return isinstance(settings.get("trainer"), Mapping)
-    return is_given("trainer.accelerator", names_given()) and cfg.trainer.accelerator == "cpu"
+    return is_set_by_user(cfg, "trainer.accelerator") and cfg.trainer.accelerator == "cpu"
 
 
 def choose_gpu(

@@ -231,7 +231,7 @@ class TrainedRun:
         arguments = [f"{key}={text(value)}" for key, value in overrides.items()]
         cfg = configuration(expand_rewards(arguments))
         with local.owned_by(self._local_objects):
-            evaluate(cfg, arguments)
+            evaluate(cfg)
         results = json.loads(Path(cfg.run_dir, "figures.json").read_text())
         rows = {name: dict(flat_estimates(metrics)) for name, metrics in results.items()}
         return pd.DataFrame.from_dict(rows, orient="index")

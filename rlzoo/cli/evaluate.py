@@ -15,13 +15,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from rlzoo.compatibility import show_warnings
 from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.origins import is_set_by_user, user_settings
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.errors import UserError, describe_raised, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
@@ -31,7 +31,6 @@ from rlzoo.models.paths import model_directory
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.own_files import require_own, reserve, write_text
-from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.values import (
     AtLeast0,
     AtLeast1,
@@ -112,9 +111,9 @@ def main() -> None:
             from rlzoo.evaluation.runner import rescore_evaluation
 
             check_rescorable(Path(cfg.rescore).expanduser())
-            rescore_evaluation(cfg, has_default_reward=not chooses_reward(arguments))
+            rescore_evaluation(cfg)
         else:
-            evaluate(cfg, arguments)
+            evaluate(cfg)
     except KeyboardInterrupt:
         print("\nInterrupted. Run the same command again to continue.", file=sys.stderr)
         sys.exit(128 + signal.SIGINT)
@@ -126,11 +125,6 @@ def main() -> None:
         if os.environ.get("LOCAL_RANK", "0") == "0":
             print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
         sys.exit(2)
-
-
-def chooses_reward(arguments: Sequence[str]) -> bool:
-    """Returns whether the command line sets `reward=`."""
-    return any(text.lstrip("+").startswith("reward=") for text in arguments)
 
 
 def command_overrides(arguments: Sequence[str]) -> list[str]:
@@ -160,42 +154,41 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
     that suite, as in `eval.NAME.k=`.
     """
     cfg = compose_config(overrides, "evaluate")
+    settings = user_settings(cfg)
     if cfg.template is not None:
-        keys = [f"data/template@eval.{name}.data.template" for name in cfg.eval]
-        set_by_name = {text.partition("=")[0] for text in overrides}
-        templates = [f"{key}={cfg.template}" for key in keys if key not in set_by_name]
-        cfg = compose_config([*overrides, *templates], "evaluate")
-    given = keys_set_by(overrides)
+        templates = [f"data/template@eval.{name}.data.template={cfg.template}" for name in cfg.eval]
+        # The user's overrides come last, so that a template for one suite wins.
+        cfg = compose_config([*templates, *overrides], "evaluate")
     for name, suite in cfg.eval.items():
         for key in SHARED_SETTINGS:
-            is_set_by_name = f"eval.{name}.{key}" in given
-            if cfg[key] is not None and not is_set_by_name:
+            if cfg[key] is not None and not is_set_by_user(cfg, f"eval.{name}.{key}"):
                 suite[key] = cfg[key]
         if cfg.copies is not None and suite.path is None and suite.files:
             suite.path = find_copy(name, str(cfg.copies), suite.files)
     check_evaluation(cfg)
-    check_unused(cfg, overrides)
+    check_unused(cfg, settings)
     return cfg
 
 
-def keys_set_by(overrides: Sequence[str]) -> set[str]:
-    """Returns the dotted keys that overrides set, also those within a value in braces."""
-    parsed = OverridesParser.create().parse_overrides(quoted_homes(overrides))
-    return {key for x in parsed for key, _ in leaves({x.key_or_group: x.value()})}
+def check_unused(cfg: DictConfig, settings: Mapping[str, str]) -> None:
+    """Rejects overrides of keys that `rlzoo evaluate` sets, and warns of unused overrides.
 
-
-def check_unused(cfg: DictConfig, overrides: Sequence[str]) -> None:
-    """Rejects overrides of keys that `rlzoo evaluate` sets, and warns of unused overrides."""
+    Args:
+        settings: the user's overrides, by full key.
+    """
     action = next((name for name in READ_BY if cfg[name] is not None), None)
-    for override in overrides:
-        key = override.lstrip("+~").partition("=")[0]
-        root = re.split("[./@]", key)[0]
+    messages = []
+    for key, override in settings.items():
+        root = key.partition(".")[0]
         if key in DERIVED:
             raise UserError(f"{override}: the evaluation sets {key} itself. {DERIVED[key]}")
         if action and root not in (action, "run_dir", "debug", "untrusted", *READ_BY[action]):
-            print(f"{override} has no effect with {action}=.", file=sys.stderr)
+            messages.append(f"{override} has no effect with {action}=.")
         elif not action and root in READ_BY["compare"]:
-            print(f"{override} has no effect without compare=.", file=sys.stderr)
+            messages.append(f"{override} has no effect without compare=.")
+    # An override with braces sets several keys, but is named once.
+    for message in dict.fromkeys(messages):
+        print(message, file=sys.stderr)
 
 
 def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
@@ -210,10 +203,13 @@ def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
     # Imported lazily, since it loads NumPy.
     from rlzoo.data.files import file_format
 
-    root = Path(folder).expanduser()
+    folders = [*folders_below(Path(folder).expanduser())]
 
     def data_files(stems: Sequence[str]) -> list[str]:
-        return sorted({str(x) for stem in stems for x in root.rglob(f"{stem}.*") if file_format(x)})
+        matches = (x for parent in folders for stem in stems for x in parent.glob(f"{stem}.*"))
+        # Links may lead to one file by several paths.
+        paths = {x.resolve(): str(x) for x in sorted(matches) if file_format(x)}
+        return sorted(paths.values())
 
     copies = data_files(files) or data_files([name])
     if len(copies) != 1:
@@ -225,17 +221,26 @@ def find_copy(name: str, folder: str, files: Sequence[str]) -> str:
     return copies[0]
 
 
+def folders_below(root: Path) -> Iterator[Path]:
+    """Yields a folder and each of its subfolders once. Unlike `Path.rglob`, it follows links."""
+    visited = set()
+    for folder, subfolders, _ in os.walk(root, followlinks=True):
+        target = Path(folder).resolve()
+        if target in visited:
+            subfolders.clear()
+            continue
+        visited.add(target)
+        subfolders.sort()
+        yield Path(folder)
+
+
 def check_arguments(arguments: Sequence[str]) -> None:
     """Raises a UserError for `--flags`, and for a model or suite given without its `KEY=`."""
     if flags := [text for text in arguments if text.startswith("--")]:
         raise no_flag(flags[0], arguments)
     names = [text for text in arguments if re.fullmatch(r"[^=~,\[\]{}][^=\[\]{}]*", text)]
-    suites = [name for name in names if name in suite_names()]
     if names:
-        model = [f"model={name}" for name in names if name not in suites][:1]
-        eval_ = [f"eval={suites[0]}" if len(suites) == 1 else f"'eval=[{','.join(suites)}]'"]
-        command = " ".join(["rlzoo evaluate", *model, *(eval_ if suites else ["eval=SUITE"])])
-        raise UserError(f"{names[0]!r} is no setting. Write {command}.")
+        raise UserError(f"{names[0]!r} is no setting. Write KEY=VALUE, as in model=DIR eval=SUITE.")
 
 
 def suite_names() -> list[str]:
@@ -268,12 +273,8 @@ def check_evaluation(cfg: DictConfig) -> None:
         )
 
 
-def evaluate(cfg: DictConfig, overrides: Sequence[str] = ()) -> None:
-    """Generates the missing responses of each benchmark, and writes and prints the metrics.
-
-    Args:
-        overrides: what the user has set. The settings of the model's run replace none of it.
-    """
+def evaluate(cfg: DictConfig) -> None:
+    """Generates the missing responses of each benchmark, and writes and prints the metrics."""
     if not cfg.eval:
         names = ", ".join(suite_names())
         raise UserError(f"eval= is missing: 'eval=[math500,aime24]'. Suites: {names}.")
@@ -282,7 +283,7 @@ def evaluate(cfg: DictConfig, overrides: Sequence[str] = ()) -> None:
     with large_imports():
         from rlzoo.evaluation.runner import evaluate_model
 
-    evaluate_model(cfg, {re.split("[.=]", text.lstrip("+~"))[0] for text in overrides})
+    evaluate_model(cfg)
 
 
 def compare(cfg: DictConfig) -> None:

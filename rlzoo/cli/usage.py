@@ -17,9 +17,9 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.config.algorithm_nodes import class_files, derived_file, nearest_class
 from rlzoo.config.class_source import documented_arguments, lineage
 from rlzoo.config.composition import PARTS, complete_keys, hydra_config
-from rlzoo.config.default_values import is_default
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import full_name, to_container
+from rlzoo.config.origins import Origin, origin_of
 from rlzoo.config.placeholders import declared_lr, is_supervised, model_path, placeholder_arguments
 from rlzoo.config.signatures import is_known
 from rlzoo.config.subclasses import OPTIMIZATION, RUN_VALUES, class_with_defaults
@@ -162,7 +162,7 @@ def describe_keys(
     # The algorithm's class is inspected only when needed, since a user's class is slow to import.
     if any(key.startswith("algo.") for key in keys):
         tables = [*algorithm_comments(str(cfg.algo._target_)), *tables]
-        class_defaults = defaults_of_subclass(cfg.algo)
+        class_defaults = defaults_of_subclass(cfg)
     written = dict(leaves(to_container(cfg, resolve=False))) | class_defaults
     for key in keys:
         sources = [key]
@@ -212,16 +212,16 @@ def algorithm_comments(path: str) -> Iterator[tuple[Path, dict[str, str]]]:
             yield Path(inspect.getfile(cls)), as_keys(texts)
 
 
-def defaults_of_subclass(node: DictConfig) -> dict[str, Any]:
+def defaults_of_subclass(cfg: DictConfig) -> dict[str, Any]:
     """Returns a custom algorithm's scalar defaults for the arguments left unconfigured."""
-    algorithm = class_with_defaults(node)
+    algorithm = class_with_defaults(cfg.algo)
     parameters = constructor_signature(algorithm).parameters if algorithm else {}
     return {
         f"algo.{name}": parameter.default
         for name, parameter in parameters.items()
         if isinstance(parameter.default, int | float | str | None)
         and name not in (*RUN_VALUES, *OPTIMIZATION)
-        and (name not in node or is_default(node, name))
+        and (name not in cfg.algo or origin_of(cfg, f"algo.{name}") is Origin.CLASS)
     }
 
 

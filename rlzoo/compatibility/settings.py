@@ -27,6 +27,11 @@ def is_old_key(key: str) -> bool:
     )
 
 
+def present_key(key: str) -> str:
+    """Returns the current name of a renamed key. Other keys are returned unchanged."""
+    return SETTINGS.get(key) or re.sub(r"^sampler\.(allocator|callback)\.", "sampler.", key)
+
+
 def accept_old_keys(overrides: Sequence[str]) -> list[str]:
     """Rewrites command-line overrides of removed config keys so that Hydra accepts them.
 

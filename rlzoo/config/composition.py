@@ -38,6 +38,7 @@ from rlzoo.config.names import (
     full_name,
     to_container,
 )
+from rlzoo.config.origins import record_overrides
 from rlzoo.config.recipes import with_chosen_values
 from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.config.source_overrides import expand_source_overrides
@@ -261,6 +262,8 @@ def hydra_config(
 ) -> Iterator[DictConfig]:
     """Initializes Hydra and yields the composed configuration, including its `hydra` node.
 
+    `rlzoo.config.origins` tells who set each of its keys.
+
     Args:
         overrides: as on the command line: `key=value`, `group=option`, `+new=value`, `~key`.
         config_name: the primary config, without `.yaml`.
@@ -285,6 +288,7 @@ def hydra_config(
             raise UserError(composition_message(error, config_name, overrides)) from error
         except yaml.YAMLError as error:
             raise UserError(f"A configuration file is not valid YAML: {error}") from error
+        record_overrides(cfg, to_container(cfg.hydra.overrides, resolve=False)["task"])
         update_old_keys(cfg)
         escape_file_texts(cfg)
         run_dir = to_container(cfg, resolve=False).get("run_dir", "none")

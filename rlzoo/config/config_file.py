@@ -37,6 +37,7 @@ from rlzoo.config.names import (
     passed_by_run,
     to_container,
 )
+from rlzoo.config.origins import END_OF_SAVED_RUN
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_names import SUM_SETTINGS, reward_node
 from rlzoo.config.source_nodes import MIXTURE, REWARDS
@@ -371,20 +372,7 @@ def with_saved_settings(settings: dict[str, Any], arguments: Sequence[str]) -> l
     overrides = [f"~{name}" for name in groups if name != "eval"]
     overrides += [f"+{name}={text(settings.pop(name))}" for name in groups]
     overrides += [f"++{key}={text(value)}" for key, value in leaves(settings, whole="_target_")]
-    return [*overrides, *sizes, *arguments]
-
-
-def without_saved_settings(overrides: Sequence[str]) -> list[str]:
-    """Drops the groups and top-level values that `with_saved_settings` has added.
-
-    It adds each of them once, before what the user has typed.
-    """
-    first: dict[str, int] = {}
-    for index, override in enumerate(overrides):
-        if re.match(r"\+\+\w+=|\+\w+=(\{|null)", override):
-            first.setdefault(override.lstrip("+").partition("=")[0], index)
-    has_saved_run = any(f"~{name}" in overrides for name in first)
-    return [x for i, x in enumerate(overrides) if not (has_saved_run and i in first.values())]
+    return [*overrides, *sizes, END_OF_SAVED_RUN, *arguments]
 
 
 def was_supervised(settings: Mapping[str, Any]) -> bool:

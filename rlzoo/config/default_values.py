@@ -1,4 +1,7 @@
-"""OmegaConf nodes that remember whether they still hold their default or were set explicitly."""
+"""Marks the defaults of an algorithm's class, so that they can be told from a file's equal values.
+
+Hydra does not report which file set a value. Only `rlzoo.config.origins` reads the marks.
+"""
 
 from typing import Any
 

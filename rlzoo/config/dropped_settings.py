@@ -5,17 +5,17 @@ choice does in Hydra. A comparison with the recipe would then differ in more tha
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from omegaconf import DictConfig
 
 from rlzoo.config import local
 from rlzoo.config.algorithm_nodes import class_node, nearest_class
-from rlzoo.config.composition import compose_in_program, overrides_given
+from rlzoo.config.composition import compose_in_program
 from rlzoo.config.config_file import text
 from rlzoo.config.names import to_container
-from rlzoo.config.program import keywords_given, names_given
+from rlzoo.config.origins import is_set_by_user, user_settings
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import (
     constructor_arguments,
@@ -30,42 +30,36 @@ log = logging.getLogger(__name__)
 
 def warn_of_dropped_settings(cfg: DictConfig) -> None:
     """Warns if the class of the algorithm or sampler drops settings of `experiment=`."""
-    recipe = [x for x in overrides_given() if x.lstrip("+").startswith("experiment=")][-1:]
-    groups = groups_chosen_by_class()
+    user_keys = user_settings(cfg)
+    recipe = user_keys.get("experiment")
+    groups = [group for group in ("algo", "sampler") if is_set_by_user(cfg, f"{group}._target_")]
     if not recipe or not groups:
         return
     try:
-        original = to_container(compose_in_program(recipe, "train"), resolve=False)
+        original = to_container(compose_in_program([recipe], "train"), resolve=False)
     except UserError:
         # A user's recipe may need more of the command, such as `--config-dir` or a group's choice.
         return
     for group in groups:
         node = to_container(cfg[group], resolve=False)
-        if original.get(group) and (dropped := dropped_settings(group, original[group], node)):
+        if not original.get(group):
+            continue
+        if dropped := dropped_settings(group, original[group], node, user_keys):
             settings = " ".join(f"{group}.{key}={text(x)}" for key, x in dropped.items())
             path = node["_target_"]
             log.warning(
                 f"{group}={local.name_in_program(path) or path} drops these settings of"
-                f" {recipe[0]}: {settings}. {advice(group, original[group], node)}"
+                f" {recipe}: {settings}. {advice(group, original[group], node)}"
             )
 
 
-def groups_chosen_by_class() -> list[str]:
-    is_sampler_added = any(x.lstrip("+").startswith("sampler={") for x in overrides_given())
-    is_chosen = {
-        "algo": "algo._target_" in names_given(),
-        "sampler": is_sampler_added or "sampler" in keywords_given(),
-    }
-    return [group for group in is_chosen if is_chosen[group]]
-
-
 def dropped_settings(
-    group: str, recipe: Mapping[str, Any], node: Mapping[str, Any]
+    group: str, recipe: Mapping[str, Any], node: Mapping[str, Any], user_keys: Collection[str]
 ) -> dict[str, Any]:
     """Returns the values that the recipe sets, the run lacks, and the user has not replaced."""
     defaults = default_values(group, recipe)
     actual = default_values(group, node) | dict(leaves(node))
-    given = {name.removeprefix(f"{group}.") for name in names_given()}
+    given = {key.removeprefix(f"{group}.") for key in user_keys if key.startswith(f"{group}.")}
     # If the user passed an object, the `_target_` is a wrapper that holds it in `instance`.
     if (instance := getattr(target_of(node), "instance", None)) is not None:
         actual |= constructor_arguments(instance)
@@ -73,7 +67,7 @@ def dropped_settings(
     return {
         key: value
         for key, value in leaves(recipe)
-        if key != "_target_" and given.isdisjoint({key, *key.split(".")})
+        if key != "_target_" and given.isdisjoint({key, key.partition(".")[0]})
         if (key, value) not in defaults.items() and (key, value) not in actual.items()
         # A reference takes its value from another setting, which the run keeps.
         if "${" not in str(value)

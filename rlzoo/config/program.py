@@ -21,11 +21,13 @@ from rlzoo.config.composition import (
 )
 from rlzoo.config.config_file import expand_rewards, is_choice, text
 from rlzoo.config.names import all_keys, full_name, refuse_passed_by_run
+from rlzoo.config.origins import mapping_keys, record_keys
 from rlzoo.config.other_libraries import explain
+from rlzoo.config.placeholders import written_values
 from rlzoo.config.plain_values import plain_setting
 from rlzoo.config.texts import TEXT_KEYS, escape
 from rlzoo.errors import UserError
-from rlzoo.utils.plain_values import leaves
+from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.run_names import run_name
 
 # The directory names that the runs of this program have used.
@@ -126,15 +128,26 @@ def join_new_mappings(
 ) -> dict[str, Any]:
     """Restores dict-valued settings that were flattened into dotted keys.
 
-    `split_settings` flattened them. Only a dict that is a new key of a config node is restored,
-    such as an argument of a user's class.
+    `split_settings` flattened them, since a dict usually sets the keys of a config node.
     """
     for name, value in settings.items():
-        if isinstance(value, Mapping) and "." in name and full_name(cfg, name) is None:
+        if isinstance(value, Mapping) and is_one_value(cfg, name, value):
             parts = dict(leaves({name: value}, whole="_target_"))
-            if name.rpartition(".")[0] in cfg and parts.keys() <= values.keys():
+            if parts.keys() <= values.keys():
                 values = {key: x for key, x in values.items() if key not in parts} | {name: value}
     return values
+
+
+def is_one_value(cfg: DictConfig, name: str, mapping: Mapping[Any, Any]) -> bool:
+    """Returns whether a dict is the value of one setting, instead of setting the keys of a node.
+
+    That holds for a new key of a node, such as an argument of a user's class. It also holds if the
+    dict's keys have dots, as the teacher `math.v2` does, and there is no node that they could name.
+    """
+    if "." in name and full_name(cfg, name) is None:
+        return name.rpartition(".")[0] in cfg
+    key = full_name(cfg, name) if any("." in str(x) for x in mapping) else None
+    return key is not None and not isinstance(value_at(written_values(cfg), key), dict)
 
 
 def needs_run_name(overrides: Sequence[str], settings: Mapping[str, Any]) -> bool:
@@ -169,7 +182,7 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
     for name, value in settings.items():
         is_class = name.endswith("._target_") or (isinstance(value, dict) and "_target_" in value)
         if is_class and (key := full_name(cfg, name)):
-            set_value(cfg, key, value)
+            set_value(cfg, key, value, name)
             classes.add(name)
     problems = {}
     keys = list(all_keys(cfg))
@@ -187,7 +200,7 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
             problems[str(override.input_line)] = unknown_key_message(override, "train", keys)
             continue
         # An unknown key within an existing node is reported later, once the node's class is known.
-        set_value(cfg, key or name, value)
+        set_value(cfg, key or name, value, name)
     if problems:
         raise UserError(explain(UnknownKeys(problems, keys)))
     refuse_passed_by_run(cfg)
@@ -202,10 +215,11 @@ def parent_node(name: str) -> str:
     return f"{owner}.options" if options else name.rpartition(".")[0]
 
 
-def set_value(cfg: DictConfig, key: str, value: Any) -> None:
+def set_value(cfg: DictConfig, key: str, value: Any, keyword: str) -> None:
     if value == {} and (key == "limits" or f"{key}._target_" in all_keys(cfg)):
         # A mapping sets only the keys that it contains.
         return
+    record_keys(cfg, mapping_keys(key, value), keyword)
     escaped = escape(key, value, {*map(str, cfg), *setting_groups()})
     try:
         OmegaConf.update(cfg, key, escaped, merge=False, force_add=True)

@@ -5,7 +5,7 @@ choice replaces one of the recipe, the values in which the two files differ ther
 overrides. The recipe's other values stay, with a warning if they contradict the chosen file.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple, cast
 
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
@@ -16,6 +16,7 @@ from omegaconf import DictConfig
 
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
+from rlzoo.config.origins import choice_key
 from rlzoo.config.texts import text
 from rlzoo.utils.plain_values import leaves
 
@@ -52,17 +53,17 @@ def with_chosen_values(
     return [*(f"{x.key}={text(x.chosen_value)}" for x in conflicts), *overrides]
 
 
-def recipe_warnings(overrides: Sequence[str], names: Sequence[str]) -> list[str]:
+def recipe_warnings(overrides: Sequence[str], user_keys: Collection[str]) -> list[str]:
     """Describes the values that a recipe keeps against a choice of the user.
 
     Args:
-        names: the short or full names of all settings that the user has set.
+        user_keys: the full keys that the user has set.
     """
     return [
         f"The recipe of experiment= keeps {x.key}={text(x.recipe_value)}, although {x.choice} has"
         f" {text(x.chosen_value)}. Set {x.key} to choose."
         for x in find_conflicts(overrides)
-        if not x.choice_wins and not any(f".{x.key}".endswith(f".{name}") for name in names)
+        if not x.choice_wins and choice_key(x.key) not in user_keys
     ]
 
 

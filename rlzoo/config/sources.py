@@ -18,6 +18,7 @@ from rlzoo.config import local
 from rlzoo.config.choices import data_choice, is_data_name, is_rows, is_source, reward_choice
 from rlzoo.config.composition import compose_in_program, setting_groups, update_old_keys
 from rlzoo.config.names import all_keys, full_name, to_container
+from rlzoo.config.origins import record_keys, user_settings
 from rlzoo.config.program import set_values, split_settings
 from rlzoo.config.source_nodes import REWARDS, is_mixture
 from rlzoo.config.source_overrides import CHOICES
@@ -106,6 +107,7 @@ def expand_sources(
         sources[key] = {"_target_": SOURCE, "name": source["name"], "weight": source["weight"]}
         sources[key]["data"] = node
         rewards[key] = reward
+        record_source_keys(cfg, key)
     for name in shared:
         if not any(name in source["data"] for source in sources.values()):
             raise UserError(
@@ -115,6 +117,14 @@ def expand_sources(
     with open_dict(cfg):
         cfg.data = others | {"sources": sources}
         cfg[REWARDS] = rewards
+
+
+def record_source_keys(cfg: DictConfig, source: str) -> None:
+    """Records the user's settings for one data set, or for all, under that data set's full keys."""
+    for key, text in user_settings(cfg).items():
+        parent, _, name = key.rpartition(".")
+        if parent in ("data.shared", f"data.sources.{source}"):
+            record_keys(cfg, [f"data.sources.{source}.data.{name}"], text)
 
 
 def collect_sources(configured: Any, given: Mapping[str, Arguments]) -> dict[str, Arguments]:

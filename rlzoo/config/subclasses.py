@@ -7,7 +7,6 @@ would when constructed in Python.
 """
 
 import inspect
-import re
 from contextlib import suppress
 from typing import Any
 
@@ -15,11 +14,9 @@ import yaml
 from omegaconf import DictConfig, open_dict
 
 from rlzoo.config.algorithm_nodes import class_node, nearest_class
-from rlzoo.config.composition import overrides_given
-from rlzoo.config.default_values import is_default
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.origins import Origin, is_set_by_user, origin_of
 from rlzoo.config.placeholders import model_path, placeholder_arguments, written_values
-from rlzoo.config.program import names_given
 from rlzoo.config.settings import remove_setting
 from rlzoo.config.signatures import class_path, is_listed, signature_of
 from rlzoo.errors import UserError
@@ -38,8 +35,8 @@ OPTIMIZATION = ("optimizer", "scheduler")
 def keep_only_set_arguments(cfg: DictConfig) -> None:
     """Removes inherited defaults from the `algo` config, so that a subclass's defaults apply."""
     algorithm = class_with_defaults(cfg.get("algo"))
-    # An override that starts with `+algo={` shows that `--config` is repeating a saved run.
-    is_repeated = any(text.startswith("+algo={") for text in overrides_given())
+    # A saved run has only the arguments that its class received, and the policy is always one.
+    is_repeated = origin_of(cfg, "algo.policy") is Origin.SAVED_RUN
     if algorithm is None or is_repeated:
         return
     parameters = constructor_signature(algorithm).parameters
@@ -68,11 +65,11 @@ def is_unset(cfg: DictConfig, key: str, algorithm: type) -> bool:
     such a value only if its constructor names the argument. Otherwise it may not accept the
     argument, or may pass its own value to its parent.
     """
-    if is_default(cfg.algo, key):
-        return True
-    is_given = any(name.removeprefix("algo.").split(".")[0] == key for name in names_given())
+    origin = origin_of(cfg, f"algo.{key}")
+    if origin is not Origin.FILE:
+        return origin is Origin.CLASS
     is_named = any(parameter.name == key for parameter in next(constructors(algorithm)))
-    return not is_given and not is_named and key not in OPTIMIZATION
+    return not is_named and key not in OPTIMIZATION
 
 
 def inherited_keys(node: DictConfig, algorithm: type) -> set[str]:
@@ -156,9 +153,10 @@ def is_set(cfg: DictConfig, rate: str) -> bool:
     It counts as set if an override names it, or if a file gives it a value other than the model's
     default.
     """
-    is_given = not {rate, f"algo.{rate}"}.isdisjoint(names_given())
-    if is_given or rate in placeholder_arguments(cfg, "default_lr"):
-        return is_given
+    if {origin_of(cfg, rate), origin_of(cfg, f"algo.{rate}")} & {Origin.USER, Origin.SAVED_RUN}:
+        return True
+    if rate in placeholder_arguments(cfg, "default_lr"):
+        return False
     default = getattr(model_defaults(model_path(cfg)), rate)
     return bool(cfg.get(rate, default) != default)
 
@@ -190,5 +188,5 @@ def unset_sampler_keys(cfg: DictConfig, preset: str) -> set[str]:
     A setting that the user passed explicitly is excluded, even if it equals the default.
     """
     defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
-    given = {re.sub(r"^sampler\.(\w+\.)?", "", name) for name in names_given()}
-    return {name for name, x in defaults.items() if (name, x) in cfg.sampler.items()} - given
+    unchanged = (name for name, x in defaults.items() if (name, x) in cfg.sampler.items())
+    return {name for name in unchanged if not is_set_by_user(cfg, f"sampler.{name}")}

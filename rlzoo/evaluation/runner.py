@@ -3,7 +3,7 @@
 import logging
 import re
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ from rlzoo.config.digests import model_digests
 from rlzoo.config.effects import Caller
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
+from rlzoo.config.origins import is_set_by_user, user_settings
 from rlzoo.config.records import make_record, without_policy
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.settings import add_settings, freeze
@@ -125,12 +126,10 @@ class Reported(NamedTuple):
 
 @restored_process()
 @recording_warnings()
-def evaluate_model(cfg: DictConfig, given: Collection[str] = ()) -> None:
+def evaluate_model(cfg: DictConfig) -> None:
     """Generates the missing responses of each benchmark, and writes and prints the metrics.
 
-    Args:
-        given: the top-level keys under which the user has set something. The reward and the
-            environment of the model's run apply only if they are not among these.
+    The reward and the environment of the model's run apply unless the user sets one of their keys.
     """
     source = find_model(cfg.model.path, cfg.untrusted)
     cfg.run_dir = evaluation_dir(cfg)
@@ -145,9 +144,9 @@ def evaluate_model(cfg: DictConfig, given: Collection[str] = ()) -> None:
     tokenizer = load_tokenizer(cfg.model.path, cfg.model.trust_remote_code, other)
     with open_dict(cfg):
         cfg.environment = cfg.get("environment")
-        if cfg.environment is None and "environment" not in given:
+        if cfg.environment is None and not is_set_by_user(cfg, "environment"):
             cfg.environment = source.run.component("environment")
-    trained_reward = None if "reward" in given else reward_of_run(source.run, Path(cfg.run_dir))
+    trained_reward = None if is_set_by_user(cfg, "reward") else reward_of_run(source.run, run_dir)
     for suite in cfg.eval.values():
         accept_missing_answers(suite.data, trained_reward or cfg.reward, cfg.environment)
     resolve_image_columns(cfg, load_config(cfg.model.path, cfg.model.trust_remote_code))
@@ -427,7 +426,7 @@ def warn_of_default_reward(cfg: DictConfig) -> None:
         )
 
 
-def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> None:
+def rescore_evaluation(cfg: DictConfig) -> None:
     """Rescores an evaluation's responses with `cfg.reward`, into another folder."""
     source = Path(cfg.rescore).expanduser()
     names = evaluated_suites(source)
@@ -450,7 +449,7 @@ def rescore_evaluation(cfg: DictConfig, has_default_reward: bool = False) -> Non
     settings = settings | {"reward": to_container(cfg.reward, resolve=True), "run_dir": cfg.run_dir}
     reported = {name: reported_before(cfg, source, name) for name in names}
     overlaps = [*filter(is_overlap_warning, read_warnings(source))]
-    if has_default_reward:
+    if "reward" not in user_settings(cfg):
         warn_of_default_reward(cfg)
     # The responses appear together, so an interruption cannot mix the scores of two rewards.
     with lock_folder(target), tempfile.TemporaryDirectory(prefix=".", dir=target) as staging:

@@ -42,9 +42,8 @@ class OwnStrategy(ModelParallelStrategy):
     pass
 
 
-def test_settings_that_no_component_reads_are_logged_once(caplog, monkeypatch):
+def test_settings_that_no_component_reads_are_logged_once(caplog):
     overrides = ["critic_lr=0.1", "lr=0.1", "sizes.max_solution_tokens=9", "seed=1"]
-    monkeypatch.setattr("rlzoo.loop.launch.preflight.overrides_given", lambda: overrides)
     warn_unused(compose(*overrides))
     assert [record.message.partition(":")[0] for record in caplog.records] == [
         "critic_lr=0.1, sizes.max_solution_tokens=9 has no effect"
@@ -71,9 +70,8 @@ def test_a_way_to_resume_needs_a_checkpoint(others, warns, caplog):
     assert ("resume=weights has no effect" in caplog.text) is warns
 
 
-def test_a_subclass_of_the_supervised_data_module_is_supervised(caplog, monkeypatch):
-    monkeypatch.setattr("rlzoo.loop.launch.preflight.overrides_given", lambda: ["val_every=4"])
-    warn_unused(compose("algo=sft", f"datamodule._target_={__name__}.OwnData"))
+def test_a_subclass_of_the_supervised_data_module_is_supervised(caplog):
+    warn_unused(compose("algo=sft", "val_every=4", f"datamodule._target_={__name__}.OwnData"))
     assert "val_every=4 has no effect" in caplog.text
 
 
@@ -233,14 +231,13 @@ def test_a_file_that_cannot_be_imported_is_named_with_line_and_error(
     [
         ("grpo", []),
         ("sft", ["+engine.max_rows=2", "++val_every=3"]),
-        ("grpo", ["critic_lr=0.1", "++critic_lr=0.2", "+sizes.rows=2"]),
+        ("grpo", ["++critic_lr=0.2", "+sizes.rows=2"]),
     ],
 )
-def test_settings_of_a_saved_run_are_not_called_unused(algo, added, tmp_path, caplog, monkeypatch):
+def test_settings_of_a_saved_run_are_not_called_unused(algo, added, tmp_path, caplog):
     file = tmp_path / "config.yaml"
     OmegaConf.save(compose(f"algo={algo}", "limits.max_updates=50"), file, resolve=True)
     overrides = expand_config_file([f"--config={file}", *added])
-    monkeypatch.setattr("rlzoo.loop.launch.preflight.overrides_given", lambda: overrides)
     warn_unused(compose_config(overrides, "train"))
     lists = (text.partition(" has no effect")[0] for text in caplog.messages)
     assert [name for names in lists for name in names.split(", ")] == added

@@ -258,7 +258,7 @@ def test_failed_or_changed_judge_gives_no_figures(tmp_path, monkeypatch):
         (("model=tiny", "eval=[arithmetic,math5000]"), "It has: aime24"),
         (("model=tiny",), "Suites: aime24"),
         (("eval=arithmetic",), "model= is missing"),
-        (("outputs/run", "gsm8k"), "Write rlzoo evaluate model=outputs/run eval=gsm8k."),
+        (("outputs/run", "gsm8k"), "'outputs/run' is no setting. Write KEY=VALUE"),
         (("model=tiny", "--k", "4"), "k=4"),
         (("model=nowhere/at/all", "eval=arithmetic"), "there is no such folder"),
         (("model=tiny", "eval=arithmetic", "k=0"), "must be a whole number, at least 1"),

@@ -106,6 +106,17 @@ def test_a_local_copy_is_found_by_name_and_never_guessed(tmp_path):
         find_copy("math500", str(tmp_path), ["math500"])
 
 
+def test_a_copy_behind_links_is_found_once(tmp_path):
+    copies = tmp_path / "copies"
+    store = tmp_path / "store"
+    copies.mkdir()
+    store.mkdir()
+    (store / "math500.jsonl").touch()
+    for link, target in {copies / "a": store, copies / "b": store, store / "back": copies}.items():
+        link.symlink_to(target)
+    assert find_copy("math500", str(copies), ["math500"]) == str(copies / "a" / "math500.jsonl")
+
+
 @pytest.mark.parametrize(("before", "expected"), [(None, "any"), ("any", "any"), ("auto", "auto")])
 def test_suite_reads_answers_for_the_reward_unless_run_began_otherwise(before, expected):
     cfg = configuration(["eval=mine.jsonl", "reward=tests.helpers.number_run.share_of_digits"])

@@ -11,6 +11,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.origins import record_overrides
 from rlzoo.config.schema import check_settings
 from rlzoo.loop.launch.preflight import check_schedule
 from rlzoo.loop.launch.training import build
@@ -29,7 +30,9 @@ def compose(*overrides: str) -> DictConfig:
     cfg = copy.deepcopy(composed(*groups))
     for text in overrides:
         if text not in groups and not assigned(cfg, text):
-            return copy.deepcopy(composed(*overrides))
+            cfg = copy.deepcopy(composed(*overrides))
+            break
+    record_overrides(cfg, overrides)
     return cfg
 
 

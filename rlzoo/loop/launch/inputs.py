@@ -11,8 +11,8 @@ from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.composition import overrides_given, search_path
 from rlzoo.config.dropped_settings import warn_of_dropped_settings
 from rlzoo.config.environment_class import check_target
+from rlzoo.config.origins import user_settings
 from rlzoo.config.placeholders import automatic_sizes, is_supervised
-from rlzoo.config.program import names_given
 from rlzoo.config.recipes import recipe_warnings
 from rlzoo.config.schema import check_settings
 from rlzoo.config.source_nodes import data_nodes
@@ -52,7 +52,7 @@ def check_start(cfg: DictConfig) -> None:
     if not is_first():
         return
     warn_of_learning_rates(cfg)
-    for message in recipe_warnings([*search_path(), *overrides_given()], names_given()):
+    for message in recipe_warnings([*search_path(), *overrides_given()], user_settings(cfg)):
         log.warning(message)
     warn_of_dropped_settings(cfg)
     if cfg.plan:

@@ -340,9 +340,8 @@ def test_passes_in_limits_need_generated_responses(other):
 
 
 @pytest.mark.parametrize("seconds, warns", [("null", False), ("86400", True)])
-def test_passes_that_another_limit_replaces_are_named(seconds, warns, caplog, monkeypatch):
+def test_passes_that_another_limit_replaces_are_named(seconds, warns, caplog):
     overrides = ["sizes.max_responses=${passes:5}", f"limits.max_seconds={seconds}"]
-    monkeypatch.setattr("rlzoo.loop.launch.preflight.overrides_given", lambda: overrides)
     cfg = compose(*overrides)
     resolve_sizes(cfg, GPT2Config(), DataSize(200, 10))
     warn_unused(cfg)
