@@ -11,6 +11,7 @@ from typing import Any
 
 from rlzoo.compatibility.rewards import Guess, guess_reward
 from rlzoo.rewards.inspection import (
+    SWIFT_ARGUMENTS,
     TRL_ARGUMENTS,
     Convention,
     accepted,
@@ -176,10 +177,11 @@ def guess_about(reward: Any) -> Guess:
     if is_model(reward) or not callable(reward):
         return Guess()
     function = partial(reward.__call__, None) if inspect.isclass(reward) else reward
+    passed = TRL_ARGUMENTS | SWIFT_ARGUMENTS
     try:
-        required = missing_arguments(function, TRL_ARGUMENTS)
+        required = missing_arguments(function, passed)
     except (TypeError, ValueError):
         # A function written in C has no signature.
         return Guess()
-    guess = guess_reward(reward, convention_of(function), required, TRL_ARGUMENTS)
+    guess = guess_reward(reward, convention_of(function), required, passed)
     return guess._replace(may_compare=False) if declared(reward, "ignores_answer") else guess

@@ -8,12 +8,13 @@ import inspect
 import json
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from numbers import Real
 from typing import Any
+from uuid import uuid4
 
 import torch
 from torch import Tensor
@@ -26,6 +27,7 @@ from rlzoo.rewards.declaration import Declaration, declared
 from rlzoo.rewards.inspection import (
     ALL_RESPONSES,
     ONE_RESPONSE,
+    SWIFT_ARGUMENTS,
     VERL_RESPONSES,
     accepted,
     missing_arguments,
@@ -65,7 +67,9 @@ def adapt(function: Callable[..., Any], declaration: Declaration, name: str) -> 
     if declaration.convention == "trl":
         is_guessed = declared(function, "reads_messages") is None
         form = TextForm(name, declaration.reads_messages, is_guessed)
-        return partial(call_trl, function, form=form, warn_once=WarnOnce(log))
+        return partial(
+            call_trl, function, declaration=declaration, form=form, warn_once=WarnOnce(log)
+        )
     if declaration.convention == "verl":
         return partial(call_verl, function)
     return partial(call_openrlhf, function, warn_once=WarnOnce(log))
@@ -134,6 +138,7 @@ def call_trl(
     texts: Sequence[str],
     truncated: Sequence[bool],
     *,
+    declaration: Declaration,
     form: TextForm,
     warn_once: WarnOnce,
     sparse_columns: Sequence[str] = (),
@@ -143,12 +148,13 @@ def call_trl(
     environments: Sequence[Any],
     group_ids: Sequence[int],
 ) -> Scores:
-    """Calls a function of TRL, which returns a number or None for each response.
+    """Calls a function of TRL or ms-swift, which returns a number or None for each response.
 
     The function's keyword arguments are the columns of the data, question, answer, ground_truth,
     prompts and completions (`conversations`), trainer_state, log_extra and log_metric. It also gets
     completion_ids and environments if there are any, and image, images and group_ids if it names
-    these parameters.
+    these parameters. A class of ms-swift gets the columns of `swift_columns` and trajectory_inputs
+    too, as does a function that names one of `SWIFT_ARGUMENTS`.
 
     Args:
         sparse_columns: columns that the function gets even if none of these rows has them.
@@ -165,6 +171,12 @@ def call_trl(
         {"question": p.question, "answer": reference(p), "ground_truth": ground_truth(p), **p.row}
         for p in prompts
     ]
+    is_for_swift = declaration.guess.is_for_swift
+    takes_swift_arguments = is_for_swift or not declaration.keywords.isdisjoint(SWIFT_ARGUMENTS)
+    if takes_swift_arguments:
+        added = swift_columns(prompts, texts, truncated, token_ids, messages)
+        # A function may be one of TRL that reads a column of the same name, so it keeps the data's.
+        rows = [row | x if is_for_swift else x | row for row, x in zip(rows, added, strict=True)]
     names = dict.fromkeys(name for row in (*rows, sparse_columns) for name in row)
     keywords: dict[str, Any] = {name: [row.get(name) for row in rows] for name in names} | {
         "trainer_state": trainer_state,
@@ -178,13 +190,43 @@ def call_trl(
         keywords["completion_ids"] = [ids.tolist() for ids in token_ids]
     if any(instance is not None for instance in environments):
         keywords["environments"] = list(environments)
+    if takes_swift_arguments:
+        # A trajectory of ms-swift is a list of samples, and an episode is a single sample.
+        keywords["trajectory_inputs"] = {row["request_id"]: [row] for row in rows}
     verdicts: Any = None
 
     def call(as_chats: bool | None) -> Any:
-        arguments = conversations(prompts, texts, messages, as_chats)
-        return call_all(function, [keywords | arguments])[0]
+        arguments = keywords | conversations(prompts, texts, messages, as_chats)
+        # ms-swift passes the completions by position, so their parameter may have any name.
+        first, *_ = inspect.signature(function).parameters
+        if is_for_swift and first in missing_arguments(function, arguments):
+            arguments[first] = arguments["completions"]
+        return call_all(function, [arguments])[0]
 
     return Scores(form.call(call), verdicts, parts=logged)
+
+
+def swift_columns(
+    prompts: Sequence[Prompt],
+    texts: Sequence[str],
+    truncated: Sequence[bool],
+    token_ids: Sequence[Tensor],
+    messages: Sequence[list[dict[str, Any]] | None],
+) -> Iterator[dict[str, Any]]:
+    """Yields for each response the columns that ms-swift adds to its row of the data."""
+    chats = conversations(prompts, texts, messages, as_chats=True)
+    for i, prompt in enumerate(prompts):
+        columns = {
+            "messages": chats["prompts"][i] + chats["completions"][i],
+            "prompt_id": prompt.row.get("prompt_id", prompt.id),
+            "request_id": uuid4().hex,
+            "finish_reason": "length" if truncated[i] else "stop",
+            "is_truncated": truncated[i],
+            "rollout_infos": {},
+        }
+        if token_ids:
+            columns["response_token_ids"] = token_ids[i].tolist()
+        yield columns
 
 
 def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dict[str, list[Any]]:

@@ -27,6 +27,16 @@ TRL_ARGUMENTS = {
     "log_extra",
     "log_metric",
 }
+# The arguments with which ms-swift describes the responses. It also passes `messages` and
+# `prompt_id`, which are common names of columns too.
+SWIFT_ARGUMENTS = {
+    "response_token_ids",
+    "finish_reason",
+    "is_truncated",
+    "request_id",
+    "rollout_infos",
+    "trajectory_inputs",
+}
 T = TypeVar("T")
 
 

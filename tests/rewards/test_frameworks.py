@@ -198,6 +198,45 @@ def test_classes_of_swift_get_text(reward, has_chat):
     assert score(reward, prompts).rewards.tolist() == [1, 0]
 
 
+@pytest.mark.parametrize("prompts", [PROMPTS, CHATS])
+def test_class_of_swift_gets_the_columns_of_the_response(prompts):
+    given = {}
+
+    class Recorder(ORM):
+        def __call__(self, responses, **kwargs):
+            given.update(kwargs, responses=responses)
+            return [0.0] * len(responses)
+
+    stale = {"messages": [], "finish_reason": "other"}
+    group = [replace(prompts[0], row=stale)] * 2
+    as_reward(Recorder())(group, TEXTS, [False, True], [torch.arange(2), torch.arange(3)])
+    question = {"role": "user", "content": QUESTIONS[0]}
+    assert given["responses"] == TEXTS
+    assert given["messages"] == [[question, {"role": "assistant", "content": x}] for x in TEXTS]
+    assert given["response_token_ids"] == [[0, 1], [0, 1, 2]]
+    assert given["is_truncated"] == [False, True]
+    assert given["finish_reason"] == ["stop", "length"]
+    assert given["prompt_id"] == ["p0", "p0"]
+    assert given["rollout_infos"] == [{}, {}]
+    trajectories = [given["trajectory_inputs"][x] for x in given["request_id"]]
+    assert [samples[-1]["messages"] for samples in trajectories] == given["messages"]
+
+
+def test_function_with_an_argument_of_swift_keeps_its_columns():
+    def reward(completions, response_token_ids, messages, **kwargs):
+        return [len(ids) + x for ids, x in zip(response_token_ids, messages, strict=True)]
+
+    prompts = [replace(prompt, row={"messages": 100}) for prompt in PROMPTS]
+    assert score(reward, prompts).rewards.tolist() == [100 + len(text) for text in TEXTS]
+
+
+def test_swift_arguments_do_not_make_a_reward_decide():
+    def finished(completions, is_truncated, **kwargs):
+        return [float(not x) for x in is_truncated]
+
+    assert as_reward([finished, equals_column]).deciding == ["equals_column"]
+
+
 # verl: https://verl.readthedocs.io/en/latest/preparation/reward_function.html
 
 
