@@ -122,6 +122,8 @@ UNRUNNABLE = {
     "skipped script": ([PYTEST, "pytest.importorskip('absent')", TEST], "absent"),
     "missing package": (["import absent", TEST], "absent"),
     "missing package in a test": (["def test_f(): import absent"], "absent"),
+    "missing name of a package": (["from collections import absent", TEST], "absent"),
+    "missing name in a test": (["def test_f(): from collections import absent"], "absent"),
     "unknown fixture": (["def test_f(absent): pass"], "absent"),
     "async fixture": ([PYTEST, "@pytest.fixture", "async def a(): 1", "def test(a): 0"], "async"),
     "constructor": (["class TestF:", "    def __init__(self, a): pass", METHOD], "__init__"),
@@ -163,6 +165,11 @@ RUNNERS = {
 @pytest.mark.parametrize("lines", RUNNERS.values(), ids=RUNNERS)
 def test_program_that_skips_a_test_fails(reward, lines, program):
     assert graded(reward, program, "\n".join(lines))[0] == 0.0
+
+
+@pytest.mark.parametrize("module", ["solution", "__main__"])
+def test_program_without_the_imported_name_fails(reward, module):
+    assert graded(reward, "g = 1", f"from {module} import f\n{TEST}")[0] == 0.0
 
 
 @pytest.mark.parametrize("program", ["os._exit(0)", "def f(x): os._exit(0)"])

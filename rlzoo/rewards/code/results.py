@@ -34,7 +34,8 @@ class Results:
             self.skips.append(description)
         elif isinstance(error, UnrunnableTest):
             self.problems.append(str(error))
-        elif isinstance(error, ModuleNotFoundError):
+        elif isinstance(error, ImportError) and error.path not in (PROGRAM_FILE, SCRIPT_FILE):
+            # A name that the test cannot import from the program is the program's failure.
             self.problems.append(description)
         else:
             self.failures.append(error)

@@ -9,8 +9,8 @@ which is optional and slower. Its plugins and conftest.py are not loaded.
 - A test function that returns False fails, except an async one in an `IsolatedAsyncioTestCase`.
 - Checks without `assert` count outside of functions; see `bare_checks.py`.
 - A script cannot test the program if it has a test with `yield`, needs an unknown or async fixture,
-  imports a missing package, or runs no test. A program that fails before this is noticed is still
-  wrong, and so is one that ends its process before the tests are over.
+  imports what is not installed, or runs no test. A program that fails before this is noticed is
+  still wrong, and so is one that ends its process before the tests are over.
 """
 
 import ast
