@@ -141,20 +141,16 @@ def is_policys_number(value: object, message: Mapping[str, Any]) -> bool:
 
 
 def is_deadline(error: BaseException) -> bool:
-    """Returns whether the error is a timeout that the agent set, as with `asyncio.wait_for`.
+    """Returns whether the error ends a wait for other code, as with `asyncio.wait_for`.
 
     Such a timeout is not an outage. Like `environment.seconds`, it may have ended a program that
     the policy wrote.
     """
-    if type(error) is not TimeoutError:
+    # The timeout of a connection has an error number, also if asyncio raises it.
+    if type(error) is not TimeoutError or error.errno is not None:
         return False
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    callers = [
-        f for f in frames if not f.f_globals.get("__name__", "").startswith(DEADLINE_MODULES)
-    ]
-    if not callers or callers[-1] is frames[-1]:
-        return False
-    return is_users_file(callers[-1].f_code.co_filename)
+    return bool(frames) and frames[-1].f_globals.get("__name__", "").startswith(DEADLINE_MODULES)
 
 
 def is_users_file(path: str) -> bool:

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import Future
+from types import FunctionType
 
 import numpy as np
 import openai
@@ -303,8 +304,15 @@ def socket_times_out(client):
         one.recv(1)
 
 
+def installed(function):
+    """Returns a copy of a function whose file lies among the installed packages."""
+    code = function.__code__.replace(co_filename="/venv/site-packages/agent.py")
+    return FunctionType(code, globals(), f"installed_{function.__name__}")
+
+
 @pytest.mark.parametrize(
-    "agent", [wait_for_code, code_in_a_group, result_of_code, socket_times_out]
+    "agent",
+    [wait_for_code, installed(wait_for_code), code_in_a_group, result_of_code, socket_times_out],
 )
 def test_the_agents_own_deadline_is_no_outage(agent):
     """Else a policy would escape a low reward by writing a program that never ends."""
