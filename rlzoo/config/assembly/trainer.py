@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -31,6 +32,8 @@ from rlzoo.utils.plain_values import plain_value, value_at
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+
+log = logging.getLogger(__name__)
 
 LOAD_POLICY = {"_target_": "rlzoo.models.policy.load_policy", "_partial_": True}
 # Errors about memory suggest command-line settings. This added text explains how to pass those
@@ -142,7 +145,7 @@ def check_same_tokenizer(
     """Raises a UserError if a data module is reused with a model that it was not built for.
 
     Its prompts and engine need the same architecture and vocabulary. A model that was trained from
-    the first one is accepted.
+    the first one is accepted. Another chat template gets a warning.
 
     Args:
         is_given: whether the user passed a tokenizer explicitly.
@@ -151,9 +154,14 @@ def check_same_tokenizer(
         return
     configs = [load_config(*each).get_text_config() for each in (model, first)]
     shapes = [[getattr(config, key, None) for key in SHAPE] for config in configs]
-    has_same_tokens = is_given or load_tokenizer(*model).get_vocab() == tokenizer.get_vocab()
-    if shapes[0] != shapes[1] or not has_same_tokens:
+    own = tokenizer if is_given else load_tokenizer(*model)
+    if shapes[0] != shapes[1] or own.get_vocab() != tokenizer.get_vocab():
         raise UserError(
             f"This RolloutDataModule was built for the model {first.path}, but the algorithm has"
             f" {model.path}. Create a new RolloutDataModule for it."
+        )
+    if own.chat_template != tokenizer.chat_template:
+        log.warning(
+            f"This RolloutDataModule keeps the chat template of {first.path}, although"
+            f" {model.path} has another. To use that one, create a new RolloutDataModule."
         )
