@@ -136,9 +136,13 @@ class TargetEncoder:
                 )
         return is_candidate and all(weights.values())
 
-    def render(self, prompt: Prompt, chat: list[Message]) -> str:
-        """Renders a chat, with a generation prompt unless the assistant has the last turn."""
-        opens_turn = chat[-1]["role"] != "assistant"
+    def render(self, prompt: Prompt, chat: list[Message], opens_turn: bool = False) -> str:
+        """Renders a chat, with a generation prompt unless the assistant has the last turn.
+
+        Args:
+            opens_turn: whether a generation prompt also follows a turn of the assistant.
+        """
+        opens_turn = opens_turn or chat[-1]["role"] != "assistant"
         return self.template.render_chat(chat, prompt, self.tokenizer, self.options, opens_turn)
 
     # Finding the start of an assistant turn's target (the text that gets a loss)
@@ -146,7 +150,7 @@ class TargetEncoder:
     def split(self, prompt: Prompt, chat: list[Message]) -> tuple[str, str]:
         """Renders a chat, and returns (context, the last turn's text that gets a loss)."""
         content = chat[-1]["content"]
-        opening = self.render(prompt, chat[:-1])
+        opening = self.render(prompt, chat[:-1], opens_turn=True)
         text = self.render_whole(prompt, chat, opening)
         start = len(opening) if text.startswith(opening) else self.find_turn(prompt, chat, text)
         body, end = self.split_end(prompt, chat, text[start:])
@@ -199,7 +203,7 @@ class TargetEncoder:
         This is needed if `text` does not start with the rendered prompt.
         """
         marked = with_marker(chat, -2)
-        opening = self.render(prompt, marked[:-1]).rpartition(MARKER)[2]
+        opening = self.render(prompt, marked[:-1], opens_turn=True).rpartition(MARKER)[2]
         turn = self.render(prompt, marked).rpartition(MARKER)[2]
         if not text.endswith(turn):
             raise UserError(
@@ -215,7 +219,9 @@ class TargetEncoder:
             " trained as whole chats. If the template has a switch such as enable_thinking, set it"
             " in data.template.arguments as the solutions need it."
         )
-        return len(text) - len(turn) + len(commonprefix([opening, turn]))
+        # Two different tags, such as <think> and <answer>, have no part in common.
+        header = re.sub(r"<[^<>]*$", "", commonprefix([opening, turn]))
+        return len(text) - len(turn) + len(header)
 
     # Finding the end of an assistant turn's target (the text that gets a loss)
 

@@ -147,6 +147,7 @@ OPENAI = assistant("", tool_calls=[call('{"a": 1}')])
         (STRIPPING, TAGGED, "Hm.</think>7<|end|>", "does not write the thoughts"),
         (template(opening="<think>\n"), TAGGED, "Hm.</think>7<|end|>", "not write the thoughts"),
         (STRIPPING, assistant("7"), "7<|end|>", "differently from their prompts"),
+        (STRIPPING, assistant("<a>7</a>"), "<a>7</a><|end|>", "differently from their prompts"),
         (template(TEXT, end=" END"), assistant("7"), "7 END<|end|>", "without a special token"),
         (template(TEXT, end="<|system|>\n"), assistant("7"), "7<|system|>", "does not stop"),
         (
@@ -176,6 +177,13 @@ def test_question_that_is_no_chat_keeps_its_prompt(tmp_path, caplog, source):
     target = data.tokenizer.encode("7<|end|>", add_special_tokens=False)
     assert trained(data) == [([*prompt.token_ids, *target], "7<|end|>")]
     assert "differently once its solution follows" in caplog.text
+
+
+@pytest.mark.parametrize("source", [PLAIN, STRIPPING])
+def test_header_between_two_answers_is_not_trained(tmp_path, source):
+    turns = assistant("6"), assistant("7"), ASK, assistant("8")
+    data = one_chat(tmp_path, source, *turns, assistant_turns="all")
+    assert "".join(target for _, target in trained(data)) == "6<|end|>7<|end|>8<|end|>"
 
 
 def test_solution_ends_with_eos_token_if_asked(tmp_path):
