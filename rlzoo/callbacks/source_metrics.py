@@ -114,10 +114,14 @@ def unscored_shares(rollouts: Rollouts) -> Metrics:
     """Returns the shares of responses that are left out of the validation scores.
 
     Mean rewards leave out the `unverifiable` responses, and accuracies only the `ungraded` ones.
+    If there is an accuracy, the sources that do not enter it do not count in `ungraded` either.
     """
+    is_ungraded = ungraded(rollouts)
+    if rollouts.judged.any():
+        is_ungraded = is_ungraded[rollouts.judged]
     return {
         "unverifiable": float((rollouts.verdicts == UNVERIFIABLE).double().mean()),
-        "ungraded": float(ungraded(rollouts).double().mean()),
+        "ungraded": float(is_ungraded.double().mean()),
     }
 
 
@@ -151,6 +155,9 @@ def weighted_scores(metrics: Mapping[str, Metrics], weights: Mapping[str, float]
 
     def shares(name: str) -> dict[str, float]:
         sources = [source for source in metrics if name in metrics[source]]
+        if name == "ungraded":
+            # The share belongs to the accuracy; see `unscored_shares`.
+            sources = [source for source in sources if "pass_at_1" in metrics[source]] or sources
         with_number = [source for source in sources if not math.isnan(metrics[source][name])]
         own = {source: weights[source] for source in with_number or sources}
         return {source: weight / sum(own.values()) for source, weight in own.items()}

@@ -116,6 +116,15 @@ def test_validation_score_weighs_the_sources_with_verdicts():
     assert metrics["reward"] == pytest.approx(0.75 * 0.6 + 0.5 * 0.2)
 
 
+@pytest.mark.parametrize("weights", [None, {"quiz": 1, "a poem": 3}])
+def test_outage_of_a_source_without_verdicts_leaves_accuracy(weights):
+    step = rollouts([QUIZ, POEM], [1.0, 0, 0, 0], [1, 2, 2, 2])
+    step.ungraded_mask = torch.tensor([False, True, True, True])
+    metrics = split_metrics([QUIZ, POEM], step, 2, weights)
+    assert metrics["ungraded"] == metrics["source/quiz/ungraded"] == 0.5
+    assert metrics["source/a poem/ungraded"] == 1
+
+
 def test_the_sum_of_the_columns_includes_the_agent_of_each_source():
     table = ScoreTable([QUIZ, POEM])
     table.texts = ["2", "abc"]
