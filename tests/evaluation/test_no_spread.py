@@ -5,12 +5,18 @@ import pyarrow
 import pyarrow.parquet as pq
 import pytest
 
-from rlzoo.evaluation.report.comparison.curves import Curve, mean_band, ratio_interval
+from rlzoo.evaluation.report.comparison.curves import Curve, mean_band, mean_curve, ratio_interval
 from rlzoo.evaluation.report.diagnosis import has_fallen, intervals_overlap
 from rlzoo.evaluation.report.incentives import validation_conflict
 from rlzoo.evaluation.report.runs import Run
 from rlzoo.evaluation.statistics import format_mean, format_ratio
 from rlzoo.rewards.incentives.analysis import Point, describe_trend
+
+
+def test_seed_with_only_its_first_validation_has_a_mean():
+    unstarted = Curve(np.zeros(1), np.ones(1), 1.0)
+    mean = mean_curve([unstarted, Curve(np.array([0.0, 5]), np.array([3.0, 7]), 7.0)])
+    assert (mean.costs.tolist(), mean.scores.tolist()) == ([0], [2])
 
 
 def test_equal_seeds_have_no_interval():

@@ -55,11 +55,13 @@ def align(curves: Sequence[Curve]) -> tuple[NDArray[np.float64], NDArray[np.floa
     total cost, so that the ends of all curves line up.
     """
     fewest = min((curve.costs for curve in curves), key=len)
+    # A run that has only its first validation has a total cost of 0.
+    fractions = fewest / (fewest[-1] or 1)
     costs = []
     scores = []
     for curve in curves:
         has_more = len(curve.costs) > len(fewest)
-        costs.append(fewest / fewest[-1] * curve.costs[-1] if has_more else curve.costs)
+        costs.append(fractions * curve.costs[-1] if has_more else curve.costs)
         scores.append(np.interp(costs[-1], curve.costs, curve.scores) if has_more else curve.scores)
     return np.array(costs), np.array(scores)
 
