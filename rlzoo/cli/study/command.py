@@ -259,7 +259,7 @@ def run_study(args: argparse.Namespace) -> None:
     figure = FigureOptions(args.columns, args.xlabel, args.ylabel, args.metric)
     output = StudyOutput(study, jobs, args.folder, runs, evaluation, figure)
     if args.keep or args.only:
-        output.read_stored(without=[*changed, *([] if args.keep else requested)])
+        output.read_stored(without=[*changed], renewed=[] if args.keep else selected)
         label_outdated_rows(output.results, study.variants, runs)
     output.read_runs()
     missing = [job for job in jobs if job.variant in selected and output.lacks(job)]

@@ -28,7 +28,7 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.cpu import has_bfloat16_products
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.logprobs import response_scores
-from rlzoo.models.policy import load_frozen, load_policy
+from rlzoo.models.policy import load_frozen
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import BatchRow, collate
@@ -79,7 +79,8 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     prompts. The KL divergence is the mean log-ratio of the sampled tokens (the k1 estimator). The
     values after an earlier step are estimated from the responses that the policy sampled in the
     next step, with the mean of -log pi as the entropy. Steps without a rollout file have no values,
-    and a supervised run has no such files at all.
+    and a supervised run has no such files at all. Neither has a run with `top_p` or `top_k` such
+    values, since its files hold the log-probs of the truncated distribution.
     """
     transformers.utils.logging.disable_progress_bar()
     run = StoredRun.of_directory(run_dir)
@@ -90,11 +91,17 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     trust = run.trust_remote_code
     config.model.trust_remote_code = trust
     rows = validation_rows(run_dir, config)
-    load = partial(load_policy, trust_remote_code=trust, images=config.model.get("images", "auto"))
+    load = partial(load_frozen, trust_remote_code=trust, images=config.model.get("images", "auto"))
     new = score_rows(load(str(run_dir / "policy")), rows, config)
-    initial = load(config.model.path, init_from=config.model.get("init_from", config.init_from))
+    initial = load(
+        config.model.path,
+        init_from=config.model.get("init_from", config.init_from),
+        quantization=config.model.get("quantization"),
+    )
     kl = new.logprobs - score_rows(initial, rows, config).logprobs
     final = {"entropy": float(new.entropy.mean()), "kl_to_start": float(kl.mean())}
+    if config.datamodule.top_p < 1 or config.datamodule.top_k:
+        return {"final": final, "along": {}}
     along = {}
     for step in read_run(run_dir).history().steps[:-1]:
         file = run_dir / "rollouts" / f"step_{step:06d}.parquet"

@@ -8,7 +8,7 @@ from threading import Lock
 from rlzoo.cli.study.drift import has_drift, read_drift
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.initial import has_initial_weights, share_initial_models
-from rlzoo.cli.study.variants import Job, Study
+from rlzoo.cli.study.variants import Job, Study, Variant
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
@@ -89,14 +89,19 @@ class StudyOutput:
         missing = [job for job in owners if not initial.is_done(self.runs / job.name)]
         return [job for job in missing if has_initial_weights(self.runs / job.name)]
 
-    def read_stored(self, without: Sequence[Job]) -> None:
+    def read_stored(self, without: Sequence[Job], renewed: Sequence[Variant]) -> None:
         """Loads earlier results from the study's CSV files, skipping the jobs in `without`.
 
         Benchmark scores are dropped if they come from an evaluation with other settings.
+
+        Args:
+            renewed: variants whose stored results are skipped, for all seeds.
         """
         stored = read_index(self.folder)
         evaluations = {stored.evaluation if stored else None, self.index().evaluation} - {None}
         for result in read_results(self.folder, self.study.axes):
+            if any(result.labels == variant.values for variant in renewed):
+                continue
             if len(evaluations) > 1:
                 result.benchmarks = {}
                 result.initial = {}

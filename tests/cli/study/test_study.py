@@ -32,7 +32,7 @@ from rlzoo.logs import machine
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.evaluation import evaluations
-from tests.evaluation.report.generated import page_data
+from tests.evaluation.report.generated import page_data, write_run
 from tests.helpers import number_run, warm
 from tests.helpers.forked import Program
 
@@ -384,6 +384,21 @@ def test_impossible_metric_is_refused_before_training(metric, overrides, message
         study_main(arguments)
 
 
+@pytest.mark.parametrize(("flags", "kept"), [([], ["b"]), (["--keep"], ["a", "b"])])
+def test_only_keeps_deleted_runs_of_other_variants(flags, kept, tmp_path, monkeypatch):
+    # Plots take most of the time.
+    monkeypatch.setattr("rlzoo.cli.study.output.save_figure", lambda *_: None)
+    monkeypatch.setattr("rlzoo.cli.study.output.html.write", lambda *_, **__: None)
+    (tmp_path / "variants.yaml").write_text("variants: {a: [], b: []}\ndrift: false")
+    for name in ("old/a_1", "old/b_1", "new/a_0"):
+        write_run(tmp_path / name, int(name[-1]), [0.1, 0.2])
+    study_main([str(tmp_path), "--seeds", "1-1", "--runs", str(tmp_path / "old")])
+    options = ["--seeds", "0-0", "--only", "a", "--runs", str(tmp_path / "new")]
+    study_main([str(tmp_path), *options, *flags])
+    results = read_results(tmp_path, read_study(tmp_path).axes)
+    assert [result.labels[0] for result in results if result.seed == 1] == kept
+
+
 def test_seeds_are_a_number_a_range_or_a_list():
     assert parse_seeds("3") == [0, 1, 2] and parse_seeds("100-102") == [100, 101, 102]
     assert parse_seeds("0,7") == [0, 7] and parse_seeds("5,") == [5]
@@ -465,6 +480,15 @@ def test_drift_leaves_out_steps_without_a_rollout_file(tmp_path, every, steps):
     drift = study_drift.read_drift(run)
     assert [*drift["along"]] == steps
     assert read_result(run, ("A",)).totals["entropy"] == drift["final"]["entropy"] > 0
+
+
+@pytest.mark.slow
+def test_drift_begins_at_the_quantized_and_untruncated_policy(tmp_path):
+    settings = {"lora": {"r": 2}, "quantization": "nf4", "lr": 1e-9, "max_responses": 16}
+    settings |= {"top_k": 2, "allow_truncated_sampling": True, "max_response_tokens": 8}
+    drift = study_drift.measure_drift(number_run.train(tmp_path / "run", **settings))
+    assert drift["final"]["kl_to_start"] == pytest.approx(0, abs=1e-4)
+    assert drift["along"] == {}
 
 
 class Greeter:
