@@ -23,7 +23,6 @@ from rlzoo.environments.calls.json_calls import JsonCalls
 from rlzoo.environments.calls.syntax import Call, CallSyntax
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import without_special_tokens
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.ranks import world
 from rlzoo.utils.warn_once import WarnOnce
 
@@ -61,7 +60,7 @@ def tokenize_after(end: str, text: str, tokenizer: PreTrainedTokenizerBase) -> l
     Alone, the text may get a leading space, or keep a line break that the end token absorbs.
     """
     before, both = tokenize([end, end + text], tokenizer)
-    if both[: len(before)] != before or began_before(0, 9):
+    if both[: len(before)] != before:
         return tokenize([text], tokenizer)[0]
     return both[len(before) :]
 
@@ -112,8 +111,7 @@ class ToolFormat:
         self.instructions = ""
         if not self.native:
             del self.options["tools"]
-            escapes = began_before(0, 9)
-            lines = "\n".join(json.dumps(x["function"], ensure_ascii=escapes) for x in self.schemas)
+            lines = "\n".join(json.dumps(x["function"], ensure_ascii=False) for x in self.schemas)
             self.instructions = INSTRUCTIONS.format(schemas=lines) if self.describe else ""
         # The tool schemas to pass to the chat template, which lists them in the prompt. The list is
         # empty if the template does not support tools, or if `describe` is False.

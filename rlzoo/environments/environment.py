@@ -19,7 +19,6 @@ from rlzoo.environments.priority import PriorityPool
 from rlzoo.environments.tools import EnvironmentFailure, ToolRunner
 from rlzoo.errors import UserError
 from rlzoo.types import Episode, Prompt
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.ranks import world
 from rlzoo.utils.warn_once import WarnOnce
 
@@ -74,7 +73,7 @@ class Environment(ToolRunner):
                 " data.template.arguments, or leave these suites out."
             )
         self.format = format_
-        if isinstance(template, TemplateBySource) and not began_before(0, 9):
+        if isinstance(template, TemplateBySource):
             for name, own in template.templates.items():
                 self.source_formats[name] = self._add_tools(own, tokenizer, stop_ids)
 

@@ -24,7 +24,6 @@ from rlzoo.errors import UserError, one_line
 from rlzoo.rewards.inputs import copy_containers, copy_prompt
 from rlzoo.rewards.threads import in_background, wait_for
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
 from rlzoo.utils.ranks import world
@@ -112,9 +111,6 @@ class ToolRunner:
         self.num_errors = Counter[str]()  # the number of exceptions of each tool
         self.format: ToolFormat | None = None  # set by `Environment.prepare`
         self.source_formats: dict[str | None, ToolFormat] = {}  # for each data set of a mixture
-        self.is_method: Callable[[Any], bool] = is_method
-        if began_before(0, 9):
-            self.is_method = inspect.isfunction
         self.instances: Instances | None = None
         if self.target is not None:
             self.instances = Instances(partial(create_instance, self.target), self.name)
@@ -158,7 +154,7 @@ class ToolRunner:
         """Returns all tools by name: the plain functions, and the instance's public methods."""
         if isinstance(instance, Game):
             return {}
-        methods = inspect.getmembers(type(instance), self.is_method)
+        methods = inspect.getmembers(type(instance), is_method)
         names = [name for name, _ in methods if name[0] != "_" and name not in NOT_TOOLS]
         tools = [*self.functions, *(getattr(instance, name) for name in names)]
         for name, count in Counter(tool.__name__ for tool in tools).items():

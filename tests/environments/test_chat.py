@@ -12,7 +12,6 @@ from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.utils.first_release import begun_in
 from tests.environments.call_templates import TEMPLATES
 from tests.environments.tool_chats import CALL, JSON_IN_TAGS, tool_format
 
@@ -173,8 +172,6 @@ def test_descriptions_keep_their_script():
     schema["function"]["description"] = "计算"
     tokenizer = load_tokenizer("tiny")
     assert "计算" in ToolFormat(tokenizer, [schema], {}, [tokenizer.eos_token_id]).instructions
-    with begun_in("0.8.0"):
-        assert ToolFormat(tokenizer, [schema], {}, [tokenizer.eos_token_id]).instructions.isascii()
 
 
 def test_result_has_the_tokens_that_it_has_in_the_whole_chat():
@@ -187,5 +184,3 @@ def test_result_has_the_tokens_that_it_has_in_the_whole_chat():
     results = [("calculator", "3")]
     added = [end, *format_.continuation(results)]
     assert tokenizer(format_._conversation([results])).input_ids[-len(added) :] == added
-    with begun_in("0.8.0"):
-        assert tokenizer.decode(format_.continuation(results)).startswith("\n")

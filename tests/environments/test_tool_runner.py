@@ -16,7 +16,6 @@ from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import EnvironmentFailure
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import begun_in
 from tests.environments.agents.scripted import TOKENIZER, play
 
 ERRORS = {"down": requests.ConnectionError("refused"), "bug": NameError("no index")}
@@ -189,8 +188,6 @@ def test_cached_method_is_a_tool():
             return "Emma"
 
     assert [*Environment(Library).tools] == ["titles"]
-    with begun_in("0.8.0"):
-        assert [*Environment(Library, tools=[search]).tools] == ["search"]
 
 
 def fetching(*results, **settings):

@@ -1,8 +1,7 @@
 """Keeps vLLM from choosing kernels that need the CUDA toolkit. A user's own choice stays.
 
 FlashInfer, which vLLM installs, compiles a kernel with nvcc and ninja when it is first called. That
-takes minutes, and fails without a recent toolkit. A run that began before 0.9 keeps vLLM's choice,
-except for experts.
+takes minutes, and fails without a recent toolkit.
 """
 
 import functools
@@ -11,7 +10,6 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.private_names import set_private
 
 DEFAULT_VARIABLES = {
@@ -26,10 +24,7 @@ EXPERT_VARIABLES = ("VLLM_ROCM_USE_AITER", "VLLM_ROCM_USE_AITER_MOE")
 
 def kernel_variables() -> dict[str, str]:
     """Returns the environment variables that choose vLLM's kernels."""
-    defaults = dict(DEFAULT_VARIABLES)
-    if began_before(0, 9):
-        del defaults["VLLM_ALLREDUCE_USE_FLASHINFER"]
-    return {name: os.environ.get(name) or value for name, value in defaults.items()}
+    return {name: os.environ.get(name) or value for name, value in DEFAULT_VARIABLES.items()}
 
 
 def with_kernel_defaults(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -39,8 +34,6 @@ def with_kernel_defaults(arguments: Mapping[str, Any]) -> dict[str, Any]:
     # choice. It refuses some quantized experts, but rlzoo's engines hold none.
     if not chooses_expert_kernel(result):
         result["moe_backend"] = "triton"
-    if began_before(0, 9):
-        return result
     # This kernel reads the prompts in gated delta networks, such as Qwen3.5.
     if "gdn_prefill_backend" not in (result.get("additional_config") or {}):
         result.setdefault("gdn_prefill_backend", "triton")
@@ -107,10 +100,8 @@ def prefer_precompiled_attention() -> None:
     priorities = cuda._get_backend_priorities
 
     def flashinfer_last(*args: Any, **kwargs: Any) -> list[Any]:
-        backends = list(priorities(*args, **kwargs))
-        if not began_before(0, 9):
-            backends.sort(key=lambda backend: "FLASHINFER" in backend.name)
-        return backends
+        backends = priorities(*args, **kwargs)
+        return sorted(backends, key=lambda backend: "FLASHINFER" in backend.name)
 
     set_private(cuda, "_get_backend_priorities", flashinfer_last, "vLLM")
     # Latent attention reads prompts with a kernel from another list. vLLM would take this one for

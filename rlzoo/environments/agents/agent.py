@@ -38,7 +38,6 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.inputs import copy_containers
 from rlzoo.rewards.threads import replaced_functions
 from rlzoo.types import Episode, Prompt
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.introspection import VARIADIC, checked
 from rlzoo.utils.ranks import world
 from rlzoo.utils.rng import derive_seed
@@ -318,7 +317,7 @@ class Agent:
         if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
             row = {name: value for name, value in row.items() if name in signature.parameters}
         row.pop(client.name, None)
-        if isinstance(self.target, partial) and not began_before(0, 9):
+        if isinstance(self.target, partial):
             row = {name: value for name, value in row.items() if name not in self.target.keywords}
         try:
             signature.bind(None, **row)

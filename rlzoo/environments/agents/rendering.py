@@ -37,7 +37,6 @@ from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.math.extraction import END
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import began_before
 
 # Matches whitespace and think tags, which are ignored when rendered prompts are compared. Chat
 # templates may write them differently once an answer is part of the chat history.
@@ -158,7 +157,7 @@ class Renderer:
     def of_source(self, source: str | None) -> "Renderer":
         """Returns the renderer for a data set, which has its own template in a mixture."""
         template = self.template.of_source(source)
-        if template is self.template or began_before(0, 9):
+        if template is self.template:
             return self
         if source not in self.sources:
             self.sources[source] = replace(self, template=template, formats={})

@@ -9,12 +9,10 @@ from rlzoo.engines.servers import command
 from rlzoo.engines.vllm import engine as vllm_engine
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.engines.vllm.kernels import (
-    kernel_variables,
     with_kernel_defaults,
     without_fused_all_reduce,
 )
 from rlzoo.errors import UserError
-from rlzoo.utils.first_release import begun_in
 
 UNFUSED = {"pass_config": {"fuse_allreduce_rms": False}}
 
@@ -51,15 +49,6 @@ def test_experts_take_triton_unless_user_chooses(options, variable, expected, mo
         monkeypatch.setenv(variable, "1")
     arguments = with_kernel_defaults({"tensor_parallel_size": 1} | options)
     assert arguments.get("moe_backend") == expected
-
-
-@pytest.mark.parametrize(("version", "is_kept"), [("0.8.0", True), ("0.10.0.dev0", False)])
-def test_run_of_an_earlier_release_keeps_its_kernels(version, is_kept):
-    arguments = {"tensor_parallel_size": 2, "moe_backend": "triton"}
-    with begun_in(version):
-        assert (with_kernel_defaults(arguments) == arguments) == is_kept
-        assert ("VLLM_ALLREDUCE_USE_FLASHINFER" not in kernel_variables()) == is_kept
-    assert with_kernel_defaults(arguments) != arguments
 
 
 def test_server_on_gpus_gets_the_defaults_and_the_check(monkeypatch):
