@@ -141,6 +141,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("source_verdicts", {})
     run.setdefault("splits_long_groups", False)
     run.setdefault("reductions", {})
+    run.setdefault("memory", None)
     if "queue" not in run:
         ahead = run.pop("ahead", None)
         run["queue"] = [] if ahead is None else [prefetched_step(ahead)]

@@ -49,12 +49,12 @@ def keep_released_defaults(
 
     Args:
         resumed: the configuration in the checkpoint.
-        given: the short or full name of each setting that the user sets for this resume.
+        given: the full key of each setting that the user sets for this resume.
     """
     keep_released_sizes(cfg, resumed, given)
     keep_released_behavior(cfg, resumed, given)
     for name in ("old_logprobs", "max_logprob_gap"):
-        if cfg["algo"].get(name) == "auto" and not is_given(f"algo.{name}", given):
+        if cfg.get("algo", {}).get(name) == "auto" and f"algo.{name}" not in given:
             cfg["algo"][name] = resumed["algo"].get(name, "auto")
 
 
@@ -87,7 +87,7 @@ def keep_released_behavior(
         before = resumed.get(name, released)
         # `parser_version` has had several defaults, so any saved value counts as an old default.
         is_released = before == released or name == "parser_version"
-        if is_released and node.get(name) == today and not is_given(prefix + name, given):
+        if is_released and node.get(name) == today and prefix + name not in given:
             node[name] = before
     for name, before in resumed.items():
         if isinstance(before, Mapping) and isinstance(node.get(name), Mapping):

@@ -3,13 +3,13 @@
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
 from rlzoo.data.lazy import Array, SourceIndex, check_changes
-from rlzoo.data.order import ChosenPrompts, PromptOrder
+from rlzoo.data.order import ChosenPrompts, PromptOrder, number_repeats
 from rlzoo.errors import UserError
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Prompt
@@ -95,13 +95,9 @@ class SourceOrder(PromptOrder):
     def permutation(self, *key: int | str) -> Array:
         return self.select(self.indices[shuffled(len(self.indices), self.seed, *key, self.name)])
 
-    def read(self, count: int, sampler: Sampler) -> list[tuple[int, Prompt]]:
-        """Returns the next `count` (index, prompt) pairs. A small data set is repeated."""
-        size = len(self.select(self.indices))
-        chosen = list[tuple[int, Prompt]]()
-        while len(chosen) < count:
-            chosen += self.next_prompts(min(size, count - len(chosen)), sampler).items()
-        return chosen
+    @property
+    def size(self) -> int:
+        return len(self.select(self.indices))
 
     def check_available(self, expected: int, available: int) -> None:
         if not available:
@@ -182,7 +178,6 @@ class MixedOrder(PromptOrder):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict({key: value for key, value in state.items() if key != "sources"})
-        self.chosen = self.chosen._replace(prompts=number_repeats(self.chosen.prompts))
         if "sources" not in state:
             if not self.weights:
                 self.orders = {}
@@ -193,14 +188,3 @@ class MixedOrder(PromptOrder):
             data_pass, position = state["sources"][name]["end"]
             order.position = data_pass, position
         self.deficits = np.array([source["deficit"] for source in state["sources"].values()])
-
-
-def number_repeats(prompts: Iterable[Prompt]) -> list[Prompt]:
-    """Makes the ids of repeated prompts unique: the second prompt with id ID becomes ID#2."""
-    counts = Counter[str]()
-    numbered = []
-    for prompt in prompts:
-        counts[prompt.id] += 1
-        count = counts[prompt.id]
-        numbered.append(prompt if count == 1 else replace(prompt, id=f"{prompt.id}#{count}"))
-    return numbered

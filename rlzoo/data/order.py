@@ -2,8 +2,9 @@
 
 import logging
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -54,8 +55,21 @@ class PromptOrder:
 
     def advance(self, allocation_index: int, count: int, sampler: Sampler) -> None:
         """Lets the sampler choose the next `count` prompts, and stores them in `chosen`."""
-        chosen = self.next_prompts(count, sampler)
-        self.chosen = ChosenPrompts(allocation_index, [*chosen.values()], np.array([*chosen]))
+        indices, prompts = zip(*self.read(count, sampler), strict=True)
+        self.chosen = ChosenPrompts(allocation_index, number_repeats(prompts), np.array(indices))
+
+    @property
+    def size(self) -> int:
+        """The most prompts that `read` returns without repeating one."""
+        return len(self.prompts)
+
+    def read(self, count: int, sampler: Sampler) -> list[tuple[int, Prompt]]:
+        """Returns the next `count` (index, prompt) pairs. A small data set is repeated."""
+        size = self.size
+        chosen = list[tuple[int, Prompt]]()
+        while len(chosen) < count:
+            chosen += self.next_prompts(min(size, count - len(chosen)), sampler).items()
+        return chosen
 
     def next_prompts(self, count: int, sampler: Sampler) -> dict[int, Prompt]:
         """Returns the next `count` prompts, keyed by index, and advances the position."""
@@ -190,7 +204,7 @@ class PromptOrder:
         indices = state["places"].numpy()
         prompts = self.take(indices)
         chosen = [prompts[i] for i in indices.tolist() if i in prompts]
-        self.chosen = ChosenPrompts(state["plan"], chosen, indices)
+        self.chosen = ChosenPrompts(state["plan"], number_repeats(chosen), indices)
         data_pass, position = state["end"]
         self.position = data_pass, position
 
@@ -200,3 +214,14 @@ def choose(sampler: Sampler, pool: dict[int, Prompt], count: int) -> dict[int, P
     choice = checked_choice(sampler, [*pool.values()], count)
     indices = [*pool]
     return {indices[i]: pool[indices[i]] for i in choice}
+
+
+def number_repeats(prompts: Iterable[Prompt]) -> list[Prompt]:
+    """Makes the ids of repeated prompts unique: the second prompt with id ID becomes ID#2."""
+    counts = Counter[str]()
+    numbered = []
+    for prompt in prompts:
+        counts[prompt.id] += 1
+        count = counts[prompt.id]
+        numbered.append(prompt if count == 1 else replace(prompt, id=f"{prompt.id}#{count}"))
+    return numbered

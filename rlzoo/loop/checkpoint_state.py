@@ -9,7 +9,7 @@ from lightning import Trainer
 from rlzoo import __version__
 from rlzoo.loop import hook_checks
 from rlzoo.loop.epochs import restore_epochs
-from rlzoo.loop.layout import keep_layout
+from rlzoo.memory.resumed import memory_choice
 from rlzoo.models.checkpoints import run_state
 from rlzoo.utils.first_release import first_release
 
@@ -27,6 +27,8 @@ class CheckpointState:
         loop = self.loop
         loop.recording.complete(loop.algo, loop.data)
         state = loop.run.state_dict() | {"reductions": loop.memory.state_dict()}
+        forecast = getattr(loop.data, "forecast", None)
+        state["memory"] = None if forecast is None else memory_choice(forecast)._asdict()
         if epoch_values := loop.step_metrics.state_dict():
             state["epoch_values"] = epoch_values
         if loop.stall_guard.num_steps:
@@ -41,10 +43,11 @@ class CheckpointState:
         is_fitting = trainer.state.fn == "fit"
         if is_fitting:
             loop.recording.check_resume(trainer, checkpoint)
-            if not loop.recording.is_given:
-                keep_layout(loop.memory, loop.data, checkpoint)
             hook_checks.check_data_is_restored(loop.data, checkpoint)
         state = run_state(checkpoint)
+        if getattr(loop.data, "differs_from_checkpoint", False):
+            # These responses and counts belong to prompts that the run no longer has.
+            state = state | {"partial": None, "pilots": None, "prompt_counts": None}
         # A validation or test continues nothing, so it may use another engine.
         loop.run.load_state_dict(state if is_fitting else state | {"drawn_by": None})
         loop.step_metrics.load_state_dict(state.get("epoch_values", {}))

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.types import Rollouts
 
-# Matches the suffix, as in ID#2, that `rlzoo.data.mixed_order.number_repeats` gives a repeated
+# Matches the suffix, as in ID#2, that `rlzoo.data.order.number_repeats` gives a repeated
 # prompt.
 REPEAT_NUMBER = re.compile(r"#\d+$")
 

@@ -7,11 +7,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from lightning import Trainer
 
-from rlzoo.compatibility.defaults import released_lr
 from rlzoo.compatibility.records import record_of_hyperparameters
 from rlzoo.config.assembly.initial_weights import is_init_from_replaced
-from rlzoo.config.assembly.released import keep_released_arguments
-from rlzoo.config.assembly.run_config import recorded_lr
+from rlzoo.config.assembly.released import keep_released_arguments, keep_released_lr
 from rlzoo.config.assembly.run_record import algorithm_node, check_differences, trainer_record
 from rlzoo.config.comparison import compare
 from rlzoo.config.descriptions import Describer
@@ -59,10 +57,9 @@ class Recording:
             return
         settings = self.record["settings"]
         settings["algo"] = Describer().describe("algo", algorithm_node(algo))
-        # The supervised data module has no `builder`.
-        builder = getattr(data, "builder", None)
-        if builder is not None and builder.released_defaults:
-            settings["sampler"] |= builder.released_defaults
+        # The supervised data module has no sampler.
+        if defaults := getattr(data, "released_defaults", None):
+            settings["sampler"] |= defaults
 
     def check_resume(self, trainer: Trainer, checkpoint: dict[str, Any]) -> None:
         """Warns of settings that differ from the checkpoint's and will take effect.
@@ -89,14 +86,3 @@ class Recording:
         for message in check_differences(differences, Caller.TRAINER, str(trainer.ckpt_path), fix):
             if trainer.is_global_zero:
                 log.warning(message)
-
-
-def keep_released_lr(algo: PolicyAlgorithm, before: Record) -> None:
-    """Keeps the old default learning rate when resuming a run of an older rlzoo version.
-
-    For strategies that have already built the optimizer and the schedule, their states in the
-    checkpoint restore that rate too.
-    """
-    recorded = recorded_lr(before.settings) or recorded_lr(before.config or {})
-    if algo.lr_choice.is_default and (lr := released_lr(recorded, algo.lr_choice.declared)):
-        algo.lr_choice.fix(lr)

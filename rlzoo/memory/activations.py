@@ -28,7 +28,7 @@ from rlzoo.memory.gpu_kernels import as_on_gpu
 from rlzoo.models.attention import PACKED, use_block_attention
 from rlzoo.models.checks import AUTO, replaced_attribute, takes_row_starts, without_kernel_packages
 from rlzoo.models.cpu import is_wide
-from rlzoo.models.fused import ROTARY, families_of, fuse_layers, use_bfloat16_norms
+from rlzoo.models.fused import ROTARY, families_of, fuse_layers
 from rlzoo.models.gated_mlp import recompute_activations
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import (
@@ -69,9 +69,6 @@ class Layers:
     # (`Setting.adapters`).
     lora: Mapping[str, Any] = field(compare=False)
     has_remote_code: bool = False
-    # False for a run that was started with an older rlzoo version, which did not fuse bfloat16 RMS
-    # norms.
-    fuses_bfloat16_norms: bool = True
 
 
 def layers_of(
@@ -168,7 +165,6 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
     remove_values(model)
     if setting.recompute:
         enable_checkpointing(model, setting)
-    use_bfloat16_norms(model, layers.fuses_bfloat16_norms)
     distinct.skip_repeated()
     measure = functools.partial(measure_rows, model, distinct, setting, gradient, layers.longest)
     with fast_paths(model, setting):

@@ -143,8 +143,6 @@ class Setting(NamedTuple):
     is_mixed: bool = False  # whether the precision is `bf16-mixed`
     # The elements of DeepSpeed's buffer for gradients. None means its default, `BUCKET`.
     bucket: int | None = None
-    # Whether gradients are overestimated as before 0.9, so that a resumed run keeps its sizes.
-    released_gradients: bool = False
     frozen_parameters: int = 0  # parameters of the policy that are frozen even without LoRA
 
     @property
@@ -295,8 +293,7 @@ def exchange(shape: Shape, setting: Setting) -> float:
     if setting.sharding == "ddp":
         if setting.adapters is not None:
             return 4 * setting.adapters
-        gradient = 4 if setting.released_gradients else setting.bytes_per_weight
-        return gradient * trained_parameters(shape, setting)
+        return setting.bytes_per_weight * trained_parameters(shape, setting)
     element = setting.linear_bytes
     if setting.sharding == "fsdp":
         return element * (2 * shape.layer + 2 * shape.head) + 4 * shape.layer
@@ -326,9 +323,7 @@ def training(shape: Shape, setting: Setting, layers: Activations, tokens: int) -
     if not setting.fused and per_parameter:
         parts["step"] = 4 * parts["optimizer"] / per_parameter
     if setting.sharding == "zero1" and setting.compute_dtype != "float32":
-        trained = trained_parameters(shape, setting)
-        counted = shape.parameters if setting.released_gradients else trained
-        parts["gradients"] = setting.models * 2 * counted
+        parts["gradients"] = setting.models * 2 * trained_parameters(shape, setting)
     return parts
 
 
@@ -370,7 +365,7 @@ def module_states(shape: Shape, setting: Setting) -> dict[str, float]:
         parts["optimizer"] = 0
         parts["weights"] *= sharding != "zero3"
         # Stages 2 and 3 accumulate their shards of the gradients beside the optimizer's states.
-        if sharding != "zero1" and not setting.released_gradients:
+        if sharding != "zero1":
             parts["gradients"] = 0
     return parts
 

@@ -39,7 +39,6 @@ from rlzoo.models.lora.experts import WEIGHTS, expert_names
 from rlzoo.models.paths import is_address
 from rlzoo.models.quantization import check_not_sharded
 from rlzoo.types import NormOf
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, ancestors, target_of
 
@@ -306,8 +305,7 @@ def with_generation(
     if generation.partial_rollout_tokens:
         trained *= math.ceil(workload.max_response_tokens / generation.partial_rollout_tokens)
     generated = trained * generation.max_oversampling
-    # A run keeps the estimate that chose its microbatches. Before 0.9, it had no added responses.
-    added = AddedResponses() if began_before(0, 9) else workload.algo.estimate_added()
+    added = workload.algo.estimate_added()
     if added is not None and added.trains:
         trained += math.ceil(trained * added.number)
     responses = math.inf
@@ -401,7 +399,8 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
     if recompute == "auto":
         recompute = hardware.on_gpu and model.supports_gradient_checkpointing
     moments = optimizer_moments(algo)
-    setting = Setting(
+    is_always_fused = hardware.on_gpu and optimizer_name(algo) in ALWAYS_FUSED
+    return Setting(
         sharding=hardware.sharding,
         ranks=hardware.devices * hardware.num_nodes,
         compute_dtype=compute_dtype,
@@ -414,18 +413,12 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         average=algo.traits.average_rate is not None,
         distributions=algo.traits.compares_distributions,
         offload=hardware.offload,
-        fused=bool(optimizer_arguments(algo).get("fused")),
+        fused=is_always_fused or bool(optimizer_arguments(algo).get("fused")),
         moments=MOMENTS["AdamW"] if moments is None else moments,
         device="cuda" if hardware.on_gpu else "cpu",
         nodes=hardware.num_nodes,
         is_mixed=is_mixed,
         bucket=hardware.bucket,
-    )
-    # A resumed run keeps the estimate that chose its microbatches.
-    if began_before(0, 9):
-        return setting
-    return setting._replace(
-        fused=setting.fused or (hardware.on_gpu and optimizer_name(algo) in ALWAYS_FUSED),
         frozen_parameters=count_frozen(model, workload.frozen_names),
     )
 
@@ -461,8 +454,8 @@ def optimizer_name(algo: PolicyAlgorithm) -> str:
 def optimizer_moments(algo: PolicyAlgorithm) -> int | None:
     """Returns the bytes of optimizer state per parameter, or None for an unknown optimizer."""
     moments = MOMENTS.get(optimizer_name(algo))
-    # AMSGrad keeps a third moment. A resumed run keeps the estimate that chose its microbatches.
-    if moments == 8 and optimizer_arguments(algo).get("amsgrad") and not began_before(0, 9):
+    # AMSGrad keeps a third moment.
+    if moments == 8 and optimizer_arguments(algo).get("amsgrad"):
         return 12
     return 4 if moments == 0 and optimizer_arguments(algo).get("momentum") else moments
 

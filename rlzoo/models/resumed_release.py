@@ -11,6 +11,10 @@ from rlzoo.models.lora.default_layers import keeping_adapters, recorded_adapters
 from rlzoo.utils.first_release import begun_in
 from rlzoo.utils.paths import user_path
 
+# During a Trainer's run, this attribute of it holds the path of the checkpoint. Lightning sets
+# `trainer.ckpt_path` only after `setup`.
+CKPT_PATH = "rlzoo_ckpt_path"
+
 
 @contextmanager
 def release_of(checkpoint: str | Path | None) -> Iterator[None]:

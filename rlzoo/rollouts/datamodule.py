@@ -16,15 +16,16 @@ from rlzoo.compatibility import (
     renamed_attribute,
     upgrade_data_state,
 )
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.config import local
 from rlzoo.config.assembly.arguments import (
     check_arguments,
     take_dotted_arguments,
 )
 from rlzoo.config.assembly.data_builder import DataBuilder, callback_sampler
+from rlzoo.config.assembly.released import keep_released_sampler
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.components import Choices
+from rlzoo.config.corrections import unexplained_changes
 from rlzoo.data.environment import context_tokens
 from rlzoo.data.lazy import (
     Array,
@@ -58,11 +59,12 @@ from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.loading import check_length, check_prompts, limits_of
 from rlzoo.rewards.calling import close
 from rlzoo.rewards.weighted import WeightedReward
-from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition
+from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition, without_allocation
 from rlzoo.samplers.base import Sampler, Uniform
 from rlzoo.samplers.hook_results import checked_bounds
 from rlzoo.types import Prompt, Rollouts, Update
 from rlzoo.utils.cleanup import warn_on_error
+from rlzoo.utils.first_release import first_release
 from rlzoo.utils.introspection import ClassSignature
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.ranks import share_seed, world
@@ -195,8 +197,12 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
     # estimate. Offloading may be needed to fit, or may make the run faster.
     needs_offload = False
     has_images = False  # whether any training or validation prompt has images
-    # Whether `validate` or `test` has loaded a checkpoint that was trained on other data.
+    # Whether the loaded checkpoint was trained on other prompts, as in `validate` and `test`, or
+    # after a correction of rlzoo.
     differs_from_checkpoint = False
+    # Whether the run began before GVM's defaults changed, and before `Auto`'s discount did.
+    has_released_sampler = False
+    has_released_discount = False
     source: PromptSource
     tokenizer: PreTrainedTokenizerBase
 
@@ -298,6 +304,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.val_prompts: list[Prompt] = []
         self.order = PromptOrder(self.train_prompts, self.seed, 0, self.responses_per_prompt)
         self._fingerprint: dict[str, Any] = {}
+        # The old defaults that the sampler got when the run was resumed.
+        self.released_defaults: dict[str, Any] = {}
 
         if self.builder.has_prompts:
             self.builder.use_given_prompts(self)
@@ -444,7 +452,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         self.num_train = len(self.train_prompts)
         check_same_on_ranks(self.train_prompts, val)
         self.order = self.make_order()
-        self.order.check_epoch_size(self.prompts_per_epoch)
+        # A resumed run keeps its sizes. If a correction leaves it too few prompts, they repeat.
+        if first_release() is None:
+            self.order.check_epoch_size(self.prompts_per_epoch)
         self.prepare_held_out()
         if world()[0] == 0:
             log_prompts(self.order, self.val_prompts, self.tokenizer, self.environment)
@@ -600,8 +610,8 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
             "total_budget": self.total_budget,
             "steps_per_plan": self.steps_per_allocation,
             "allocator": self.sampler.state_dict(),
-            "has_released_sampler": self.builder.has_released_sampler,
-            "has_released_discount": self.builder.has_released_discount,
+            "has_released_sampler": self.has_released_sampler,
+            "has_released_discount": self.has_released_discount,
         }
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
@@ -627,6 +637,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
                 raise
             self.differs_from_checkpoint = True
             return
+        if state["fingerprint"] and self.has_other_questions(state["fingerprint"]["train"]):
+            self.differs_from_checkpoint = True
+            state = without_allocation(state)
         self.rollout_step = state["rollout_step"]
         self.steps_ahead = state["steps_ahead"]
         self.budgets = state["budgets"]
@@ -637,10 +650,9 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if is_scoring and state["allocator"].keys() != self.sampler.state_dict().keys():
             return
         self.sampler.load_state_dict(state["allocator"])
-        if state["has_released_sampler"]:
-            self.builder.restore_sampler_defaults(self)
-        if state["has_released_discount"]:
-            self.builder.restore_discount(self)
+        self.has_released_sampler = state["has_released_sampler"]
+        self.has_released_discount = state["has_released_discount"]
+        self.released_defaults |= keep_released_sampler(self.sampler, state)
 
     def check_same_data(self, state: dict[str, Any], exact: bool) -> None:
         """Raises a UserError if a `state_dict` is from other data or other sizes."""
@@ -655,10 +667,17 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
         if fingerprint := state["fingerprint"]:
             now = self.fingerprint()
             changes = prompt_changes(fingerprint["train"], now["train"], "training")
-            changes += replay_changes(fingerprint["replay"], now["replay"])
             if exact:
                 changes += prompt_changes(fingerprint["val"], now["val"], "validation")
-            check_changes(changes, fingerprint.get("newest_parser", 1), self.has_images)
+            has_same_ids = all(fingerprint[x]["ids"] == now[x]["ids"] for x in ("train", "val"))
+            changes = unexplained_changes(changes, state, has_same_ids)
+            changes += replay_changes(fingerprint["replay"], now["replay"])
+            check_changes(changes, has_images=self.has_images)
+
+    def has_other_questions(self, before: dict[str, Any]) -> bool:
+        """Returns whether the training prompts differ from `before` in more than their answers."""
+        now = self.fingerprint()["train"]
+        return any(before[key] != now[key] for key in ("ids", "tokens"))
 
     def fingerprint(self) -> dict[str, Any]:
         """Returns hashes of the data, so that a resumed run can detect changed data."""
@@ -667,6 +686,5 @@ class RolloutDataModule(BudgetPosition, lightning.LightningDataModule):
                 "train": hash_prompts(self.train_prompts),
                 "val": hash_prompts(self.val_prompts),
                 "replay": [*map(hash_file, self.replay_files)] or None,
-                "newest_parser": PARSER_VERSION,
             }
         return self._fingerprint

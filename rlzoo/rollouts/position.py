@@ -3,9 +3,11 @@
 import math
 from collections.abc import Sequence
 from itertools import cycle, islice
+from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.compatibility.checkpoints import order_state
 from rlzoo.data.order import PromptOrder
 from rlzoo.errors import UserError
 from rlzoo.models.loading import check_prompts, limits_of
@@ -16,6 +18,15 @@ from rlzoo.types import Prompt
 # The number of training prompts whose token ids are checked at startup. The others are checked when
 # they are used.
 NUM_CHECKED = 1024
+
+
+def without_allocation(state: dict[str, Any]) -> dict[str, Any]:
+    """Returns a data module's state without the prompts that it had chosen for the next steps.
+
+    The run then chooses prompts and budgets anew, from the same position in its pass over the data.
+    """
+    order = state["shard"] | order_state(*state["shard"]["end"])
+    return state | {"shard": order, "budgets": None, "steps_ahead": 0}
 
 
 class BudgetPosition:
@@ -108,7 +119,8 @@ class BudgetPosition:
             )
         self.budgets = dict(budgets)
         self.next_prompt = 0
-        self.drawn = 0
+        # This is 0, unless a resume has dropped an allocation of which some steps had trained.
+        self.drawn = self.upcoming_step % self.steps_per_allocation * self.responses_per_step
 
     # Handing out the prompts of each rollout step
 

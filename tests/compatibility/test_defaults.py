@@ -40,7 +40,7 @@ def test_run_without_a_setting_resumes_as_it_began(name):
     released, today = ADDED_SETTINGS[name]
     keep_released_behavior(cfg, {group: {name: today}})
     assert cfg[group][name] == today
-    keep_released_behavior(cfg, {group: {name: released}}, given=[name])
+    keep_released_behavior(cfg, {group: {name: released}}, given=[f"{group}.{name}"])
     assert cfg[group][name] == today
     for recorded in ({}, {name: released}):  # by its version, and by an earlier resume
         cfg[group][name] = today
@@ -71,11 +71,7 @@ def test_repeated_run_of_auto_keeps_its_discount(saved, repeated):
 @pytest.mark.parametrize("name", ADDED_SETTINGS)
 def test_given_value_wins_even_if_it_is_todays_default(name):
     released, today = ADDED_SETTINGS[name]
-    for given, expected in (
-        (name, today),
-        (f"data.{name}", today),
-        (f"eval.x.data.{name}", released),
-    ):
+    for given, expected in ((f"data.{name}", today), (f"eval.x.data.{name}", released)):
         cfg = {"data": {name: today}}
         keep_released_behavior(cfg, {"data": {}}, [given])
         assert cfg["data"][name] == expected
@@ -87,7 +83,7 @@ def test_given_auto_wins_over_the_stored_value():
         "sizes": {"val_every": "auto"},
     }
     resumed = {"algo": {"old_logprobs": "engine", "max_logprob_gap": 1}, "sizes": {"val_every": 8}}
-    keep_released_defaults(cfg, resumed, ["old_logprobs", "sizes.val_every"])
+    keep_released_defaults(cfg, resumed, ["algo.old_logprobs", "sizes.val_every"])
     assert cfg["algo"] == {"old_logprobs": "auto", "max_logprob_gap": 1}
     assert cfg["sizes"] == {"val_every": "auto"}
 

@@ -22,7 +22,7 @@ from rlzoo import GRPO
 from rlzoo.cli.plan import memory_notes
 from rlzoo.config.assembly import memory
 from rlzoo.config.assembly.given import Given
-from rlzoo.config.assembly.memory import describe_workload, fit_memory, forecast_resumed
+from rlzoo.config.assembly.memory import describe_workload, fit_memory
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import fitting, formulas, inputs
@@ -31,6 +31,7 @@ from rlzoo.memory.activations import layers_of, measure_activations
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.reductions import leeway_of
+from rlzoo.memory.resumed import forecast_resumed, memory_choice
 from rlzoo.memory.speed import GenerationWork, responses_at_once
 from rlzoo.memory.workload import Hardware
 from rlzoo.models import logprobs
@@ -40,7 +41,6 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.saving import write_frozen
 from rlzoo.run import message_of
 from rlzoo.types import BatchRow, collate
-from rlzoo.utils.first_release import begun_in
 from rlzoo_bench.helpers._live import Live
 from tests.config.composed import compose
 from tests.helpers import warm
@@ -137,6 +137,23 @@ def test_resumed_run_keeps_its_microbatches_if_they_fit(checkpointing, large):
         resumed = forecast_resumed(new.inputs, {"algo": {"tokens_per_microbatch": recorded}})
         assert resumed.tokens == min(recorded, new.tokens)
         assert resumed.inputs.tokens is None
+
+
+def test_same_devices_keep_memory_settings_with_any_estimate(large):
+    for total in (48e9, 80e9):
+        first = foreseen(large["1.5B"], "trainer=gpu", total=total)
+        stored = {"memory": memory_choice(first)._asdict()}
+        # A later version estimates 12 GB less or more.
+        for error in (-12e9, 12e9):
+            inputs = first.inputs._replace(
+                reward_model=error, setting=first.inputs.setting._replace(recompute=True)
+            )
+            assert memory_choice(forecasts.forecast_memory(inputs)) != memory_choice(first)
+            resumed = forecast_resumed(inputs, stored)
+            assert memory_choice(resumed) == memory_choice(first)
+            assert leeway_of(resumed) == leeway_of(first)
+        on_smaller = forecast_resumed(inputs._replace(reward_model=0, total=0.8 * total), stored)
+        assert forecasts.exceeding_phase(on_smaller) is None
 
 
 def test_resumed_run_keeps_gradient_checkpointing(large):
@@ -357,20 +374,19 @@ def test_auto_microbatches_leave_room_for_an_engine_that_stays_awake(large):
 
 
 @pytest.mark.parametrize(
-    ("changes", "part", "bytes_per_parameter", "released"),
+    ("changes", "part", "bytes_per_parameter"),
     [
-        ({"sharding": "zero1", "adapters": 1000}, "gradients", 0, 2),
-        ({"sharding": "zero2", "offload": True}, "gradients", 0, 2),
-        ({"sharding": "zero3", "offload": True}, "gradients", 0, 2),
-        ({"bytes_per_weight": 2}, "exchange", 2, 4),
+        ({"sharding": "zero1", "adapters": 1000}, "gradients", 0),
+        ({"sharding": "zero2", "offload": True}, "gradients", 0),
+        ({"sharding": "zero3", "offload": True}, "gradients", 0),
+        ({"bytes_per_weight": 2}, "exchange", 2),
     ],
 )
-def test_only_gradients_on_the_gpu_count(changes, part, bytes_per_parameter, released, large):
-    run = foreseen(large["7B"], "trainer=gpu").inputs
-    run = run._replace(setting=formulas.Setting(ranks=2, compute_dtype="half", **changes))
-    for x, expected in ((run, bytes_per_parameter), (memory.with_released_buffers(run), released)):
-        parts = formulas.training(x.shape, x.setting, formulas.Activations(0, 0), 1)
-        assert parts[part] / x.shape.parameters == pytest.approx(expected, abs=1e-3)
+def test_only_gradients_on_the_gpu_count(changes, part, bytes_per_parameter, large):
+    shape = foreseen(large["7B"], "trainer=gpu").inputs.shape
+    setting = formulas.Setting(ranks=2, compute_dtype="half", **changes)
+    parts = formulas.training(shape, setting, formulas.Activations(0, 0), 1)
+    assert parts[part] / shape.parameters == pytest.approx(bytes_per_parameter, abs=1e-3)
 
 
 def test_memory_is_that_of_the_chosen_gpus(monkeypatch):
@@ -485,8 +501,6 @@ def test_frozen_weights_have_no_gradients_or_optimizer_states(tmp_path):
         setting = inputs.training_setting(workload, empty)
         states = formulas.module_states(shape_of(empty.config, empty), setting)
         assert states == {"weights": 4 * total, "gradients": 4 * trained, "optimizer": 8 * trained}
-        with begun_in("0.8.0"):
-            assert inputs.training_setting(workload, empty).frozen_parameters == 0
 
 
 def test_nothing_is_refused_for_an_optimizer_that_is_unknown(large):

@@ -12,7 +12,6 @@ from rlzoo.cli import plan
 from rlzoo.config.assembly.given import Assumptions, Given
 from rlzoo.config.assembly.memory import (
     describe_workload,
-    forecast_resumed,
     read_inputs,
     resolve_layout,
 )
@@ -23,10 +22,10 @@ from rlzoo.loop.out_of_memory import MemoryGuard
 from rlzoo.memory.forecast import exceeding_phase, forecast_memory, step_generation_seconds
 from rlzoo.memory.layouts import Candidate, Layout, choose, layout_of
 from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.resumed import forecast_resumed
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.loading import load_config
-from rlzoo.utils.first_release import begun_in
 from tests.config.composed import compose
 from tests.memory.forecasts import LARGE
 
@@ -229,19 +228,7 @@ def test_resumed_run_keeps_small_microbatches_that_fit(strategy, total, large):
     stored = {"algo": {"tokens_per_microbatch": 2048}, "model": {"gradient_checkpointing": False}}
     resumed = forecast_resumed(inputs, stored)
     assert (resumed.tokens, resumed.inputs.setting.recompute) == (2048, False)
-    assert forecast_resumed(inputs._replace(total=0.9 * total), stored).inputs.setting.recompute
-
-
-@pytest.mark.slow
-def test_resumed_run_keeps_microbatches_with_any_bucket(large):
-    zero = "strategy=deepspeed_zero3"
-    bucket = "+strategy.options.reduce_bucket_size=4e9"
-    released, _ = start(large["1.5B"], zero)
-    stored = {"algo": {"tokens_per_microbatch": released.tokens}}
-    stored["model"] = {"gradient_checkpointing": False}
-    assert start(large["1.5B"], zero, bucket)[0].tokens < released.tokens
-    with begun_in("0.8.0"):
-        assert start(large["1.5B"], zero, bucket, resumed=stored)[0].tokens == released.tokens
+    assert forecast_resumed(inputs._replace(total=0.6 * total), stored).inputs.setting.recompute
 
 
 @pytest.mark.slow

@@ -11,10 +11,11 @@ from lightning import Trainer
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.cli import plan
 from rlzoo.config.assembly import memory
-from rlzoo.config.assembly.memory import forecast_resumed, with_speed
+from rlzoo.config.assembly.memory import with_speed
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import forecast as forecasts
+from rlzoo.memory.resumed import forecast_resumed
 from rlzoo.memory.speed import HOST_BANDWIDTH
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.gpu_specs import GPUS, Gpu

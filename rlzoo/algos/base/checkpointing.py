@@ -6,6 +6,7 @@ from typing import Any
 
 from lightning import Trainer
 
+from rlzoo.algos.base.protocols import TrainingLoop
 from rlzoo.errors import UserError
 from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.models.checkpoints import WEIGHTS_ALONE, check_deepspeed_tag, check_shards
@@ -57,3 +58,6 @@ def read_checkpoint(
             ' cannot resume it. Resume with ckpt_path="last", or start a new fit from these'
             f" weights: {type(trainer.lightning_module).__name__}.load_from_checkpoint(FILE)."
         )
+    loop = getattr(trainer.lightning_module, "loop", None)
+    if trainer.state.fn == "fit" and checkpoint and isinstance(loop, TrainingLoop):
+        loop.prepare_resume(checkpoint, checkpoint_path)

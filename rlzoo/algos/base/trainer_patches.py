@@ -18,7 +18,7 @@ from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.malloc import restored_malloc
-from rlzoo.models.resumed_release import release_of
+from rlzoo.models.resumed_release import CKPT_PATH, release_of
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.private_names import require_private
@@ -83,6 +83,7 @@ def run_wrapped(
     # Wrapped because the ranks must agree on which checkpoint to resume from, and no hook gets the
     # checkpoint's path before the file is read.
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
+    vars(trainer)[CKPT_PATH] = kwargs.get("ckpt_path")
     guard_loggers(trainer)
     strategy = trainer.strategy
     timeout = None

@@ -12,8 +12,6 @@ from typing import TYPE_CHECKING, Any, cast
 from lightning import Trainer
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.compatibility.defaults import RELEASED_DISCOUNT, restore_released_sampler
-from rlzoo.compatibility.old_names import RELEASED_GVM
 from rlzoo.config.assembly.arguments import (
     attribute_parameters,
     check_not_described,
@@ -23,8 +21,8 @@ from rlzoo.config.assembly.checks import check_parts
 from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
-from rlzoo.config.assembly.released import set_released_discount
 from rlzoo.config.assembly.resolve import Resolved, resolve
+from rlzoo.config.assembly.resumed import keep_recorded_settings
 from rlzoo.config.assembly.trainer import (
     Model,
     advice_in_python,
@@ -36,14 +34,14 @@ from rlzoo.config.assembly.trainer import (
 )
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
+from rlzoo.config.records import Record
 from rlzoo.data.sizes import Sizes, allocation_steps, fit_steps
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.memory.workload import trainer_hardware
-from rlzoo.samplers.auto import Auto
+from rlzoo.models.checkpoints import run_state
+from rlzoo.models.resumed_release import CKPT_PATH, readable_state
 from rlzoo.samplers.base import Sampler
-from rlzoo.samplers.gvm import GVM
-from rlzoo.utils.introspection import defaulted_arguments, unset_arguments
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -68,6 +66,18 @@ def callback_sampler(trainer: Trainer | None) -> Sampler | None:
     return samplers[0] if samplers else None
 
 
+def fit_checkpoint(trainer: Trainer) -> tuple[Path, dict[str, Any], Record] | None:
+    """Returns the path, content and record of the checkpoint that a fit is about to resume.
+
+    The result is None for a new run, and for a checkpoint that only Lightning can read.
+    """
+    path = vars(trainer).get(CKPT_PATH)
+    state = readable_state(path) if trainer.state.fn == "fit" else {}
+    if path is None or "Loop" not in state.get("callbacks", {}):
+        return None
+    return Path(path), state, Record.from_dict(run_state(state)["record"] or {})
+
+
 class DataBuilder:
     """Stores a data module's arguments, and builds its components once the model is known.
 
@@ -80,10 +90,6 @@ class DataBuilder:
     Attributes:
         has_prompts: whether prompts, tokenizer and sampler were all passed as objects, so that the
             prompts can be loaded without a model.
-        released_defaults: the old sampler defaults that were restored when resuming a run that an
-            earlier rlzoo version started.
-        has_released_sampler, has_released_discount: whether the run started before GVM's defaults
-            changed, and whether it started before `Auto`'s default discount changed.
     """
 
     def __init__(
@@ -102,9 +108,6 @@ class DataBuilder:
             and isinstance(tokenizer, PreTrainedTokenizerBase)
             and isinstance(choices.sampler, Sampler)
         )
-        self.released_defaults: dict[str, Any] = {}
-        self.has_released_sampler = False
-        self.has_released_discount = False
 
     def hyperparameters(self, data: RolloutDataModule) -> dict[str, Any]:
         return plain_arguments(data, self.owner, self.arguments)
@@ -168,7 +171,10 @@ class DataBuilder:
         cfg = component_config(self.choices, self.settings, context, folder)
         given = self.given_objects(data, algo)
         given = given._replace(tokenizer=build_tokenizer(cfg, given))
-        resolved = resolve(cfg, given)
+        resumed = None
+        if checkpoint := fit_checkpoint(cast(Trainer, data.trainer)):
+            resumed = keep_recorded_settings(cfg, *checkpoint)
+        resolved = resolve(cfg, given, resumed)
         sampler = resolved.sampler if given.sampler is None else given.sampler
         parts = build_parts(resolved.settings, given._replace(sampler=sampler))
         data.source = parts.source
@@ -214,27 +220,3 @@ class DataBuilder:
                 " RolloutDataModule. Pass only one of them."
             )
         return sampler
-
-    def restore_sampler_defaults(self, data: RolloutDataModule) -> None:
-        """Restores the sampler defaults of the rlzoo version that started the resumed run."""
-        if self.choices.sampler == "gvm" and callback_sampler(data.trainer) is None:
-            unset = [name for name in RELEASED_GVM if f"sampler.{name}" not in self.settings]
-        else:
-            unset = unset_arguments(data.sampler, GVM)
-        self.released_defaults |= restore_released_sampler(data.sampler, unset)
-        self.has_released_sampler = True
-
-    def restore_discount(self, data: RolloutDataModule) -> None:
-        """Restores the `Auto` sampler's old default discount, unless the user set a discount."""
-        self.has_released_discount = True
-        sampler = data.sampler
-        if not isinstance(sampler, Auto):
-            return
-        is_named = self.choices.sampler == "auto" and callback_sampler(data.trainer) is None
-        if is_named:
-            is_unset = "sampler.discount" not in self.settings
-        else:
-            is_unset = "discount" in defaulted_arguments(sampler)
-        if is_unset:
-            set_released_discount(sampler)
-            self.released_defaults["discount"] = RELEASED_DISCOUNT

@@ -325,7 +325,12 @@ def recorded_parallel(resumed: Mapping[str, Any]) -> int:
 def keeps_layout(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
     """Returns whether a resumed run keeps its sharding strategy and tensor parallelism.
 
-    It does, unless `resume=weights` moves it to a different number of GPUs.
+    It does, unless `resume=weights` moves it to a different number of GPUs, or `strategy=auto`
+    resumes a Trainer's run, whose record has no strategy.
     """
+    if has_auto_strategy(cfg) and "strategy" not in resumed:
+        return False
+    if cfg.get("resume", "exact") == "exact":
+        return True
     counts = ("trainer.devices", "trainer.num_nodes")
-    return cfg.resume == "exact" or all(value_at(cfg, x) == value_at(resumed, x) for x in counts)
+    return all(value_at(cfg, x) == value_at(resumed, x) for x in counts)

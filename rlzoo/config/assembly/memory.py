@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -35,20 +34,18 @@ from rlzoo.engines.auto import why_not_vllm
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import machine_bytes
-from rlzoo.memory import formulas
 from rlzoo.memory.forecast import (
     TENSOR_PARALLEL,
     Forecast,
     check_host_memory,
     check_memory,
     device_bytes,
-    exceeding_phase,
     forecast_memory,
     forecast_phases,
     replace_auto,
-    resolve_recompute,
 )
 from rlzoo.memory.inputs import MemoryInputs, memory_inputs
+from rlzoo.memory.resumed import forecast_resumed, has_run_before
 from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
 from rlzoo.models.gpu_specs import Gpu, installed_gpu
@@ -56,7 +53,6 @@ from rlzoo.models.loading import listed_as_frozen, load_config
 from rlzoo.models.paths import local_folder
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.cluster import is_first
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
 
@@ -90,7 +86,7 @@ def fit_memory(
     Raises:
         DoesNotFit: `check_memory` finds that the run does not fit. This is not raised if a user's
             function builds the policy and only `model=` names the model, because its adapters and
-            precision are then unknown.
+            precision are then unknown. Nor is it if a resumed run has fitted on such devices.
     """
     workload = describe_workload(cfg, given if algo is None else given._replace(algo=algo))
     trust = cfg.model.trust_remote_code
@@ -103,7 +99,8 @@ def fit_memory(
     inputs = read_inputs(workload, model, machine)
     forecast = forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
     check_host_memory(forecast, workload.hardware)
-    if given.algo is None or given.algo.policy_source.path is not None:
+    is_known = given.algo is None or given.algo.policy_source.path is not None
+    if is_known and not has_run_before(forecast, resumed or {}):
         check_memory(forecast)
     setting = forecast.inputs.setting
     values: dict[str, Any] = {
@@ -152,21 +149,7 @@ def read_inputs(workload: Workload, model: PreTrainedModel, machine: Assumptions
         machine.data_size,
         machine.read_config,
     )
-    if began_before(0, 9):
-        inputs = with_released_buffers(inputs)
     return with_speed(inputs, workload.hardware, machine.gpu, machine.host_bytes)
-
-
-def with_released_buffers(inputs: MemoryInputs) -> MemoryInputs:
-    """Counts buffers as releases before 0.9 did, so that their runs resume with the same sizes.
-
-    They cut DeepSpeed's bucket to the size of the model, and took all norms for those of the head.
-    """
-    bucket = min(formulas.BUCKET, inputs.shape.parameters)
-    return inputs._replace(
-        setting=inputs.setting._replace(bucket=bucket, released_gradients=True),
-        norm_of="head" if inputs.norm_of else None,
-    )
 
 
 def resolve_layout(
@@ -224,66 +207,6 @@ def with_speed(
         gpu=with_known_speed(gpu),
         spare_host=SPARE_HOST_SHARE * host_bytes / hardware.devices,
     )
-
-
-def forecast_resumed(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
-    """Estimates the memory of a resumed run, keeping the memory settings that it started with.
-
-    These are the engine's memory share, the microbatch size and gradient checkpointing. `auto`
-    chooses the microbatch size again only if the recorded one does not fit.
-    """
-    inputs = keep_recomputing(inputs, resumed)
-    tokens = value_at(resumed, "algo.tokens_per_microbatch")
-    if inputs.tokens is None and isinstance(tokens, int):
-        kept = forecast_with_share(inputs._replace(tokens=tokens), resumed)
-        if exceeding_phase(kept) is None:
-            # The size stays `auto`, so that the run may still halve it if memory runs out.
-            return kept._replace(inputs=kept.inputs._replace(tokens=None))
-    return forecast_with_share(inputs, resumed)
-
-
-def forecast_with_share(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> Forecast:
-    """Estimates a resumed run's memory, using the saved `gpu_memory_share` of its engine.
-
-    The saved share shows whether the run offloaded the trainer (`offload_trainer`).
-    """
-    share = value_at(resumed, f"{inputs.engine.key}.gpu_memory_share")
-    resident = forecast_phases(inputs, offloads=False)
-    if not isinstance(share, float) or resident.share is None:
-        return forecast_memory(inputs)
-    if share <= resident.share:
-        return forecast_memory(inputs._replace(spare_host=0))
-    offloaded = forecast_phases(inputs, offloads=True)
-    is_auto = inputs.offload_trainer is None and inputs.can_offload
-    return offloaded if is_auto and offloaded.share == share else forecast_memory(inputs)
-
-
-def keep_recomputing(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> MemoryInputs:
-    """Keeps the choice of gradient checkpointing that a resumed run started with.
-
-    Earlier rlzoo versions turned it on for all sharded runs. A run without it gets it only if its
-    microbatches no longer fit, however small they are, and however slow the links between GPUs.
-    """
-    if not inputs.setting.recompute:
-        return inputs
-    is_sharded = inputs.setting.sharding != "ddp"
-    recorded = value_at(resumed, "model.gradient_checkpointing")
-    if recorded is not False:
-        return inputs._replace(auto_recompute=False) if recorded is True or is_sharded else inputs
-    if is_sharded:
-        inputs = inputs._replace(gpu=None)
-    tokens = value_at(resumed, "algo.tokens_per_microbatch")
-    if inputs.tokens is None and isinstance(tokens, int):
-        return resolve_recompute(inputs._replace(tokens=tokens))._replace(tokens=None)
-    return inputs
-
-
-def with_unfused_norms(inputs: MemoryInputs) -> MemoryInputs:
-    """Makes the memory estimate assume unfused norm layers, as older rlzoo versions did.
-
-    Unfused norm layers used more memory.
-    """
-    return inputs._replace(layers=replace(inputs.layers, fuses_bfloat16_norms=False))
 
 
 def use_forecast(forecast: Forecast, algo: PolicyAlgorithm, data: RolloutDataModule) -> None:

@@ -1,29 +1,28 @@
 """Restores a resumed run's original defaults, if a newer rlzoo has changed them.
 
-The old values are in `rlzoo.compatibility.defaults`.
+The old values are in `rlzoo.compatibility.defaults`. Most are restored in the settings. An
+algorithm or a sampler that a program has constructed exists before the checkpoint is known, so the
+object is changed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from rlzoo.compatibility.defaults import (
     RELEASED_DISCOUNT,
-    is_given,
-    keep_released_defaults,
     released_arguments,
     released_gvm_settings,
     released_lr,
+    restore_released_sampler,
 )
 from rlzoo.config import local
-from rlzoo.config.assembly.layout import recorded_parallel
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
 from rlzoo.config.assembly.run_config import FIXED_ARGUMENTS, algorithm_arguments, recorded_lr
+from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.placeholders import declared_lr
-from rlzoo.config.program import names_given
 from rlzoo.config.records import Record
-from rlzoo.config.reward_presets import remove_added_presets
 from rlzoo.config.settings import Settings, add_settings, remove_setting
 from rlzoo.config.subclasses import (
     OPTIMIZATION,
@@ -34,69 +33,29 @@ from rlzoo.config.subclasses import (
     overridden_defaults,
     unset_sampler_keys,
 )
-from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.models.defaults import defaults_of_config
 from rlzoo.models.head_dtype import apply_head_dtype
 from rlzoo.models.loading import load_config
 from rlzoo.samplers.auto import Auto
-from rlzoo.utils.introspection import RECORD, constructor_signature, defaulted_arguments
-from rlzoo.utils.plain_values import value_at
+from rlzoo.samplers.base import Sampler
+from rlzoo.samplers.gvm import GVM
+from rlzoo.utils.introspection import (
+    RECORD,
+    constructor_signature,
+    defaulted_arguments,
+    unset_arguments,
+)
 from rlzoo.utils.targets import ancestors, target_of
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
-def keep_released_settings(cfg: Settings, resumed: Mapping[str, Any], exact: bool) -> None:
-    """Gives a resumed run the defaults of the older rlzoo version that started it.
-
-    This affects each key whose default has changed and that the user has not set.
-
-    Afterwards, the run is resolved and compared with its checkpoint like any other.
-
-    Args:
-        resumed: the configuration in the checkpoint.
-        exact: False if the run resumes with `resume=weights`.
-    """
-    restore_optimizer(cfg, resumed["algo"])
-    if exact:
-        restore_omitted_settings(cfg, resumed["algo"])
-    keep_released_defaults(cfg, resumed, names_given())
-    remove_added_presets(cfg, resumed)
-    restore_sampler_settings(cfg, resumed.get("sampler") or {})
-    restore_lr(cfg, resumed)
-
-
-def keep_trainer_defaults(
-    cfg: Settings, resumed: Mapping[str, Any], data_state: Mapping[str, Any]
-) -> None:
-    """Restores older defaults when `rlzoo run` resumes a run begun in a user's own Trainer.
-
-    It is the counterpart of `keep_released_settings`.
-
-    It restores only the defaults that a Trainer also keeps when it resumes. Such a checkpoint omits
-    many settings, so a missing setting does not reveal which rlzoo version wrote it.
-
-    Args:
-        resumed: the settings recorded in the checkpoint.
-        data_state: the data module's state in the checkpoint.
-    """
-    if data_state.get("has_released_sampler"):
-        restore_sampler_settings(cfg, resumed.get("sampler") or {})
-    restore_lr(cfg, resumed)
-    restore_layout(cfg, resumed)
-
-
-def restore_layout(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Replaces `auto` with the resumed run's tensor parallelism and gradient checkpointing."""
-    size = recorded_parallel(resumed)
-    replace_auto(cfg, dict.fromkeys(TENSOR_PARALLEL, 1 if cfg.trainer.devices % size else size))
-    if value_at(resumed, "model.gradient_checkpointing") is True:
-        replace_auto(cfg, {"model.gradient_checkpointing": True})
-
-
 def keep_released_arguments(
-    algo: PolicyAlgorithm, saved: Record | None, config: Mapping[str, Any] | None = None
+    algo: PolicyAlgorithm,
+    saved: Record | None,
+    config: Mapping[str, Any] | None = None,
+    given: Collection[str] = (),
 ) -> None:
     """Gives a resumed algorithm the argument defaults of the rlzoo version that started it.
 
@@ -108,13 +67,15 @@ def keep_released_arguments(
     Args:
         saved: the record in the checkpoint; None for a new run.
         config: the content of the run's config.yaml, which is updated with the same values.
+        given: the full keys that the user has set. It counts only with `config`.
     """
     if saved is None:
         return
     values = released_arguments(algorithm_arguments(algo), saved.settings.get("algo", {}))
     # A run passes every argument to the constructor, so only its command tells what the user set.
-    given = names_given() if config is not None else values.keys() - defaulted_arguments(algo)
-    values = {name: x for name, x in values.items() if not is_given(f"algo.{name}", given)}
+    if config is None:
+        given = [f"algo.{name}" for name in values.keys() - defaulted_arguments(algo)]
+    values = {name: x for name, x in values.items() if f"algo.{name}" not in given}
     vars(algo)[RECORD].update(values)
     if "tis_cap" in values:
         algo.has_auto_tis_cap = False
@@ -124,6 +85,43 @@ def keep_released_arguments(
     for key in ("algo", FIXED_ARGUMENTS):
         node = (config or {}).get(key, {})
         node.update({name: value for name, value in values.items() if name in node})
+
+
+def keep_released_lr(algo: PolicyAlgorithm, before: Record) -> None:
+    """Keeps the old default learning rate of an algorithm that a program has constructed.
+
+    For strategies that have already built the optimizer and the schedule, their states in the
+    checkpoint restore that rate too.
+    """
+    recorded = recorded_lr(before.settings) or recorded_lr(before.config or {})
+    if algo.lr_choice.is_default and (lr := released_lr(recorded, algo.lr_choice.declared)):
+        algo.lr_choice.fix(lr)
+
+
+def keep_released_sampler(sampler: Sampler, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Gives a sampler the old defaults of the arguments that it was constructed without.
+
+    Args:
+        state: the data module's state in the checkpoint.
+
+    Returns:
+        The values that were set.
+    """
+    values = {}
+    if state["has_released_sampler"]:
+        values = restore_released_sampler(sampler, unset_arguments(sampler, GVM))
+    if state["has_released_discount"]:
+        values |= keep_released_discount(sampler)
+    return values
+
+
+def keep_released_discount(sampler: object) -> dict[str, Any]:
+    """Restores the old default `discount` of an `Auto`, and returns the values that were set."""
+    if not isinstance(sampler, Auto) or "discount" not in defaulted_arguments(sampler):
+        return {}
+    sampler.memory.discount = RELEASED_DISCOUNT
+    vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
+    return {"discount": RELEASED_DISCOUNT}
 
 
 def restore_optimizer(cfg: Settings, resumed: Mapping[str, Any]) -> None:
@@ -163,9 +161,10 @@ def restore_omitted_settings(cfg: Settings, resumed: Mapping[str, Any]) -> None:
     if algorithm is None or not has_constructor(algorithm):
         return
     parameters = constructor_signature(algorithm).parameters
-    given = {name.removeprefix("algo.") for name in names_given()}
     plain = inherited_keys(cfg.algo, algorithm) - {"policy", *OPTIMIZATION, *RUN_VALUES}
-    for key in plain - given:
+    for key in plain:
+        if is_set_by_user(cfg, f"algo.{key}"):
+            continue
         if key not in resumed or (key in parameters and resumed[key] == parameters[key].default):
             remove_setting(cfg.algo, key)
     for key, value in resumed.items():
@@ -197,20 +196,13 @@ def restore_discount(cfg: Settings) -> None:
         return
     path = cfg.sampler._target_
     sampler = local.object_at(path) if local.is_local(path) else target_of(cfg.sampler)
-    if isinstance(sampler, Auto) and "discount" in defaulted_arguments(sampler):
-        set_released_discount(sampler)
-    elif isinstance(sampler, type) and issubclass(sampler, Auto):
+    keep_released_discount(sampler)
+    if isinstance(sampler, type) and issubclass(sampler, Auto):
         argument = constructor_signature(sampler).parameters.get("discount")
         default = constructor_signature(Auto).parameters["discount"].default
         is_omitted = "discount" not in cfg.sampler and argument and argument.default == default
         if is_omitted or "discount" in unset_sampler_keys(cfg, "auto"):
             add_settings(cfg.sampler, {"discount": RELEASED_DISCOUNT})
-
-
-def set_released_discount(sampler: Auto) -> None:
-    """Restores a sampler's old default `discount`, in the object and its saved arguments."""
-    sampler.memory.discount = RELEASED_DISCOUNT
-    vars(sampler)[RECORD]["discount"] = RELEASED_DISCOUNT
 
 
 def restore_lr(cfg: Settings, resumed: Mapping[str, Any]) -> None:

@@ -112,9 +112,9 @@ def resolve_sizes(
     """
     names = automatic_sizes(cfg)
     values = {name: int(cfg.datamodule[name]) for name in names}
-    if resumed:
-        before = resumed.get("datamodule") or {}
-        values |= {name: before[name] for name in names if name in before}
+    before = (resumed or {}).get("datamodule") or {}
+    if before and all(before.get(name) for name in names):
+        values = {name: before[name] for name in names}
     elif not is_supervised(cfg):
         sizes = Sizes(*(cfg.datamodule[name] for name in Sizes._fields))
         group = cfg.datamodule.responses_per_prompt
@@ -131,7 +131,7 @@ def resolve_sizes(
         # A resume that leaves out the run's only limit, such as `max_seconds`, gets the default.
         counts_responses = limits.get("max_responses") or limits.get("max_own_responses")
         has_lost_limit = any(limits.values()) and not counts_responses
-        if resumed and is_default and not has_lost_limit:
+        if limits and is_default and not has_lost_limit:
             limit = limits.get("max_responses")
             if own_limit := limits.get("max_own_responses"):
                 cfg.limits.max_own_responses = own_limit

@@ -39,17 +39,16 @@ from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
 from rlzoo.config.assembly.released import (
     keep_released_arguments,
-    keep_released_settings,
-    keep_trainer_defaults,
-    restore_discount,
 )
 from rlzoo.config.assembly.resolve import Prepare, Resolved, resolve
+from rlzoo.config.assembly.resumed import keep_recorded_settings
 from rlzoo.config.assembly.run_record import command_record
+from rlzoo.config.corrections import allow_corrections
 from rlzoo.config.names import to_container
+from rlzoo.config.origins import user_settings
 from rlzoo.config.placeholders import is_supervised
-from rlzoo.config.records import Record, texts_in
+from rlzoo.config.records import texts_in
 from rlzoo.config.schema import check_settings
-from rlzoo.config.stored import resumed_settings
 from rlzoo.data.question_keys import write_keys
 from rlzoo.data.templates import has_answers
 from rlzoo.engines.base import empty_model
@@ -197,11 +196,9 @@ def train_in(
     saved = saved_record(checkpoint, state) if checkpoint and state else None
     resumed_config = None
     if checkpoint is not None and state is not None and saved is not None:
-        stored = resumed_settings(saved.config or saved.settings, checkpoint)
-        keep_first_defaults(cfg, state, saved, stored)
-        resumed_config = stored if saved.config else None
+        resumed_config = keep_recorded_settings(cfg, checkpoint, state, saved)
     resolved = resolve(cfg, resumed=resumed_config, prepare=prepare)
-    keep_released_arguments(resolved.algo, saved, resolved.config)
+    keep_released_arguments(resolved.algo, saved, resolved.config, user_settings(cfg))
     warn_unused(resolved.with_references, resolved.algo.lr_choice.is_default)
     warn_of_unused_hooks(cfg, type(resolved.algo))
     check_schedule(cfg, updates_per_step(resolved.algo), resolved.sampler)
@@ -229,6 +226,7 @@ def train_in(
     if checkpoint is not None and state is not None and not exact:
         base = algo.policy_source.initial_model_path or cfg.model.path
         algo.restored_weights = partial(full_weights, checkpoint, base)
+        allow_corrections(state, checkpoint, record)
         callbacks.insert(0, Restore(state))
     if is_first():
         log_memory(forecast_line(resolved.forecast), resolved.forecast)
@@ -246,24 +244,6 @@ def train_in(
     if is_first():
         export = loop.find(Export)
         finish(cfg, loop.run, data.rollout_step, None if export is None else export.fault)
-
-
-def keep_first_defaults(
-    cfg: DictConfig, state: dict[str, Any], saved: Record, stored: dict[str, Any]
-) -> None:
-    """Keeps the default settings that a run started with, when the run is resumed.
-
-    Args:
-        state: the content of the checkpoint.
-        saved: the record of settings in that checkpoint.
-        stored: the result of `resumed_settings` for that record.
-    """
-    if saved.config:
-        keep_released_settings(cfg, stored, cfg.resume == "exact")
-    else:
-        keep_trainer_defaults(cfg, stored, data_state(state))
-    if data_state(state).get("has_released_discount"):
-        restore_discount(cfg)
 
 
 def build(

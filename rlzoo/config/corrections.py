@@ -1,0 +1,92 @@
+"""Lets a run of another rlzoo version go on if corrections of rlzoo have changed its prompts.
+
+A resume refuses other prompts. The exception is a checkpoint of another version, if the user has
+changed neither the settings of the data nor its files.
+"""
+
+import logging
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import rlzoo
+from rlzoo.compatibility import find_data_state
+from rlzoo.compatibility.defaults import ADDED_SETTINGS
+from rlzoo.config.comparison import Difference, compare
+from rlzoo.config.digests import named_files
+from rlzoo.config.records import Record, texts_in
+from rlzoo.declarations import Effect
+from rlzoo.models.checkpoints import run_state
+from rlzoo.utils.ranks import all_gather, world
+
+log = logging.getLogger(__name__)
+
+# `allow_corrections` adds this key to the data module's state. Its value says whether the data's
+# files are known to be untouched.
+SAME_FILES = "has_same_files"
+
+
+def allow_corrections(
+    checkpoint: dict[str, Any], path: str | os.PathLike[str], now: Record
+) -> None:
+    """Marks the data module's state in a checkpoint if corrections may have changed its prompts.
+
+    All ranks must call it, before the data module loads that state.
+
+    Args:
+        now: the record of the run that resumes.
+    """
+    state = find_data_state(checkpoint)
+    if state is None or not state.get("fingerprint"):
+        return
+    before = Record.from_dict(run_state(checkpoint)["record"] or {})
+    if before.version == rlzoo.__version__:
+        return
+    differences = [x for x in compare(before, now) if may_change_prompts(x)]
+    # The path of a file may differ, since data may move.
+    if not all(files_in(x.new, x.key) for x in differences):
+        return
+    files = files_in(now.settings.get("data"), "data")
+    is_untouched = not differences and all(is_older(file, path) for file in files)
+    state[SAME_FILES] = all(all_gather(is_untouched))
+
+
+def may_change_prompts(difference: Difference) -> bool:
+    """Returns whether a setting chooses the prompts, unless rlzoo has changed its default."""
+    group = difference.key.partition(".")[0]
+    name = difference.key.rpartition(".")[2]
+    if difference.is_digest or name in ADDED_SETTINGS:
+        return False
+    if group == "datamodule":
+        return difference.effect in (Effect.CONTENT, Effect.TRAINING)
+    return group in ("data", "tokenizer")
+
+
+def files_in(value: Any, key: str) -> list[os.PathLike[str]]:
+    return [file for name, text in texts_in(value, key) for file in named_files(name, text)]
+
+
+def is_older(file: os.PathLike[str], checkpoint: str | os.PathLike[str]) -> bool:
+    """Returns whether a file was last written before a checkpoint; False for one in a bucket."""
+    return os.path.exists(checkpoint) and os.path.getmtime(file) <= os.path.getmtime(checkpoint)
+
+
+def unexplained_changes(
+    changes: Sequence[str], state: Mapping[str, Any], has_same_ids: bool = False
+) -> list[str]:
+    """Returns the changes of the prompts that are the user's, and warns of those that are rlzoo's.
+
+    Args:
+        state: the data module's state in the checkpoint.
+        has_same_ids: whether the prompts still have their ids and order. Newer files then count as
+            copies, since checkpoints have no digests of files.
+    """
+    if not changes or SAME_FILES not in state or not (state[SAME_FILES] or has_same_ids):
+        return [*changes]
+    if world()[0] == 0:
+        log.warning(
+            f"The checkpoint is from another version of rlzoo, and {'; '.join(changes)}. Unless you"
+            " have edited the data, the cause is a correction of rlzoo. The run goes on with the"
+            " new prompts."
+        )
+    return []
