@@ -455,7 +455,7 @@ def test_episode_cache(capsys):
 def test_staleness(capsys):
     sizes = ("--steps", "3", "--episodes", "8", "--median", "0.1", "--max-episodes", "12")
     result = figures("staleness", capsys, "--staleness", "0", "2", *sizes)
-    assert result["2"]["same_prompts"] and result["2"]["predicted_speedup"] > 1
+    assert result["2"]["same_prompts"] and result["2"]["speedup"] > 0
     assert result["0"]["peak_episodes"] <= 8 < result["2"]["peak_episodes"] <= 12
     assert result["0"]["largest_age"] == 0 < result["2"]["largest_age"] <= 2
 

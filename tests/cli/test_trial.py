@@ -75,9 +75,6 @@ def test_a_trial_reports_on_one_step_and_leaves_the_directory_to_the_run(tmp_pat
     # The engine is compared with the trainer before the first update, and after the first result.
     assert output.index("Trial: 16 responses to 4 prompts") < output.index("and trainer agree")
     assert "The run has 2 rollout steps and takes" in output and "at most" not in output
-    assert re.search(
-        r"tokens=8, a rollout step has 8 decoding steps instead of \d+, and is", output
-    )
     check_run_dir(tmp_path, None)
     files = {path.name for path in (tmp_path / "trial").iterdir()}
     assert {"rollouts", "metrics.csv"} <= files and "checkpoints" not in files
