@@ -74,14 +74,6 @@ def measure_prompts(
     return DataSize(num_prompts, len(val), max(allowed, default=None))
 
 
-def allocation_steps(sampler: object, refresh_every: int | None) -> int | None:
-    """Returns how many rollout steps a sampler's allocation of responses to prompts covers.
-
-    None means a whole epoch. `sampler` may be an instance or a class.
-    """
-    return 1 if getattr(sampler, "per_step", False) else refresh_every
-
-
 def fit_sizes(
     sizes: Sizes,
     automatic: Collection[str],
@@ -96,7 +88,7 @@ def fit_sizes(
         automatic: the names of the sizes that may change.
         context: the model's context length in tokens; None if it has no limit.
         data: the measured size of the data; None if it is unknown.
-        steps_per_allocation: see `allocation_steps`.
+        steps_per_allocation: see `rlzoo.logs.limits.allocation_steps`.
     """
     if context is not None:
         sizes = fit_lengths(sizes, automatic, context, None if data is None else data.longest)
