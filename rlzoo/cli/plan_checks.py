@@ -21,7 +21,7 @@ from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.source_nodes import all_reward_parts
 from rlzoo.data.environment import Environment
-from rlzoo.data.sizes import Sizes, allocation_steps, fit_steps
+from rlzoo.data.sizes import Sizes, fit_steps
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Engine
 from rlzoo.engines.capabilities import capabilities
@@ -29,7 +29,7 @@ from rlzoo.engines.vllm.arguments import check_tensor_parallel
 from rlzoo.engines.vllm.base import VLLMBase, check_temperature
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import updates_per_step
-from rlzoo.logs.limits import Limits
+from rlzoo.logs.limits import Limits, allocation_steps
 from rlzoo.loop.launch.inputs import check_data
 from rlzoo.loop.launch.preflight import check_schedule, check_supervised_replay
 from rlzoo.loop.supervised.data import SFTDataModule

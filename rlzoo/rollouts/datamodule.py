@@ -45,7 +45,7 @@ from rlzoo.data.prompt_log import log_prompts, writes_prompts
 from rlzoo.data.question_keys import index_train_split, keys_of_prompts, keys_of_rollouts
 from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.rollout_files import hash_file, read_rollouts, replay_changes, rollout_files
-from rlzoo.data.sizes import Sizes, allocation_steps
+from rlzoo.data.sizes import Sizes
 from rlzoo.data.templates import PromptSource, encode_split
 from rlzoo.declarations import Effect
 from rlzoo.engines.base import Engine, SamplingParams
@@ -53,7 +53,7 @@ from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AUTO_TOKENS
-from rlzoo.logs.limits import check_epoch
+from rlzoo.logs.limits import allocation_steps, check_epoch
 from rlzoo.memory.forecast import Forecast
 from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.loading import check_length, check_prompts, limits_of

@@ -35,9 +35,9 @@ from rlzoo.config.assembly.trainer import (
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
 from rlzoo.config.records import Record
-from rlzoo.data.sizes import Sizes, allocation_steps, fit_steps
+from rlzoo.data.sizes import Sizes, fit_steps
 from rlzoo.errors import UserError
-from rlzoo.logs.limits import Limits
+from rlzoo.logs.limits import Limits, allocation_steps
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.checkpoints import run_state
 from rlzoo.models.resumed_release import CKPT_PATH, readable_state

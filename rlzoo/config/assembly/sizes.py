@@ -25,7 +25,8 @@ from rlzoo.config.settings import Settings
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.log import without_data_log
 from rlzoo.data.prompts import FilePrompts
-from rlzoo.data.sizes import DataSize, Sizes, allocation_steps, fit_sizes, measure_prompts
+from rlzoo.data.sizes import DataSize, Sizes, fit_sizes, measure_prompts
+from rlzoo.logs.limits import allocation_steps
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.tokenizer import eos_token_ids
 from rlzoo.utils.cluster import is_first
