@@ -22,7 +22,7 @@ from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import use_forecast
 from rlzoo.config.assembly.parts import build_parts, build_tokenizer
 from rlzoo.config.assembly.resolve import Resolved, resolve
-from rlzoo.config.assembly.resumed import keep_recorded_settings
+from rlzoo.config.assembly.resumed import keep_recorded_settings, recorded_settings
 from rlzoo.config.assembly.trainer import (
     Model,
     advice_in_python,
@@ -152,7 +152,10 @@ class DataBuilder:
                 first = Model(node.path, node.trust_remote_code)
                 is_given = self.tokenizer is not None
                 check_same_tokenizer(first, model, data.tokenizer, is_given)
-                data.resolved = resolve_again(data.resolved, self.given_objects(data, algo))
+                checkpoint = fit_checkpoint(cast(Trainer, data.trainer))
+                resumed = None if checkpoint is None else recorded_settings(*checkpoint)
+                given = self.given_objects(data, algo)
+                data.resolved = resolve_again(data.resolved, given, resumed)
         use_forecast(data.resolved.forecast, algo, data)
         data.use_sampler(self.trainer_sampler(data))
         data.load_prompts()

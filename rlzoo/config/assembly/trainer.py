@@ -15,9 +15,8 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.memory import fit_memory
 from rlzoo.config.assembly.resolve import Resolved
-from rlzoo.config.assembly.run_config import make_config
 from rlzoo.config.descriptions import plain_items
-from rlzoo.config.settings import add_settings, editable_copy, freeze
+from rlzoo.config.settings import editable_copy
 from rlzoo.data.sizes import Sizes
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import escaped
@@ -28,7 +27,7 @@ from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import SHAPE
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.utils.plain_values import plain_value, value_at
+from rlzoo.utils.plain_values import plain_value
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -115,19 +114,11 @@ def tokenizer_path(tokenizer: Any, folder: Path) -> str | None:
     return None if tokenizer is None else os.fspath(tokenizer)
 
 
-def resolve_again(resolved: Resolved, given: Given) -> Resolved:
+def resolve_again(resolved: Resolved, given: Given, resumed: Mapping[str, Any] | None) -> Resolved:
     """Estimates memory again when a data module is reused with a new algorithm or Trainer."""
     cfg = editable_copy(resolved.settings)
-    forecast = fit_memory(cfg, given, resolved.data_size)
+    forecast = fit_memory(cfg, given, resolved.data_size, resumed=resumed)
     return resolved._replace(forecast=forecast, algo=cast("PolicyAlgorithm", given.algo))
-
-
-def with_settings(resolved: Resolved, key: str, values: Mapping[str, Any]) -> Resolved:
-    """Returns a copy of `resolved` with `values` set in the node at the dotted `key`."""
-    cfg = editable_copy(resolved.settings)
-    add_settings(value_at(cfg, key), values)
-    freeze(cfg)
-    return resolved._replace(settings=cfg, config=make_config(cfg, resolved.algo))
 
 
 @contextmanager
