@@ -226,7 +226,7 @@ def sample_segments(
     generator: RolloutGenerator,
     groups: dict[int, Group],
     segment_tokens: int,
-    on_complete: Callable[[int], None] = lambda i: None,
+    on_complete: Callable[[int], None],
 ) -> list[int]:
     """Extends each unfinished response, in place, by up to `segment_tokens` tokens.
 

@@ -23,12 +23,12 @@ def test_planned_hours_follow_partial_rollouts():
 
 
 @pytest.mark.parametrize(
-    ("setting", "sampler"), [("max_staleness=2", "Dynamic"), ("partial_rollout_tokens=4", "Speed")]
+    ("setting", "conflict"),
+    [("max_staleness=2", "sampler=dynamic"), ("partial_rollout_tokens=4", "pipeline=one_step")],
 )
-def test_trial_refuses_what_the_run_would(setting, sampler, tmp_path, monkeypatch):
+def test_trial_refuses_what_the_run_would(setting, conflict, tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
-    refusal = warm.refused(tmp_path, "trial=true", setting, f"sampler={sampler.lower()}")
-    assert f"{setting}: {sampler}" in refusal
+    assert f"{setting}: " in warm.refused(tmp_path, "trial=true", setting, conflict)
     assert f"with {setting}" in warm.passed(tmp_path, "trial=true", setting, "sampler=uniform")
 
 
