@@ -58,17 +58,6 @@ def keep_released_defaults(
             cfg["algo"][name] = resumed["algo"].get(name, "auto")
 
 
-def is_given(key: str, given: Collection[str]) -> bool:
-    """Returns whether the user has set a dotted key, by its full name or a shorter one."""
-    *parents, last = key.split(".")
-    for name in given:
-        # `data.shared` holds settings for all sources of a mixture.
-        *groups, setting = name.replace(".shared.", ".").split(".")
-        if setting == last and groups[:1] in ([], parents[:1]) and {*groups} <= {*parents}:
-            return True
-    return False
-
-
 def keep_released_behavior(
     node: Any, resumed: Mapping[str, Any], given: Collection[str] = (), prefix: str = ""
 ) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import yaml
 from hydra import compose, initialize_config_dir
@@ -224,7 +225,12 @@ def update_old_keys(cfg: DictConfig) -> None:
 
 def overrides_given() -> list[str]:
     """Returns the command line's overrides, or an empty list if Hydra did not start the run."""
-    return list(HydraConfig.get().overrides.task) if HydraConfig.initialized() else []
+    return written_overrides(HydraConfig.get()) if HydraConfig.initialized() else []
+
+
+def written_overrides(hydra: Any) -> list[str]:
+    """Returns the overrides that a `hydra` node lists, with their `${...}` references as text."""
+    return [*to_container(hydra.overrides, resolve=False)["task"]]
 
 
 def flags_first(arguments: Sequence[str]) -> list[str]:
@@ -288,7 +294,7 @@ def hydra_config(
             raise UserError(composition_message(error, config_name, overrides)) from error
         except yaml.YAMLError as error:
             raise UserError(f"A configuration file is not valid YAML: {error}") from error
-        record_overrides(cfg, to_container(cfg.hydra.overrides, resolve=False)["task"])
+        record_overrides(cfg, written_overrides(cfg.hydra))
         update_old_keys(cfg)
         escape_file_texts(cfg)
         run_dir = to_container(cfg, resolve=False).get("run_dir", "none")

@@ -15,7 +15,6 @@ from omegaconf.errors import GrammarParseError
 from rlzoo.config.composition import (
     UnknownKeys,
     hydra_config,
-    overrides_given,
     setting_groups,
     unknown_key_message,
 )
@@ -32,9 +31,6 @@ from rlzoo.utils.run_names import run_name
 
 # The directory names that the runs of this program have used.
 _used_names: list[str] = []
-# A stack of the setting names passed from Python, with one list for each active `configured_by`
-# block.
-_keywords: list[list[str]] = []
 
 
 @contextmanager
@@ -65,7 +61,6 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
             hydra = HydraConfig.instance()
             previous = HydraConfig.instance().cfg
             hydra.set_config(cfg)
-            _keywords.append([*values])
             try:
                 with open_dict(cfg):
                     del cfg["hydra"]
@@ -73,22 +68,10 @@ def configured_by(overrides: Sequence[str], settings: Mapping[str, Any]) -> Iter
                 yield cfg
             finally:
                 hydra.cfg = previous
-                _keywords.pop()
     finally:
         GlobalHydra.instance().hydra = program
         if name is None:
             os.environ.pop("RLZOO_RUN_NAME", None)
-
-
-def names_given() -> list[str]:
-    """Returns the setting names, short or full, given on the command line or to `rlzoo.train`."""
-    names = [override.lstrip("+~").partition("=")[0] for override in overrides_given()]
-    return [*names, *keywords_given()]
-
-
-def keywords_given() -> list[str]:
-    """Returns the names of `rlzoo.train`'s keywords, except those that pick a config file."""
-    return [*_keywords[-1]] if _keywords else []
 
 
 def without_prefixes(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,8 +4,11 @@ import hydra
 from omegaconf import DictConfig
 
 from rlzoo.config.folder import conf_dir
+from rlzoo.config.origins import record_overrides
 
 
 def compose(*overrides: str) -> DictConfig:
     with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):
-        return hydra.compose("train", overrides=["run_dir=unused", *overrides])
+        cfg = hydra.compose("train", overrides=["run_dir=unused", *overrides])
+    record_overrides(cfg, overrides)
+    return cfg

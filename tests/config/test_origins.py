@@ -2,19 +2,18 @@
 
 import copy
 import pickle
+from unittest import mock
 
 import pytest
-from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
-from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
 
 from rlzoo.cli.evaluate import command_overrides, configuration
 from rlzoo.config.composition import compose_config
-from rlzoo.config.config_file import expand_config_file
-from rlzoo.config.origins import Origin, is_set_by_user, origin_of, record_overrides
+from rlzoo.config.origins import Origin, is_set_by_user, origin_of
 from rlzoo.config.program import configured_by
 from rlzoo.config.sources import expand_sources
 from rlzoo.errors import UserError
+from tests.helpers import warm
 
 # The default of this key is 0.0, so its value does not show that it was set.
 KEY = "algo.kl_coef"
@@ -45,18 +44,24 @@ def test_choice_of_a_file_sets_none_of_its_keys():
     assert origin_of(cfg, "algo.seed") is Origin.CLASS
 
 
-def test_saved_run_is_told_from_the_user_also_in_a_sweep(tmp_path):
+@pytest.fixture
+def saved_run(tmp_path):
     file = tmp_path / "config.yaml"
     OmegaConf.save(compose_config(["run_dir=unused"], "train"), file, resolve=True)
-    overrides = expand_config_file([f"--config={file}", f"{KEY}=0.0"])
-    parsed = OverridesParser.create().parse_overrides(overrides)
-    ((overrides_of_job,),) = BasicSweeper.split_arguments(parsed, None)
-    job = OmegaConf.create()
-    record_overrides(job, overrides_of_job)
-    for cfg in (compose_config(overrides, "train"), job):
-        assert origin_of(cfg, KEY) is Origin.USER
-        for key in ("algo.passes", "lr", "limits.max_responses"):
-            assert origin_of(cfg, key) is Origin.SAVED_RUN
+    return file
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--multirun"]])
+def test_command_tells_the_saved_run_from_the_user(flags, saved_run, tmp_path):
+    arguments = (*flags, f"--config={saved_run}", "kl_coef=0.0")
+    with mock.patch("rlzoo.run.train_or_exit") as train:
+        outcome = warm.run(tmp_path / "run", *arguments, small=False)
+    assert outcome.code == 0, outcome.output
+    cfg = train.call_args.args[1]
+    assert origin_of(cfg, KEY) is Origin.USER
+    for key in ("algo.passes", "lr", "limits.max_responses"):
+        assert origin_of(cfg, key) is Origin.SAVED_RUN
 
 
 def test_old_key_counts_under_its_present_name():

@@ -368,10 +368,10 @@ def test_fitted_lengths_include_the_environment(environment, tmp_path):
     assert cfg.datamodule.max_response_tokens == model.max_position_embeddings - longest
 
 
-@pytest.mark.parametrize(("limits", "passes"), [({"max_seconds": 60}, 3), ({}, None)])
-def test_resume_without_its_only_limit_gets_the_default(limits, passes):
+@pytest.mark.parametrize(("seconds", "passes"), [(60, 3), (None, None)])
+def test_resume_without_its_only_limit_gets_the_default(seconds, passes):
     cfg = compose("model=hf", "model.path=tiny")
-    resolve_sizes(cfg, GPT2Config(), DataSize(200, 10), {"limits": limits})
+    resolve_sizes(cfg, GPT2Config(), DataSize(200, 10), {"limits": {"max_seconds": seconds}})
     assert cfg.limits.max_responses == (passes and passes * 200 * 8)
 
 
