@@ -76,8 +76,7 @@ def overview() -> str:
     first = re.findall("# Change first: (.*)", text)[0].split()
     rows = {name: (x, y) for name, x, y in re.findall(r"(?m)^  - (\w+): +(\S+) +# (.*)", text)}
     names = [name for name in first if name not in rows]
-    descriptions = describe_defaults(names, rows["model"][0], rows["datamodule"][0])
-    for name, (_, value, comments) in zip(names, descriptions, strict=True):
+    for name, (_, value, comments) in zip(names, describe_settings(names, []), strict=True):
         rows[name] = value, next(iter(comments.values()))
     lines = ["Trains a policy: rlzoo run [KEY=VALUE ...]. The settings to change first:", ""]
     lines += [f"  {f'{name}={rows[name][0]}':24} {rows[name][1]}" for name in first]
@@ -106,24 +105,6 @@ def describe_group(group: str) -> str:
     if default := re.search(rf"(?m)^  - {group}: +(?!null)(\w+)", text):
         lines.append(f"Start with the default, {group}={default[1]}.")
     return "\n".join([f"{group}=", *lines])
-
-
-def describe_defaults(names: Sequence[str], model: str, datamodule: str) -> Iterator[Description]:
-    """Describes settings from train.yaml and from the given model and data module files.
-
-    Unlike `describe_settings`, it reads only these three files, since Hydra needs most of a second
-    to compose the whole configuration.
-    """
-    files = [
-        (conf_dir() / "model" / f"{model}.yaml", ""),
-        (conf_dir() / "datamodule" / f"{datamodule}.yaml", "datamodule"),
-        (conf_dir() / "train.yaml", ""),
-    ]
-    cfg = OmegaConf.create()
-    for file, package in files:
-        node = OmegaConf.load(file)
-        cfg.merge_with({package: node} if package else node)
-    return describe_keys(cfg, [full_name(cfg, name) or name for name in names], files)
 
 
 def describe_settings(names: Sequence[str], overrides: Sequence[str]) -> Iterator[Description]:

@@ -1,4 +1,4 @@
-"""Explains what is using the GPU's memory when the inference engine cannot wake up."""
+"""Builds the errors for an inference engine that has too little GPU memory to wake up."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,6 @@ from rlzoo.callbacks.state import Run
 from rlzoo.engines.base import Engine
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, is_out_of_memory
-from rlzoo.logs.ledger import vllm_bytes
 from rlzoo.memory.offload import Offload, could_wake_engine, offload_obstacle
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.allocator import USE_EXPANDABLE, has_expandable_segments
@@ -23,7 +22,8 @@ def is_gpu_full(error: RuntimeError, engine: Engine) -> bool:
 
 def cannot_wake(run: Run, trainer: Trainer) -> UserError:
     return UserError(
-        f"The engine cannot wake, since the GPU is out of memory. {describe_memory()}"
+        "The engine cannot wake, since the GPU is out of memory. nvidia-smi shows whether another"
+        " process uses it."
         f" {advice(run, trainer, could_wake_engine(trainer.lightning_module))}"
     )
 
@@ -44,24 +44,6 @@ def advice(run: Run, trainer: Trainer, offloading_helps: bool = True) -> str:
     obstacle = offload_obstacle(trainer_hardware(trainer), run.prefetches)
     could_offload = offloading_helps and obstacle is None and not isinstance(run.offload, Offload)
     return f"Set {', or '.join(helpful_settings(run.engine, could_offload))}."
-
-
-def describe_memory() -> str:
-    free, total = torch.cuda.mem_get_info()
-    mapped = vllm_bytes(asleep=False)
-    unmapped = vllm_bytes(asleep=True)
-    tensors = max(0, torch.cuda.memory_allocated() - mapped - unmapped)
-    reserved = torch.cuda.memory_reserved() - mapped - unmapped
-    holders = {
-        "tensors of this process, such as weights and optimizer states": tensors,
-        "fragmentation": reserved - tensors,
-        "vLLM": mapped,
-        "CUDA's libraries and other processes (see nvidia-smi)": total - free - reserved - mapped,
-        "free": free,
-    }
-    parts = [f"{name}: {size / 1e9:.1f}" for name, size in holders.items() if size > 0]
-    missing = f" vLLM needs {unmapped / 1e9:.1f} GB more than it has." if unmapped else ""
-    return f"Of {total / 1e9:.1f} GB, {'; '.join(parts)}.{missing}"
 
 
 def helpful_settings(engine: Engine, could_offload: bool) -> Iterator[str]:

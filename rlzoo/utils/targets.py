@@ -92,13 +92,6 @@ def ancestors(target: str | type) -> list[str]:
     return [base.__name__ for base in effective_class(cls).__mro__] if isinstance(cls, type) else []
 
 
-def effective_name(node: Node) -> str:
-    """Returns the name of a node's class, or of its parent if it is an empty subclass."""
-    target = target_of(node)
-    # If the user passed an object, the `_target_` is a wrapper that holds it in `instance`.
-    return effective_class(getattr(target, "instance", target)).__name__
-
-
 def build(node: Node, /, *args: Any, **kwargs: Any) -> Any:
     """Calls Hydra's `instantiate`, but re-raises a constructor's UserError without wrapping it."""
     # Imported lazily, so that Hydra is not loaded by programs that pass Python objects in place of

@@ -9,12 +9,10 @@ import json
 import math
 import operator
 import os
-import re
 import types
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from fractions import Fraction
 from functools import cache, reduce
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, Union
@@ -130,7 +128,9 @@ def convert_value(annotation: Any, value: object) -> Any:
         if fits(annotation, candidate):
             return candidate
     hints = [f" {item.text}." for item in metadata(annotation) if isinstance(item, Hint)]
-    hint = "".join(hints) or suggest_value(annotation, value)
+    if isinstance(value, int | float) and fits(annotation, "text"):
+        hints.append(QUOTES)
+    hint = "".join(hints)
     raise WrongValueError(f"must be {describe_type(annotation)}, got {value_text(value)}.{hint}")
 
 
@@ -346,42 +346,6 @@ def value_text(value: object) -> str:
 
 
 QUOTES = """ Text that looks like a number needs quotes for Hydra and the shell: "key='1e5'"."""
-
-
-def suggest_value(annotation: Any, value: object) -> str:
-    """Returns a sentence that suggests a similar valid value, or "" if there is none."""
-    if isinstance(value, str):
-        number = spelled_number(value)
-        if number is not None and fits(annotation, number):
-            return f" Write {number}."
-        for text in (value.strip().lower(), value.strip()):
-            for parsed in parse_text(text):
-                if fits(annotation, parsed):
-                    return f" Write {json.dumps(parsed)}, without quotes."
-    if isinstance(value, int | float) and fits(annotation, "text"):
-        return QUOTES
-    if not isinstance(value, (list, Mapping)) and fits(annotation, [value]):
-        return f" Write [{value if isinstance(value, str) else json.dumps(value)}]."
-    return ""
-
-
-def spelled_number(text: str) -> int | None:
-    """Parses a text such as "20k", "1.5M" or "20,000" as an integer, or returns None."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?|\d{1,3}(?:,\d{3})+)([kmb]?)", text.strip().lower())
-    if match is None or text.isdecimal():
-        return None
-    factor = {"k": 10**3, "m": 10**6, "b": 10**9}.get(match[2], 1)
-    value = Fraction(match[1].replace(",", "")) * factor
-    return int(value) if value.denominator == 1 else None
-
-
-def parse_text(text: str) -> list[object]:
-    """Returns the values that a string could mean: a boolean, a number, or parsed JSON."""
-    values: list[object] = [{"yes": True, "on": True, "no": False, "off": False}.get(text)]
-    for parse in (int, float, json.loads):
-        with suppress(ValueError):
-            values.append(parse(text))
-    return [value for value in values if value is not None]
 
 
 def is_path(annotation: Any) -> bool:

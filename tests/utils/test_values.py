@@ -23,7 +23,7 @@ NO_VALUES = {
     "seed='1 2'": "seed must be a whole number",
     "seed={a:1}": "seed must be a whole number",
     "lr=-1": "lr must be a number, at least 0, or 'auto', got -1",
-    "algo.kl_coef='1e-6'": "Write 1e-06, without quotes",
+    "algo.kl_coef='1e-6'": "algo.kl_coef must be a number, at least 0, got '1e-6'",
     "algo.optimizer.lr=nan": "algo.optimizer.lr must be a number",
     "val_every=2.5": "val_every must be a whole number, at least 0, or 'auto', got 2.5",
     "algo.updates=1.5": "algo.updates must be a whole number, at least 1, got 1.5",
@@ -34,8 +34,6 @@ NO_VALUES = {
     "algo.scheduler.num_warmup_steps=-1": "algo.scheduler.num_warmup_steps must be a whole number",
     "algo=sft": "limits.max_updates must be a whole number",
     "limits.max_responses=many": "limits.max_responses must be a whole number, at least 1, or null",
-    "limits.max_responses=20k": "got '20k'. Write 20000.",
-    "limits.max_tokens=1.5M": "got '1.5M'. Write 1500000.",
     "limits.max_seconds=nan": "limits.max_seconds must be a number, above 0",
     "limits.max_tokens=0": "limits.max_tokens must be a whole number, at least 1, or null, got 0",
     "datamodule.prompts_per_epoch=0": "datamodule.prompts_per_epoch must be a whole number, at",
@@ -54,7 +52,6 @@ NO_VALUES = {
     "num_threads=two": "num_threads must be a whole number, at least 1",
     "num_threads=100000": "at most 4,096",
     "debug=maybe": "debug must be true or false, got 'maybe'",
-    "trial=yes": "Write true, without quotes",
     "resume=fresh": "resume must be one of 'exact', 'weights', got 'fresh'",
     "trainer.devices='2'": "trainer.devices must be a whole number",
     "trainer.gradient_clip_val=nan": "trainer.gradient_clip_val must be a number",
@@ -72,7 +69,7 @@ NO_VALUES = {
     f"{SERVER} engine.concurrency=0": "engine.concurrency must be a whole number, at least 1",
     f"{SERVER} engine.timeout=0": "engine.timeout must be a number, above 0, got 0",
     "engine=vllm engine.log_file=5": "engine.log_file must be text",
-    "data.families=sums": "Write [sums]",
+    "data.families=sums": "data.families must be a list",
     "data.levels=[1,2.5]": "data.levels must be a list, each one of 1, 2, 3, 4, 5, got [1, 2.5]",
     "data.families=[sums,powers]": "data.families must be a list, each one of 'sums', 'products'",
     "data.levels=[1,6]": "data.levels must be a list, each one of 1, 2, 3, 4, 5, got [1, 6]",
@@ -239,7 +236,7 @@ def test_a_run_directory_under_the_home_folder_is_made_there(tmp_path: Path, mon
     [
         (float | Literal["auto"], "automatic", "a number or 'auto'"),
         (float | list[float], "many", "a list, each a number"),
-        (int, "4.1M", "Write 4100000"),
+        (str, 1e5, "needs quotes"),
     ],
 )
 def test_refusal_names_what_fits(annotation, value, message):

@@ -25,7 +25,6 @@ from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import read_summary
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
-from rlzoo.utils.targets import effective_name
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +104,7 @@ def summarize(
     if cfg.report and has_not_risen(history[column].scores):
         with report_may_fail("The run's advice"):
             advice = instantiate(cfg.reporter, run_dir).advice()
-    return [*lines, f"Next: {advice or suggest_comparison(cfg, column)}"]
+    return [*lines, f"Next: {advice}"] if advice else lines
 
 
 def write_report_page(run_dir: Path, cfg: DictConfig) -> None:
@@ -134,28 +133,6 @@ def monitor_line(cfg: DictConfig, run_dir: Path, column: str) -> list[str]:
 
 def has_not_risen(scores: list[float]) -> bool:
     return len(scores) > 1 and scores[-1] <= scores[0]
-
-
-def suggest_comparison(cfg: DictConfig, column: str) -> str:
-    """Suggests another sampler and another algorithm to compare this run with.
-
-    Args:
-        column: the column of metrics.csv that holds the validation score.
-    """
-    algo_class = effective_name(cfg.algo)
-    is_uniform = cfg.get("sampler") and effective_name(cfg.sampler) == "Uniform"
-    sampler = "auto" if is_uniform else "uniform"
-    # The run has only rewards and no accuracy, so RAFT++, which trains on correct responses, is not
-    # suggested.
-    if column == VAL_REWARD:
-        algo = "grpo" if algo_class == "RLOO" else "rloo"
-    else:
-        algo = "grpo" if algo_class == "RAFTPlusPlus" else "raft_pp"
-    change = f"algo={algo}" if cfg.get("replay") else f"sampler={sampler} or algo={algo}"
-    return (
-        f"run it with {change} and compare them (rlzoo report RUN RUN), or"
-        f" with seed={cfg.get('seed', 0) + 1} to see the noise between seeds."
-    )
 
 
 NOTHING_LEARNT = (

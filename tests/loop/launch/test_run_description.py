@@ -1,15 +1,14 @@
-"""The commit in environment.json, and the comparison that the end of a run suggests."""
+"""The commit in environment.json, and the data files in the model card."""
 
 import json
 import subprocess
 from configparser import ConfigParser
 from pathlib import Path
 
-import pytest
 from omegaconf import OmegaConf
 
 from rlzoo.export import model_card
-from rlzoo.loop.launch import run_dir, summary
+from rlzoo.loop.launch import run_dir
 
 
 def test_commit_of_an_install_is_not_that_of_the_project(tmp_path, monkeypatch):
@@ -31,23 +30,6 @@ def test_commit_of_an_install_is_not_that_of_the_project(tmp_path, monkeypatch):
     run_dir.describe(tmp_path, OmegaConf.create({}))
     environment = json.loads((tmp_path / "environment.json").read_text())
     assert (environment["commit"], environment["uncommitted_changes"]) == ("abc", False)
-
-
-@pytest.mark.parametrize(
-    ("algo", "sampler", "column", "expected"),
-    [
-        ("GRPO", "GVM", "val/avg_at_8", "sampler=uniform or algo=raft_pp"),
-        ("RAFTPlusPlus", "Uniform", "val/avg_at_8", "sampler=auto or algo=grpo"),
-        ("RLOO", "Auto", "val/reward", "sampler=uniform or algo=grpo"),
-    ],
-)
-def test_suggested_comparison_differs_from_the_run(algo, sampler, column, expected):
-    targets = {"algo": f"rlzoo.algos.{algo}", "sampler": f"rlzoo.samplers.{sampler}"}
-    cfg = OmegaConf.create({group: {"_target_": target} for group, target in targets.items()})
-    assert expected in summary.suggest_comparison(cfg, column)
-    cfg.update(seed=1, replay="rollouts")
-    advice = summary.suggest_comparison(cfg, column)
-    assert "seed=2" in advice and "sampler" not in advice
 
 
 def test_model_card_names_each_data_file():
