@@ -142,6 +142,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("splits_long_groups", False)
     run.setdefault("reductions", {})
     run.setdefault("memory", None)
+    run.setdefault("source_digest", None)
     if "queue" not in run:
         ahead = run.pop("ahead", None)
         run["queue"] = [] if ahead is None else [prefetched_step(ahead)]

@@ -4,16 +4,18 @@ A resume refuses other prompts. The exception is a checkpoint of another version
 changed neither the settings of the data nor its files.
 """
 
+import functools
 import logging
 import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import rlzoo
 from rlzoo.compatibility import find_data_state
 from rlzoo.compatibility.defaults import ADDED_SETTINGS
 from rlzoo.config.comparison import Difference, compare
-from rlzoo.config.digests import named_files
+from rlzoo.config.digests import named_files, short_digest
 from rlzoo.config.records import Record, texts_in
 from rlzoo.declarations import Effect
 from rlzoo.models.checkpoints import run_state
@@ -39,8 +41,9 @@ def allow_corrections(
     state = find_data_state(checkpoint)
     if state is None or not state.get("fingerprint"):
         return
-    before = Record.from_dict(run_state(checkpoint)["record"] or {})
-    if before.version == rlzoo.__version__:
+    run = run_state(checkpoint)
+    before = Record.from_dict(run["record"] or {})
+    if (before.version, run["source_digest"]) == (rlzoo.__version__, source_digest()):
         return
     differences = [x for x in compare(before, now) if may_change_prompts(x)]
     # The path of a file may differ, since data may move.
@@ -49,6 +52,13 @@ def allow_corrections(
     files = files_in(now.settings.get("data"), "data")
     is_untouched = not differences and all(is_older(file, path) for file in files)
     state[SAME_FILES] = all(all_gather(is_untouched))
+
+
+@functools.cache
+def source_digest() -> str:
+    """Returns a digest of rlzoo's code, since the commits between two releases share a version."""
+    files = sorted(Path(rlzoo.__file__).parent.rglob("*.py"))
+    return short_digest(b"".join(file.read_bytes() for file in files))
 
 
 def may_change_prompts(difference: Difference) -> bool:

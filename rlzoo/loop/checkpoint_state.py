@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from lightning import Trainer
 
 from rlzoo import __version__
+from rlzoo.config.corrections import source_digest
 from rlzoo.loop import hook_checks
 from rlzoo.loop.epochs import restore_epochs
 from rlzoo.memory.resumed import memory_choice
@@ -29,6 +30,7 @@ class CheckpointState:
         state = loop.run.state_dict() | {"reductions": loop.memory.state_dict()}
         forecast = getattr(loop.data, "forecast", None)
         state["memory"] = None if forecast is None else memory_choice(forecast)._asdict()
+        state["source_digest"] = source_digest()
         if epoch_values := loop.step_metrics.state_dict():
             state["epoch_values"] = epoch_values
         if loop.stall_guard.num_steps:

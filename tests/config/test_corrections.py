@@ -11,7 +11,7 @@ from lightning import Callback
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.compatibility import find_data_state
-from rlzoo.config.corrections import allow_corrections, unexplained_changes
+from rlzoo.config.corrections import allow_corrections, source_digest, unexplained_changes
 from rlzoo.config.records import Record
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
@@ -45,7 +45,8 @@ def test_only_changes_by_rlzoo_are_accepted(
     data = {"path": "rows.jsonl", "answer_column": "a", "parser_version": 3}
     record = Record({"data": data}, version=version).to_dict()
     state = {"rollout_step": 1, "fingerprint": {"train": {}}}
-    checkpoint = {"Data": state, "callbacks": {"Loop": {"record": record}}}
+    run = {"record": record, "source_digest": source_digest()}
+    checkpoint = {"Data": state, "callbacks": {"Loop": run}}
     allow_corrections(checkpoint, "last.ckpt", Record({"data": data | change}))
     assert [x for x in (False, True) if not unexplained_changes(["x"], state, x)] == accepted
 
@@ -118,7 +119,7 @@ def test_corrected_run_says_so_once(way, correction, settings, tmp_path, monkeyp
     with pytest.raises(UserError, match="the training prompts differ"):
         run_until(way, tmp_path, 3, file, **settings)
     state = torch.load(file)
-    state["callbacks"]["Loop"]["record"]["version"] = "0.9.0"
+    state["callbacks"]["Loop"]["source_digest"] = "another commit"
     torch.save(state, file)
     file = run_until(way, tmp_path, 3, file, **settings)
     # The step has taken one step's responses, to within a group, also from a new allocation.
