@@ -7,7 +7,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.cell_text import (
     is_filled,
     normalize_number,
@@ -18,6 +17,8 @@ from rlzoo.data.cell_text import (
 from rlzoo.data.tables import InvalidRow
 from rlzoo.errors import UserError
 from rlzoo.rewards.math.extraction import (
+    FILLER,
+    PROSE,
     boxed_answer,
     closed_boxes,
     final_section,
@@ -25,7 +26,7 @@ from rlzoo.rewards.math.extraction import (
     may_have_sections,
     without_thoughts,
 )
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 # Two `\boxed{...}` expressions may form one answer if they start at most this many characters
@@ -33,21 +34,21 @@ _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 _BOX_DISTANCE = 200
 # Captures the rest of the line after "answer is". The lookahead finds every occurrence in a line.
 _SENTENCE = re.compile(r"answer is\b[: ]*(?=([^\n]+))", re.IGNORECASE)
-# From `parser_version=4`, the answer may also stand on a later line than "answer is", after the
-# end of bold text, or after a line that opens a formula.
+# The answer may also stand on a later line than "answer is", after the end of bold text, or after a
+# line that opens a formula.
 _WRAPPED_SENTENCE = re.compile(
     r"answer is\b(?:[:\s]|\*\*(?=[:\s])|(?:\\\[|\$\$)(?= *\r?\n))*+(?=([^\n]+))", re.IGNORECASE
 )
 # Matches the gap between an answer and a reason or a further sentence, as in "$5$. I hope so."
-# A short word before the period, such as "St", may be an abbreviation.
-_NEXT_SENTENCE = re.compile(
-    r"(?:(?<=[0-9$)}%*])|(?<=[a-z]{3})|(?<=^[A-E]))"
-    r"(?:\. +(?=[A-Z][a-z]*,? [a-z])|, (?:because|since) )"
-)
-# `parser_version=1` uses this pattern, which finds only the first "answer is" of a line.
+_NEXT_SENTENCE = re.compile(r"\. +(?=[A-Z][a-z']*,? [a-z])|, (?:because|since) ")
+# Matches the start of a name up to an abbreviation, such as "St" or "John F", but not an option's
+# letter or a number with its unit.
+_ABBREVIATION = re.compile(r"(?![A-E]\Z)\D*\b[A-Z][a-z]{0,2}")
+# Releases before 0.4 used this pattern, which finds only the first "answer is" of a line.
 _FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
 # Matches a serialized list of quoted answers. It does not match [1, 2], which is an interval.
 _LIST = re.compile(r"""\[".*"\]|\['(?=(?s:.*)'\]\Z).*',?\s+'.*'\]""")
+_NUMBERS = re.compile(r"\[[-+\d.,eE\s]+\]")
 # Matches a list of one answer, as pandas writes it to a CSV file.
 _SINGLE_LIST = re.compile(r"\['[^']+'\]")
 # Matches a list in which Python has put double quotes around the texts with an apostrophe.
@@ -71,12 +72,13 @@ def plain(value: Any) -> str:
     return normalize_number(text)
 
 
-def boxed(value: Any, legacy: bool = False) -> str:
+def boxed(value: Any) -> str:
     r"""Extracts the answer from the last `\boxed{...}`, `\boxed 5` or `\fbox{...}` of a text.
 
     Earlier boxes that belong to the same answer are included, as when the verifier reads a
-    response. `legacy` is for a `parser_version` below 4.
+    response.
     """
+    legacy = reads_as_before(0, 9)
     text = to_text(value)
     start = last = max(map(text.rfind, _BOXES))
     if closed_boxes(text[last:]):
@@ -100,26 +102,53 @@ def hashes(value: Any) -> str:
     if not mark:
         raise InvalidRow("holds no ####")
     # Keep only the first line, since MetaMath continues with "The answer is: ...".
-    answer = answer.strip().partition("\n")[0]
-    if _OTHER_COMMA.search(answer) and not began_before(0, 9):
+    answer, _, below = answer.strip().partition("\n")
+    if is_heading_of(answer, below):
+        # A displayed formula may have its delimiters on lines of their own.
+        answer = next((line for line in below.splitlines() if re.search(r"\w", line)), below)
+    if _OTHER_COMMA.search(answer) and not reads_as_before(0, 9):
         return plain(answer)
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
 
-def sentence(value: Any, pattern: re.Pattern[str] = _WRAPPED_SENTENCE) -> str:
+def is_heading_of(line: str, below: str) -> bool:
+    """Returns whether a line such as "Final Answer" is a heading, and the answer is below it."""
+    if not below.strip() or re.search(r"\d", line) or not PROSE.search(line):
+        return False
+    is_announced = "answer" in line.lower() or re.match(r"[-*\s]*[\d$\\]", below)
+    return bool(is_announced) and cell_format(below) == "plain"
+
+
+def sentence(value: Any) -> str:
     """Extracts the rest of the sentence after the last "answer is" (MetaMath's format)."""
+    pattern = _SENTENCE if reads_as_before(0, 9) else _WRAPPED_SENTENCE
+    if reads_as_before(0, 4):
+        pattern = _FIRST_SENTENCE
     answers = pattern.findall(to_text(value))
     if not answers:
         raise InvalidRow('holds no "answer is"')
-    answer = answers[-1]
+    answer = without_filler(answers[-1])
     if pattern is _WRAPPED_SENTENCE:
         # "Check that the answer is correct" does not replace an earlier answer.
         stated = [x for x in answers if not re.match(r"correct\b", x)] or answers
-        answer = _NEXT_SENTENCE.split(stated[-1])[0]
+        answer = first_clause(without_filler(stated[-1]))
         # If the whole sentence is bold, only its closing mark follows the answer.
         if answer.count("**") == 1:
             answer = re.sub(r"\*\*\.?\s*\Z", "", answer)
     return plain(answer.strip().removesuffix("."))
+
+
+def without_filler(answer: str) -> str:
+    """Removes words such as "therefore" before a value, but not the article of "The Hague"."""
+    filler = FILLER.match(answer)
+    rest = answer[filler.end() :] if filler else ""
+    return rest if rest.strip(" .") and not PROSE.match(rest) else answer
+
+
+def first_clause(text: str) -> str:
+    """Cuts a text before a reason or a further sentence."""
+    clauses = (text[: gap.start()] for gap in _NEXT_SENTENCE.finditer(text))
+    return next((clause for clause in clauses if not _ABBREVIATION.fullmatch(clause)), text)
 
 
 def first(value: Any) -> str:
@@ -127,9 +156,15 @@ def first(value: Any) -> str:
     return plain(to_list(value)[0])
 
 
-def accepted_answers(value: Any) -> list[str]:
-    """Returns all correct answers in a cell, which holds a list of alternatives or one answer."""
-    is_text_list = isinstance(value, str) and re.match(r"""\s*\[\s*["']""", value)
+def accepted_answers(value: Any, is_declared: bool = False) -> list[str]:
+    """Returns all correct answers in a cell, which holds a list of alternatives or one answer.
+
+    Args:
+        is_declared: whether the user has said that the cells are lists. Otherwise the text [1, 2]
+            is an interval.
+    """
+    text = value.strip() if isinstance(value, str) else ""
+    is_text_list = re.match(r"""\[\s*["']""", text) or (is_declared and _NUMBERS.fullmatch(text))
     values = to_list(value) if isinstance(value, list) or is_text_list else [value]
     return [*map(plain, values)]
 
@@ -173,29 +208,25 @@ ANSWER_FORMATS: dict[str, Callable[[Any], str]] = {
 }
 
 
-def answer_parser(answer_format: str, parser_version: int) -> Callable[[Any], str]:
+def answer_parser(answer_format: str) -> Callable[[Any], str]:
     """Returns the function that extracts answers of a given format, such as "boxed".
 
     The format is a key of ANSWER_FORMATS.
     """
     parse = ANSWER_FORMATS[answer_format]
-    if answer_format == "sentence" and parser_version < 4:
-        parse = partial(sentence, pattern=_FIRST_SENTENCE if parser_version == 1 else _SENTENCE)
-    if answer_format == "boxed":
-        parse = partial(boxed, legacy=parser_version < 4)
     if answer_format in ("plain", *SOLUTION_FORMATS):
-        parse = partial(read_final_section, parse=parse, parser_version=parser_version)
-    if answer_format != ANY and parser_version < 4:
+        parse = partial(read_final_section, parse=parse)
+    if answer_format != ANY and reads_as_before(0, 9):
         return lambda value: normalize_number(parse(value), keeps_scripts=False)
     return parse
 
 
-def has_sections(value: Any, parser_version: int) -> bool:
+def has_sections(value: Any) -> bool:
     """Returns whether a cell may contain `<think>` reasoning or an `<answer>` element.
 
-    It is always False before `parser_version=3`, which introduced these tags.
+    Releases before 0.5 did not know these tags.
     """
-    return parser_version > 2 and isinstance(value, str) and may_have_sections(value)
+    return isinstance(value, str) and may_have_sections(value) and not reads_as_before(0, 5)
 
 
 def is_tagged(text: str) -> bool:
@@ -203,44 +234,40 @@ def is_tagged(text: str) -> bool:
     return last_tag(without_thoughts(text)) is not None
 
 
-def read_final_section(value: Any, parse: Callable[[Any], str], parser_version: int) -> str:
+def read_final_section(value: Any, parse: Callable[[Any], str]) -> str:
     """Extracts a reference answer from the text after any `<think>` reasoning.
 
     The verifier reads the same part of a response. The format inside an `<answer>` element is
     detected separately, so `parse` does not apply to it.
     """
-    if not has_sections(value, parser_version):
+    if not has_sections(value):
         return parse(value)
     if is_tagged(value):
-        return final_answer(value, parser_version)
-    section = final_section(value, legacy=parser_version < 4)
+        return final_answer(value)
+    section = final_section(value, legacy=reads_as_before(0, 9))
     if not section.strip():
         raise InvalidRow("has no answer after its thoughts")
     return parse(section)
 
 
-def final_answer(text: str, parser_version: int = PARSER_VERSION) -> str:
+def final_answer(text: str) -> str:
     """Extracts the answer from a text of unknown format, ignoring `<think>` reasoning.
 
     The answer may be in `<answer>` tags, in a box, or after #### or "answer is". Otherwise the
     whole text is the answer.
     """
-    if has_sections(text, parser_version):
-        text = final_section(text, legacy=parser_version < 4)
+    if has_sections(text):
+        text = final_section(text, legacy=reads_as_before(0, 9))
     else:
         # Older parsers read the last `<answer>` element, even inside the reasoning.
         text = last_tag(text) or text
     answer_format = cell_format(text)
-    if answer_format == "sentence" and parser_version < 4:
-        return sentence(text, _SENTENCE)
-    if answer_format == "boxed":
-        return boxed(text, legacy=parser_version < 4)
     if answer_format in SOLUTION_FORMATS:
         return ANSWER_FORMATS[answer_format](text)
     return normalize_number(to_text(text))
 
 
-def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
+def format_evidence(cells: Sequence[Any]) -> list[Any]:
     """Prepares the cells of an answer column for detecting their answer format.
 
     The `<think>` reasoning is removed from each cell. Empty cells and those with an `<answer>`
@@ -248,21 +275,21 @@ def format_evidence(cells: Sequence[Any], parser_version: int) -> list[Any]:
     """
     evidence = []
     for cell in cells:
-        if parser_version > 3 and not is_filled(cell) and not isinstance(cell, list | dict):
+        if not is_filled(cell) and not isinstance(cell, list | dict) and not reads_as_before(0, 9):
             continue
-        if not has_sections(cell, parser_version):
+        if not has_sections(cell):
             evidence.append(cell)
         elif not is_tagged(cell):
-            evidence.append(final_section(cell, legacy=parser_version < 4))
+            evidence.append(final_section(cell, legacy=reads_as_before(0, 9)))
     return evidence
 
 
-def has_work(value: Any, parser_version: int) -> bool:
+def has_work(value: Any) -> bool:
     """Returns whether a cell has `<think>` reasoning, or text outside its `<answer>` element."""
-    if not has_sections(value, parser_version):
+    if not has_sections(value):
         return False
     rest = re.sub("(?i)</?answer>", "", value)
-    legacy = parser_version < 4
+    legacy = reads_as_before(0, 9)
     if not legacy:
         rest = rest.replace("\r\n", "\n")
     return bool(rest.strip() != final_section(value, legacy).strip())
@@ -297,7 +324,7 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
 
 def is_single_list(value: Any) -> bool:
     """Returns whether a cell is read as a list of one text, such as ['18'] in a CSV file."""
-    return bool(_SINGLE_LIST.fullmatch(str(value))) and not began_before(0, 9)
+    return bool(_SINGLE_LIST.fullmatch(str(value))) and not reads_as_before(0, 9)
 
 
 def has_answer_mark(text: str) -> bool:
@@ -310,7 +337,7 @@ def has_answer_mark(text: str) -> bool:
     if below.strip() and line.strip() not in below:
         has_answer |= bool(_SENTENCE.search(below)) or any(box in above for box in _BOXES)
     is_heading = (has_answer and any(map(str.isalpha, line))) or ends_in_section(text)
-    return bool(mark) and (not is_heading or began_before(0, 9))
+    return bool(mark) and (not is_heading or reads_as_before(0, 9))
 
 
 def ends_in_section(text: str) -> bool:
@@ -326,7 +353,7 @@ def cell_format(value: Any) -> str:
     text = value.strip() if isinstance(value, str) else ""
     if isinstance(value, list) or _LIST.fullmatch(text):
         return ANY_OF
-    if _MIXED_LIST.fullmatch(text) and not began_before(0, 9):
+    if _MIXED_LIST.fullmatch(text) and not reads_as_before(0, 9):
         return ANY_OF
     if has_answer_mark(text):
         return "hashes"

@@ -13,7 +13,7 @@ import numpy as np
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
 from rlzoo.types.cells import parse_literal
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import OverLimit
 
 # A number in the data is refused if it has more than about this many digits when written without an
@@ -93,7 +93,7 @@ def join_lines(value: Any) -> str:
     """Converts a cell to text. The elements of a list become separate lines."""
     if not isinstance(value, list):
         return to_text(value)
-    allows_blanks = any(map(is_filled, value)) and not began_before(0, 9)
+    allows_blanks = any(map(is_filled, value)) and not reads_as_before(0, 9)
     return "\n".join("" if allows_blanks and x == "" else to_text(x) for x in to_list(value))
 
 

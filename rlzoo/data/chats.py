@@ -1,21 +1,24 @@
 """Parses the cells of a data file as questions, chats and their messages."""
 
+import json
 import re
-import unicodedata
 from collections.abc import Sequence
 from typing import Any
 
 from rlzoo.data.cell_text import filled_columns, is_filled, json_value, parse_text, to_text
+from rlzoo.data.chat_layouts import CALLS, ROLES, read_role, role_of, standard_chat
 from rlzoo.data.messages import called_functions, message_text
 from rlzoo.data.tables import InvalidRow, Row
 from rlzoo.types import get_cell
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 
 Turns = tuple[dict[str, Any], ...]
 # The usual names of a column that holds chats.
 CHATS = ("messages", "conversations")
+# NeMo Gym stores each prompt as a request to OpenAI's API, with the chat and its tool schemas.
+REQUEST_CHAT = "responses_create_params.input"
+REQUEST_TOOLS = "responses_create_params.tools"
 KNOWN_ROLES = ("system", "user", "assistant", "tool")
-ROLES = dict(human="user", gpt="assistant", chatgpt="assistant", bing="assistant", bard="assistant")
 # Matches the start of a list of messages that is serialized as a string.
 _CHAT = re.compile(
     r"""\s*\[\s*\{(?:\s*["'](?:role|content)["']\s*:|.*["']from["']\s*:\s*["'](?:human|user)["'])""",
@@ -24,6 +27,11 @@ _CHAT = re.compile(
 # In a message whose content is a list of parts, these values of `type` mark an image.
 IMAGE_PARTS = ("image", "image_url", "input_image")
 IMAGE_TYPE = re.compile(r"""["']type["']\s*:\s*["'](?:input_)?image""")
+
+
+def read_messages(chat: Sequence[Any]) -> Turns:
+    """Normalizes a chat of any layout that `standard_chat` and `read_message` know."""
+    return tuple(map(read_message, standard_chat(chat)))
 
 
 def read_message(turn: Any) -> dict[str, Any]:
@@ -43,18 +51,26 @@ def read_message(turn: Any) -> dict[str, Any]:
         fields["tool_calls"] = calls
     if not all(isinstance(f, dict) and f.get("name") for f in called_functions(fields)):
         raise InvalidRow(f"has tool_calls without the name of a function: {calls!s:.80}")
-    content = join_content(fields.get("content", "" if calls else None))
-    if not isinstance(role, str) or not isinstance(content, str):
+    content = fields.get("content", "" if calls else None)
+    if not isinstance(role, str) or content is None:
         raise InvalidRow(f"is a list, but not of messages with 'role' and 'content': {turn!s:.80}")
     role = read_role(role)
     if is_sharegpt and role not in KNOWN_ROLES:
         raise InvalidRow(f"has the role {role!r}, not one of {(*KNOWN_ROLES, *ROLES)}")
+    content = result_text(content) if role == "tool" else join_content(content)
+    if not isinstance(content, str):
+        raise InvalidRow(f"has a message of {role} whose content is no text: {content!s:.80}")
     return {**fields, "role": role, "content": content}
 
 
-def read_role(text: str) -> str:
-    role = unicodedata.normalize("NFKC", text).strip(" .:").lower()
-    return ROLES.get(role, role)
+def result_text(content: Any) -> str:
+    """Returns a tool's result as text. A result that is data, such as an object, becomes JSON."""
+    parts = content if isinstance(content, list) else ()
+    if any(isinstance(x, dict) and ("text" in x or x.get("type") in IMAGE_PARTS) for x in parts):
+        content = join_content(content)
+    if isinstance(content, str):
+        return content
+    return json.dumps(content, ensure_ascii=False, default=str)
 
 
 def join_content(content: Any) -> Any:
@@ -111,7 +127,7 @@ def is_chat(value: Any) -> bool:
 
 def first_role(text: str) -> str | None:
     """Returns the role of the first message in a serialized chat, or None for any other text."""
-    if not re.match(r"\s*\[\s*\{", text) or began_before(0, 9):
+    if not re.match(r"\s*\[\s*\{", text) or reads_as_before(0, 9):
         return None
     try:
         messages = parse_text(text, "chat")
@@ -137,7 +153,7 @@ def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
         return None, to_text(value)
     if not value:
         raise InvalidRow("is an empty list of messages")
-    turns = [*map(read_message, value)]
+    turns = [*read_messages(value)]
     if is_filled(system) and turns[0]["role"] != "system":
         turns.insert(0, {"role": "system", "content": to_text(system)})
     texts = [(turn["role"], message_text(turn)) for turn in turns]
@@ -158,9 +174,7 @@ def read_question(value: Any, system: Any = None) -> tuple[Turns | None, str]:
 
 def is_answer(message: Any) -> bool:
     """Returns whether a message comes from the assistant."""
-    if not isinstance(message, dict):
-        return False
-    return read_role(str(message.get("role") or message.get("from"))) == "assistant"
+    return role_of(message) in ("assistant", *CALLS)
 
 
 def detect_chat(rows: Sequence[Row]) -> tuple[str, str | None] | None:
@@ -169,7 +183,7 @@ def detect_chat(rows: Sequence[Row]) -> tuple[str, str | None] | None:
     The solution is the last message if the chats end with the assistant, and otherwise None.
     Without a chat column, the result is None.
     """
-    for name in filled_columns(CHATS, rows):
+    for name in filled_columns([*CHATS, REQUEST_CHAT], rows):
         last = [turn for row in rows if isinstance(turn := get_cell(row, f"{name}.-1"), dict)]
         if last:
             return name, f"{name}.-1" if any(map(is_answer, last)) else None

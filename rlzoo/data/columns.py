@@ -8,13 +8,13 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.answers import ANY_OF, cell_format, is_single_list
 from rlzoo.data.formats import CHOICE_ANSWERS
 from rlzoo.data.options import count_matches, has_options
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
+from rlzoo.utils.data_release import reads_as_before
 
 AUTO = "auto"
 # With `answer_column=optional`, the answer column is detected, but data without answers is accepted
@@ -74,7 +74,6 @@ class Columns(NamedTuple):
     # `RECORDED`; None for other files. If it is set, this `Columns` applies only to rows with
     # exactly this string.
     record: str | None = None
-    parser_version: int = PARSER_VERSION
 
     @property
     def chat(self) -> str:
@@ -91,16 +90,16 @@ class Columns(NamedTuple):
     def to_record(self) -> str:
         """Serializes these column names as JSON, which `rlzoo curate` saves in each row.
 
-        `is_raw` and `parser_version` are left out, since they belong to a run and not to the data.
+        `is_raw` is left out, since it belongs to a run and not to the data.
         """
         fields = self._asdict()
-        del fields["is_raw"], fields["record"], fields["parser_version"]
+        del fields["is_raw"], fields["record"]
         return json.dumps({name: value for name, value in fields.items() if value})
 
     def names(self) -> Iterator[tuple[str, str]]:
         """Yields (field name, column name) for each column that is set."""
         for field in self._fields:
-            if field in ("answer_format", "is_prompt", "is_raw", "record", "parser_version"):
+            if field in ("answer_format", "is_prompt", "is_raw", "record"):
                 continue
             value = getattr(self, field) or ()
             yield from ((field, name) for name in ((value,) if isinstance(value, str) else value))
@@ -169,7 +168,7 @@ class Layout(NamedTuple):
         if len(self.variants) == 1:
             return self.variants[0]
         columns = self._by_answer(row)
-        if columns.solution is None or columns.has_solution(row) or columns.parser_version < 4:
+        if columns.solution is None or columns.has_solution(row) or reads_as_before(0, 9):
             return columns
         alike = (x for x in self.variants if x._replace(solution=columns.solution) == columns)
         filled = (x for x in alike if get_cell(row, x.solution or "") is not None)

@@ -28,7 +28,15 @@ from rlzoo.data.answers import (
     is_single_list,
 )
 from rlzoo.data.cell_text import filled_columns, is_copied, is_filled
-from rlzoo.data.chats import CHATS, detect_chat, is_chat, read_objects, read_question
+from rlzoo.data.chats import (
+    CHATS,
+    REQUEST_CHAT,
+    REQUEST_TOOLS,
+    detect_chat,
+    is_chat,
+    read_objects,
+    read_question,
+)
 from rlzoo.data.columns import (
     AUTO,
     OPTIONAL,
@@ -85,6 +93,7 @@ from rlzoo.data.tables import (
 )
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
+from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import load_json
 
 log = logging.getLogger(__name__)
@@ -179,7 +188,7 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         file_rows = dict_rows(table, sampled[: end - file.start]) if len(ends) > 1 else []
         # The sample of a short file goes on into the next files, unless they are of another kind.
         is_mixed = file_rows and main_columns(file_rows) != main_columns(rows)
-        if is_mixed and settings.parser_version > 3:
+        if is_mixed and not reads_as_before(0, 9):
             sampled = sampled[: end - file.start]
             rows = [*file_rows]
         if not rows or any(columns.record and columns.fit(rows[0]) for columns in known):
@@ -197,7 +206,7 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         rows += later_questions(table, LATER, chosen, rows, sampled)
         if missing := missing_names(chosen, rows):
             rows += later_questions(table, [*map(re.escape, missing)], chosen, rows, sampled)
-        if chosen.parser_version > 3 and chosen.answer in (AUTO, OPTIONAL):
+        if chosen.answer in (AUTO, OPTIONAL) and not reads_as_before(0, 9):
             rows[num_first:] = without_other_answers(rows[num_first:], file_rows)
         columns = resolve_columns(chosen, rows, name, file_rows)
         # A row is read by the first columns that fit it.
@@ -205,16 +214,11 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         proposals.insert(position, Proposal(columns, name, chosen, rows, num_first))
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
         others = [*columns_of_other_rows(columns, chosen, rows, name)]
-        if columns.options and not others and settings.parser_version > 3:
+        if columns.options and not others and not reads_as_before(0, 9):
             spread = range(file.start, end, 1 + (end - file.start) // NUM_SAMPLED)
             others += columns_of_other_rows(columns, chosen, dict_rows(table, spread), name)
         proposals += map(Proposal, others)
-    if (
-        proposals
-        and len(ends) > 1
-        and settings.solution == REQUIRED
-        and settings.parser_version > 3
-    ):
+    if proposals and len(ends) > 1 and settings.solution == REQUIRED and not reads_as_before(0, 9):
         known = [proposal.columns for proposal in proposals]
         proposals += map(Proposal, other_solutions(table, ends, Layout((*known,))))
     return proposals or [Proposal(NO_COLUMNS)]
@@ -247,7 +251,7 @@ def without_other_answers(rows: Sequence[Row], file_rows: Sequence[Row]) -> list
 
 def misses_answers(columns: Columns, settings: Columns, rows: Sequence[Row]) -> bool:
     """Returns whether `rows` have an answer column that is preferred to that of `columns`."""
-    is_detected = settings.answer in (AUTO, OPTIONAL) and settings.parser_version > 3
+    is_detected = settings.answer in (AUTO, OPTIONAL) and not reads_as_before(0, 9)
     preferred = {"solution": ANSWERS, "answer": ("final_answer",)}
     names = preferred.get(str(columns.answer).lower(), ())
     return is_detected and bool(filled_columns(names, rows))
@@ -259,7 +263,7 @@ def missing_names(settings: Columns, rows: Sequence[Row]) -> list[str]:
     Later rows may have them, if the table mixes several tasks.
     """
     lacks_answers = not filled_columns([*CHOICE_ANSWERS, "solution"], rows)
-    if settings.parser_version < 4:
+    if reads_as_before(0, 9):
         return [*ANSWERS] if lacks_answers and settings.answer == AUTO else []
     names = [x for _, x in settings.names() if x not in (AUTO, OPTIONAL, REQUIRED, ANY)]
     names = [name for name in names if not any(has_column(row, name) for row in rows)]
@@ -370,12 +374,12 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
     if columns.options:
         # Only letters and indices can be told apart in every single row.
         other = {"letter": "index", "index": "letter"}.get(columns.answer_format)
-        if other and rows and columns.parser_version > 3:
+        if other and rows and not reads_as_before(0, 9):
             count = partial(count_matches, rows, columns.options, columns.answer)
             if not count(columns.answer_format) and count(other) == len(rows):
                 return columns._replace(answer_format=other)
         return columns
-    cells = format_evidence([get_cell(row, columns.answer) for row in rows], columns.parser_version)
+    cells = format_evidence([get_cell(row, columns.answer) for row in rows])
     formats = {cell_format(cell) for cell in cells if cell is not None}
     if cells and all(map(is_single_list, cells)):
         formats = {ANY_OF}
@@ -425,7 +429,7 @@ def resolve_columns(
     columns = resolve_answer_of_file(columns, rows, name, file_rows)
     if columns.answer_format in (AUTO, ANY):
         cells = [get_cell(row, columns.answer or "") for row in file_rows or rows]
-        cells = format_evidence(cells, columns.parser_version)
+        cells = format_evidence(cells)
         is_supervised = settings.answer == OPTIONAL and settings.solution != AUTO
         accepts_any = columns.answer_format == ANY or is_supervised
         answer_format = detect_format(cells, f"{name}, column {columns.answer!r}", accepts_any)
@@ -480,10 +484,10 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
         if last_message and settings.solution in (AUTO, REQUIRED):
             return settings._replace(question=(column,), solution=last_message)
         return settings._replace(question=(column,))
-    column, is_prompt = detect_question(rows, name, settings.parser_version)
+    column, is_prompt = detect_question(rows, name)
     if settings.is_raw:
         return settings._replace(question=(column,))
-    question = (column,) if is_prompt else join_parts(column, rows, settings.parser_version)
+    question = (column,) if is_prompt else join_parts(column, rows)
     return settings._replace(question=question, is_prompt=is_prompt)
 
 
@@ -517,14 +521,14 @@ def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns
     elif options and WRONG_OPTION.fullmatch(options[0]):
         # The option columns hold only wrong answers, and the answer column holds the correct
         # option. A complete prompt does not show the shuffled letters, so its answer is the text.
-        if settings.parser_version > 3 and all(is_complete(row, settings) for row in rows):
+        if not reads_as_before(0, 9) and all(is_complete(row, settings) for row in rows):
             options = ()
         else:
             options = (answer, *options)
             answer_format = "first_option"
     elif options and answer_format in (AUTO, ANY):
         choices = [row for row in rows if any(has_options(get_cell(row, x)) for x in options)]
-        are_named = settings.options != (AUTO,) and settings.parser_version > 3
+        are_named = settings.options != (AUTO,) and not reads_as_before(0, 9)
         choice_format = detect_choice_format(options, answer, choices, name, are_named)
         options = options if choice_format else ()
         answer_format = choice_format or answer_format
@@ -602,7 +606,7 @@ def rows_with(batch: pyarrow.RecordBatch, names: str) -> Iterable[tuple[int, Any
     return zip(matches, parse(batch.filter(mask)), strict=True)
 
 
-def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tuple[str, bool]:
+def detect_question(rows: Sequence[Row], table: str) -> tuple[str, bool]:
     """Returns the question column, and whether it holds complete prompts.
 
     No instructions are added to a complete prompt.
@@ -637,7 +641,7 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
         return all(text in other for text, other in pairs)
 
     varying = [name for name in names if len({*texts[name]}) > 1]
-    candidates = varying if varying and parser_version > 1 else names
+    candidates = varying if varying and not reads_as_before(0, 4) else names
     bare = next(filter(is_contained, candidates), "")
     if bare and texts[bare] == texts.get(prompt, texts[bare]):
         return bare, False
@@ -649,14 +653,14 @@ def detect_question(rows: Sequence[Row], table: str, parser_version: int) -> tup
     raise ambiguous("question", names[0], other, table)
 
 
-def join_parts(question: str, rows: Sequence[Row], parser_version: int) -> tuple[str, ...]:
+def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
     """Lists the columns whose texts are joined to form the full question, in reading order.
 
     A context goes before the question; Alpaca's `input` and starter code go after it. Nothing is
     joined to a chat, and a column is skipped if the question already contains its text.
     """
     cells = (get_cell(row, question) for row in rows)
-    if any(is_chat(cell) if parser_version > 3 else isinstance(cell, list) for cell in cells):
+    if any(isinstance(x, list) if reads_as_before(0, 9) else is_chat(x) for x in cells):
         return (question,)
     names = filled_columns(PARTS if question.lower() == "instruction" else PARTS[:-1], rows)
 
@@ -664,7 +668,7 @@ def join_parts(question: str, rows: Sequence[Row], parser_version: int) -> tuple
         has_numbers = any(
             isinstance(row.get(name), Number) and is_filled(row[name]) for row in rows
         )
-        is_input = name.lower() == "input" and parser_version > 3
+        is_input = name.lower() == "input" and not reads_as_before(0, 9)
         return (is_input and has_numbers) or not is_copied(name, (question,), rows)
 
     names = [question, *filter(is_new, names)]
@@ -688,7 +692,8 @@ def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
     """Detects the column with tool schemas, unless the chats already contain the schemas."""
     if not any(is_chat(get_cell(row, columns.chat)) for row in rows):
         return None
-    for name in filled_columns([TOOLS], rows):
+    names = [TOOLS, REQUEST_TOOLS] if columns.chat == REQUEST_CHAT else [TOOLS]
+    for name in filled_columns(names, rows):
         for row in rows:
             with suppress(InvalidRow):
                 tools = read_objects(get_cell(row, name), TOOLS)
@@ -744,7 +749,7 @@ def has_worked_answers(columns: Columns, rows: Sequence[Row]) -> bool:
     """Returns whether the answer column holds worked solutions, and not just final answers."""
     if columns.answer is None or columns.answer_format != "plain":
         return columns.answer_format in SOLUTION_FORMATS
-    return all(has_work(get_cell(row, columns.answer), columns.parser_version) for row in rows)
+    return all(has_work(get_cell(row, columns.answer)) for row in rows)
 
 
 def undetected(field: str, rows: Sequence[Row], table: str) -> UserError:

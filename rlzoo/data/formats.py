@@ -25,10 +25,9 @@ import pyarrow.csv
 import pyarrow.feather
 import pyarrow.parquet
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.json_text import MARKING, array_elements, line_blocks
 from rlzoo.errors import UserError
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import DOCUMENT, ROW, TEXT, OverLimit
 
 COMPRESSED = {  # magic bytes -> fsspec's name of the compression
@@ -99,7 +98,6 @@ class Content(NamedTuple):
     kind: str  # "jsonl", "csv", "parquet", "arrow", or "text" with a prompt on each line
     encoding: str  # the text encoding, such as "utf-8"
     packing: str | None  # fsspec's name of the compression; None if uncompressed
-    parser_version: int = PARSER_VERSION
 
 
 def open_file(path: Path, packing: str | None) -> IO[bytes]:
@@ -175,7 +173,7 @@ def is_table(text: str) -> bool:
     # Skip the last line, which may be cut off.
     counts = {line.count(separator) for line in lines[:-1]}
     is_even = len(names) > 1 and len(lines) > 2 and len(counts) == 1
-    if began_before(0, 9):
+    if reads_as_before(0, 9):
         return is_even or " ".join(names).lower() in QUESTIONS
     if len({name.lower() for name in names} & NAMES) > 1:
         return True
@@ -413,7 +411,7 @@ def read_csv(path: Path, content: Content) -> pyarrow.Table:
         with open_file(path, content.packing) as file:
             table = read_long_rows(file, content, separator, names, num_lines)
     table = table.select([i for i, name in enumerate(names) if name != f"unnamed {i}"])
-    return convert_commas(table, content.parser_version) if separator == ";" else table
+    return convert_commas(table) if separator == ";" else table
 
 
 def first_lines(file: IO[bytes], content: Content) -> list[str]:
@@ -518,13 +516,14 @@ def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
     return max(results, key=itemgetter(0))[1:]
 
 
-def convert_commas(table: pyarrow.Table, parser_version: int) -> pyarrow.Table:
+def convert_commas(table: pyarrow.Table) -> pyarrow.Table:
     """Rewrites 1.209.600,50 as 1209600.50 in columns of numbers with decimal commas."""
-    decimal_comma = _DECIMAL_COMMA if parser_version == 1 else f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
+    legacy = reads_as_before(0, 4)
+    decimal_comma = _DECIMAL_COMMA if legacy else f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
     for i, name in enumerate(table.column_names):
         column = table[i]
         # Trim the cells, since a space may follow each separator.
-        if parser_version > 1:
+        if not legacy:
             column = pyarrow.compute.utf8_trim_whitespace(column)
         numbers = column.drop_null()
         is_number = pyarrow.compute.match_substring_regex(numbers, _COMMA_NUMBER)

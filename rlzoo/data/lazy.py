@@ -10,11 +10,9 @@ from typing import Any, NamedTuple, overload
 import numpy as np
 from numpy.typing import NDArray
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_hash, to_bytes
-from rlzoo.utils.first_release import began_before
 
 Array = NDArray[Any]
 
@@ -313,21 +311,10 @@ def prompt_changes(before: dict[str, Any], now: dict[str, Any], split: str) -> l
     return [change]
 
 
-def first_parser_version() -> int:
-    """Returns the default of `data.parser_version` in the release that began the current run."""
-    for version, replaced_in in {1: (0, 4), 2: (0, 5), 3: (0, 9)}.items():
-        if began_before(*replaced_in):
-            return version
-    return PARSER_VERSION
-
-
-def check_changes(
-    changes: Sequence[str], newest_parser: int = PARSER_VERSION, has_images: bool = False
-) -> None:
+def check_changes(changes: Sequence[str], has_images: bool = False) -> None:
     """Raises a UserError if the data of a resumed run has changed, as listed in `changes`.
 
     Args:
-        newest_parser: the default of `data.parser_version` when the checkpoint was saved.
         has_images: whether the prompts have images, which an earlier version may have ignored.
     """
     if not changes:
@@ -338,9 +325,4 @@ def check_changes(
     )
     if has_images:
         message += " If it began without the images, set data.image_column=null."
-    if newest_parser < PARSER_VERSION:
-        message += (
-            " If the data is the same, read it as the run's version of rlzoo did:"
-            f" data.parser_version={newest_parser}."
-        )
     raise UserError(message)

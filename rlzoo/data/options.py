@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.answers import final_answer, is_single_list
 from rlzoo.data.cell_text import (
     filled_columns,
@@ -23,7 +22,7 @@ from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +71,7 @@ _LABEL = re.compile(r"(?:^|(?<=[\s,;]))\(?([A-J])\s?[).:]\s*", re.IGNORECASE)
 _LONG_LABEL = re.compile(_LABEL.pattern.replace("A-J", "A-Z"), re.IGNORECASE)
 _RATIO = re.compile("[a-z](?::[a-z])+")
 # Matches the start of a list or dict that is written as text.
-_SERIALIZED = re.compile(r"""\s*[\[{]\s*["'{]""")
+_SERIALIZED = re.compile(r"""\s*[\[{]\s*(?:\[\s*)?["'{]""")
 # Matches LaTeX's \text{...} or \textbf{...} around an answer letter.
 _TEXT_COMMAND = re.compile(r"\A\\text(?:bf)?\{(.*)\}\Z")
 # Matches the word before the label in an answer such as "option2".
@@ -106,7 +105,7 @@ class Options(NamedTuple):
     def position(self, answer: str, answer_format: str) -> int:
         """Returns the index of the option that an answer refers to."""
         position = -1
-        if answer_format.startswith("index") and not began_before(0, 9):
+        if answer_format.startswith("index") and not reads_as_before(0, 9):
             # pandas writes an integer as 2.0 if its column has empty cells.
             answer = answer.removesuffix(".0")
         label = _NAMED.sub("", answer.strip("(). ").upper())
@@ -130,12 +129,12 @@ class Options(NamedTuple):
 
 
 def label_pattern(texts: Sequence[str]) -> re.Pattern[str]:
-    return _LONG_LABEL if len(texts) > 10 and not began_before(0, 9) else _LABEL
+    return _LONG_LABEL if len(texts) > 10 and not reads_as_before(0, 9) else _LABEL
 
 
 def has_options(cell: Any) -> bool:
     """Returns whether a cell of an option column is filled. In a CSV file, [] is an empty list."""
-    return is_filled(cell) and (cell != "[]" or began_before(0, 9))
+    return is_filled(cell) and (cell != "[]" or reads_as_before(0, 9))
 
 
 def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Options:
@@ -149,7 +148,7 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
         # If the names differ only in their last character, that is the label, such as A for
         # `option_a`. Answers may use these labels.
         has_labels = len({name[:-1].lower() for name in names}) == 1 and len(names) == len(texts)
-        has_labels |= began_before(0, 9)
+        has_labels |= reads_as_before(0, 9)
         labels = [name[-1].upper() for name in names] if has_labels else [*LETTERS[: len(texts)]]
         options = Options(labels, texts)
     else:
@@ -160,7 +159,7 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
         options = Options(list(LETTERS[: len(texts)]), texts)
     if len([*filter(None, options.texts)]) < 2:
         raise InvalidRow(f"column {names[0]!r} (data.options_column) has fewer than two options")
-    if len(options.texts) > len(LETTERS) and not began_before(0, 9):
+    if len(options.texts) > len(LETTERS) and not reads_as_before(0, 9):
         raise InvalidRow(f"column {names[0]!r} (data.options_column) has more than 26 options")
     return options
 
@@ -169,7 +168,7 @@ def options_in_column(row: Row, name: str) -> list[Any]:
     """Returns the options in one of several columns. A CSV file holds a list of them as text."""
     cell = get_cell(row, name)
     is_plural = WRONG_OPTION.fullmatch(name) and name.lower().endswith("s")
-    if is_plural and not began_before(0, 9):
+    if is_plural and not reads_as_before(0, 9):
         with suppress(InvalidRow):
             return to_list(cell)
     return cell if type(cell) is list else [cell]
@@ -182,17 +181,16 @@ def option_texts(cells: Iterable[Any]) -> list[str]:
 def parse_options(cell: Any) -> Options:
     """Parses the options in a cell: a list or dict (possibly as JSON), or text like `A) 1 B) 2`."""
     if isinstance(cell, str):
-        is_serialized = _SERIALIZED.match(cell) and not began_before(0, 9)
+        is_serialized = _SERIALIZED.match(cell) and not reads_as_before(0, 9)
         marks = [] if is_serialized else list(_LABEL.finditer(cell))
         if len(marks) > 1 and "".join(mark[1] for mark in marks).upper() == LETTERS[: len(marks)]:
             ends = [mark.start() for mark in marks[1:]] + [len(cell)]
             spans = zip(marks, ends, strict=True)
             return parse_options([cell[mark.end() : end].strip(" ,;\n") for mark, end in spans])
         cell = parse_text(cell, "list of options")
+    cell = labelled_options(cell) or cell
     if fields := option_fields(cell):
-        names = sorted(fields, key=lambda name: not name.endswith("text"))
-        lists = (next((fields[n] for n in names if re.fullmatch(k, n)), []) for k in OBJECT_KEYS)
-        texts, labels = map(option_texts, lists)
+        texts, labels = map(option_texts, texts_and_labels(fields))
     elif isinstance(cell, dict):
         # The dict maps labels to texts, as in {A: ..., B: ...}. Parquet fills absent options with
         # null.
@@ -208,7 +206,7 @@ def parse_options(cell: Any) -> Options:
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
         # Options such as (a) or the ratio a:b refer to parts of the question, so they are texts.
         are_texts = any(all(map(x.fullmatch, texts)) for x in (label_pattern(texts), _RATIO))
-        if are_texts and not began_before(0, 9):
+        if are_texts and not reads_as_before(0, 9):
             has_all = False
         # Treat the options' leading letters as labels only if they run A, B, C, ... with at most
         # one letter missing. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
@@ -219,6 +217,43 @@ def parse_options(cell: Any) -> Options:
     if len(labels) != len(texts) or not any(labels):
         labels = list(LETTERS[: len(texts)])
     return Options([label.strip("(). ").upper() for label in labels], texts)
+
+
+def labelled_options(cell: Any) -> dict[str, Any]:
+    """Converts options that are pairs, as {A: pear} or [A, pear], to one dict; others give {}."""
+    options = {}
+    for option in cell if isinstance(cell, list) else ():
+        # Parquet gives each dict the keys of all others, with null.
+        if isinstance(option, dict):
+            option = [x for item in option.items() if item[1] is not None for x in item]
+        match option:
+            # A pair that begins with a number may be a point.
+            case [str(label), text] if is_label(label):
+                options[label] = text
+            case []:
+                continue
+            case _:
+                return {}
+    return options
+
+
+def texts_and_labels(fields: dict[str, list[Any]]) -> tuple[list[Any], list[Any]]:
+    """Chooses among the fields of options by their names, or else by their values."""
+    names = sorted(fields, key=lambda name: not name.endswith("text"))
+    texts, labels = (
+        next((fields[name] for name in names if re.fullmatch(key, name)), []) for key in OBJECT_KEYS
+    )
+    if texts:
+        return texts, labels
+    columns = [x for name, x in fields.items() if x is not labels and not _MARK.fullmatch(name)]
+    if not labels and len(columns) > 1:
+        labels = next((column for column in columns if all(map(is_label, column))), [])
+    others = [column for column in columns if column is not labels]
+    return others[0] if len(others) == 1 else [], labels
+
+
+def is_label(value: Any) -> bool:
+    return re.fullmatch(r"\(?(?:[A-Za-z]|\d\d?)[).]?", str(value)) is not None
 
 
 def option_fields(cell: Any) -> dict[str, list[Any]]:
@@ -237,20 +272,14 @@ def read_marks(cell: Any) -> list[bool]:
     for name, column in option_fields(cell).items():
         # The labels [0, 1] may just number two options, so they are not read as flags for the
         # correct option.
-        is_label = name.lower().startswith("label") or began_before(0, 9)
-        is_number = is_label and [*map(str, column)] == ["0", "1"]
+        has_labels = name.lower().startswith("label") or reads_as_before(0, 9)
+        is_number = has_labels and [*map(str, column)] == ["0", "1"]
         if _MARK.fullmatch(name) and not is_number and all(x in (None, 0, 1) for x in column):
             return [*map(bool, column)]
     return []
 
 
-def correct_letter(
-    row: Row,
-    names: Sequence[str],
-    answer: str,
-    answer_format: str,
-    parser_version: int = PARSER_VERSION,
-) -> str | None:
+def correct_letter(row: Row, names: Sequence[str], answer: str, answer_format: str) -> str | None:
     """Returns the letter of a row's correct option, or None if the row has no answer."""
     value = get_cell(row, answer)
     if not is_filled(value):
@@ -264,13 +293,13 @@ def correct_letter(
             value = texts[marks.index(True)]
         answer_format = "option"
     text = to_text(value[0] if isinstance(value, list) and len(value) == 1 else value)
-    if isinstance(value, bool) and not began_before(0, 9):
+    if isinstance(value, bool) and not reads_as_before(0, 9):
         text = next((option for option in options.texts if option.lower() == text), text)
     with suppress(InvalidRow):
         return options.letters[options.position(text, answer_format)]
     if is_single_list(text):
         text = to_text(to_list(text)[0])
-    text = normalize_number(final_answer(text, parser_version), keeps_scripts=parser_version > 3)
+    text = normalize_number(final_answer(text), keeps_scripts=not reads_as_before(0, 9))
     text = _TEXT_COMMAND.sub(r"\1", text)
     return options.letters[options.position(text, answer_format)]
 
@@ -296,7 +325,7 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
         cells = [cell for row in rows if has_options(cell := get_cell(row, name))]
         others = [x for x in cells if not isinstance(x, list | dict)]
         is_list = not others
-        if name not in lists and not began_before(0, 9):
+        if name not in lists and not reads_as_before(0, 9):
             is_list = all(isinstance(cell, str) and _SERIALIZED.match(cell) for cell in others)
         if cells and name.lower() in OPTION_LISTS[: None if is_list else 2]:
             return (name,)
@@ -309,7 +338,7 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
             characters = map(chr, range(ord(first), ord(max(used)) + 1))
             stem = group[first][:-1]
             columns = [group.get(x, f"{stem}{x}") for x in characters]
-            if max(used) in "9j" and not began_before(0, 9):
+            if max(used) in "9j" and not reads_as_before(0, 9):
                 letters = LETTERS if columns[-1].endswith("J") else LETTERS.lower()
                 endings = letters[10:] if first == "a" else range(10, 100)
                 columns += takewhile(filled.__contains__, (f"{stem}{x}" for x in endings))
@@ -344,7 +373,7 @@ def is_first_marked(cells: Sequence[Any]) -> bool:
     Args:
         cells: for each row, the options with their flags, or just the list of flags.
     """
-    if began_before(0, 9):
+    if reads_as_before(0, 9):
         return all("'A'" not in str(cell) and (read_marks(cell) or cell)[0] for cell in cells)
     has_letters = all("'A'" in str(cell) for cell in cells)
     marks = (read_marks(cell) or read_marks({"correct": cell}) for cell in cells)

@@ -9,7 +9,7 @@ from typing import Any, Literal
 import numpy as np
 
 from rlzoo.compatibility.defaults import PARSER_VERSION
-from rlzoo.data.answers import ANY
+from rlzoo.data.answers import ANY, ANY_OF
 from rlzoo.data.columns import AUTO, OPTIONAL, REQUIRED, Columns
 from rlzoo.data.detection import detect_layout
 from rlzoo.data.files import has_splits, path_text
@@ -22,7 +22,7 @@ from rlzoo.data.templates import PromptSource as PromptSource
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reading_as, reads_as_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.rng import derive_seed
 from rlzoo.utils.values import AtLeast0, AtLeast1, PathText, Seed, ShareBelow1, Text
@@ -86,13 +86,13 @@ class FilePrompts:
             data file's folder, and then the working directory.
         fetch_images: whether images are downloaded from their web addresses.
         skip_totals: whether to leave out the last row of a CSV file if it holds the column sums.
-        parser_version: selects an older parser, so that runs of older versions can resume. 3 reads
-            the data as rlzoo 0.8.0 did: it turns 10² into 102, ends at a line break after "answer
-            is:", and looks for optional answers and solutions only in the first rows. 2 reads
-            it as rlzoo 0.4.0 did: it also looks for the answer in the whole cell, including
-            `<think>` reasoning. 1 reads it as rlzoo 0.3.0 did: in addition, it takes the first
+        parser_version: selects an older parser. 3 reads the data as rlzoo 0.8.0 did: for example,
+            it turns 10² into 102, ends at a line break after "answer is:", and looks for optional
+            answers and solutions only in the first rows. 2 reads it as rlzoo 0.4.0 did: it also
+            looks for the answer in the whole cell, including `<think>` reasoning, and does not
+            limit the size of rows. 1 reads it as rlzoo 0.3.0 did: in addition, it takes the first
             "answer is" of a line, leaves 0,125 in a CSV file unchanged, and may take a constant
-            column as the question.
+            column as the question. A resumed run that began before 0.9 uses 3 at most.
 
     Raises:
         UserError: no path is set, or the fractions leave no training prompts. `load` raises it for
@@ -167,7 +167,6 @@ class FilePrompts:
             tools=tools_column,
             template_arguments=template_arguments_column,
             image=image_column if isinstance(image_column, str | None) else tuple(image_column),
-            parser_version=parser_version,
         )
         self.image_folder = image_folder
         self.fetch_images = fetch_images
@@ -247,11 +246,11 @@ class FilePrompts:
         """
         table, reader = self.open_split(split if self.is_separate(split) else "train")
         if table not in self._sources:
-            self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
             is_main = split == "train" or self.paths[split] is None or self.paths["train"] is None
-            self._sources[table] = self.find_sources(
-                table, is_main and not any(self._sources.values())
-            )
+            needs_sources = is_main and not any(self._sources.values())
+            with reading_as(self):
+                self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
+                self._sources[table] = self.find_sources(table, needs_sources)
         rows = self._scans[table]
         indices = self.split_indices(rows, split)
         if not len(indices):
@@ -263,6 +262,7 @@ class FilePrompts:
         sources = self._sources[table]
         sources = sources and sources.at(indices)
 
+        @reading_as(self)
         def create(chosen: Array) -> list[Prompt]:
             source_rows = table.rows(rows.rows[indices[chosen]].tolist())
             prompts = [reader.prompt(row) for row in source_rows if row is not None]
@@ -345,6 +345,10 @@ class FilePrompts:
 
     def open_split(self, split: str) -> tuple[Table, RowReader]:
         """Returns the table and the row reader of a split, and opens each table only once."""
+        with reading_as(self):
+            return self._open_split(split)
+
+    def _open_split(self, split: str) -> tuple[Table, RowReader]:
         path = self.paths[split]
         name = self.splits[split]
         key = f"{split}_path"
@@ -362,11 +366,11 @@ class FilePrompts:
         elif self.paths["train"] not in (None, path):
             options = {}
         # Without a split name, a folder or hub data set has other files for each purpose.
-        has_own_files = name is None and has_splits(path) and not began_before(0, 9)
+        has_own_files = name is None and has_splits(path) and not reads_as_before(0, 9)
         origin = path, name, split if has_own_files else None
         if origin not in self._tables:
             options |= {"purpose": split, "split": name, "file_format": self.file_format}
-            options |= {"parser_version": self.parser_version, "skip_totals": self.skip_totals}
+            options |= {"skip_totals": self.skip_totals}
             table = open_table(path, key, **options)
             needs_solution = self.needs_solution and split == "train"
             settings = self.columns
@@ -379,7 +383,7 @@ class FilePrompts:
             # The settings name the training data's columns, whichever split is opened first.
             is_main = self.paths["train"] in (None, path)
             is_first = is_main and not self._tables
-            is_first |= split == "train" and not began_before(0, 9)
+            is_first |= split == "train" and not reads_as_before(0, 9)
             layout = detect_layout(table, settings, is_first, folders, has_episodes)
             # Rows may lack an answer if the answer column is optional, or if `answer_format=any`.
             # With `any`, only reward functions read the answers, and each function may apply to
@@ -395,6 +399,7 @@ class FilePrompts:
                 folders,
                 self.fetch_images,
                 searches_answers=settings.answer_format != ANY,
+                has_declared_lists=settings.answer_format == ANY_OF,
             )
             self._tables[origin] = table, reader
         return self._tables[origin]

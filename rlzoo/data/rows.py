@@ -21,7 +21,8 @@ from rlzoo.data.answers import (
     has_sections,
     hashes,
 )
-from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_number, to_text
+from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_list, to_number, to_text
+from rlzoo.data.chat_layouts import standard_chat
 from rlzoo.data.chats import (
     Turns,
     first_role,
@@ -29,7 +30,7 @@ from rlzoo.data.chats import (
     is_answer,
     is_chat,
     read_arguments,
-    read_message,
+    read_messages,
     read_objects,
     read_question,
 )
@@ -53,7 +54,7 @@ from rlzoo.data.tables import (
 from rlzoo.types import ACCEPTED, TOLERANCE, Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import Release, reads_as_before
 from rlzoo.utils.input_limits import TEXT, find_excess
 
 log = logging.getLogger(__name__)
@@ -84,6 +85,7 @@ class RowReader:
         fetch_images: whether images given as web addresses are downloaded.
         searches_answers: whether the size limits for text apply to answers. Answers that only
             reward functions read may be larger, such as the tests of a program.
+        has_declared_lists: whether the user has set `any_of`; see `accepted_answers`.
     """
 
     layout: Layout
@@ -94,6 +96,7 @@ class RowReader:
     image_folders: tuple[str, ...] = ()
     fetch_images: bool = False
     searches_answers: bool = True
+    has_declared_lists: bool = False
 
     def prompt(self, row: RawRow) -> Prompt:
         if not isinstance(row, dict):
@@ -102,9 +105,10 @@ class RowReader:
         if not self.searches_answers and has_unexpected_answer(row, columns):
             columns = columns._replace(answer_format=ANY)
         check_texts(row, columns, self.searches_answers)
+        row = with_standard_chat(row, columns)
         system = read_system(row, columns)
         row, stored, turns, question, media = self.split_row(row, columns, system)
-        source = plain_cells(stored, keeps_floats=columns.parser_version > 3)
+        source = plain_cells(stored, keeps_floats=not reads_as_before(0, 9))
         is_text = turns is None and (columns.is_prompt or system is not None)
         arguments = read_template_arguments(row, columns)
         row_hash = self.row_hash(row, system if is_text else None, arguments)
@@ -122,7 +126,9 @@ class RowReader:
             turns = (*first, {"role": "user", "content": question})
         value = get_cell(source, columns.answer or "") if columns.answer_format == ANY else None
         if answer and columns.answer_format == ANY_OF:
-            answers = accepted_answers(get_cell(row, columns.answer or ""))
+            read = partial(accepted_answers, is_declared=self.has_declared_lists)
+            answers = convert_cell(row, columns.answer or "", "answer_column", read)
+            answer = answers[0] if self.has_declared_lists else answer
             source |= {ACCEPTED: answers} if len(answers) > 1 else {}
         name = columns.tolerance
         if name is not None and has_tolerance(get_cell(row, name)):
@@ -189,15 +195,27 @@ class RowReader:
         return 0 if system is None else text_hash(system)
 
 
+def with_standard_chat(row: Row, columns: Columns) -> Row:
+    """Converts a chat that ends with its solution, so that its last message is the whole turn."""
+    name = columns.chat
+    if columns.solution == f"{name}.-1" and name in row:
+        # Reading the question or the solution raises the error again, with the column's name.
+        with suppress(InvalidRow):
+            chat = to_list(row[name])
+            if (converted := standard_chat(chat)) != chat:
+                return row | {name: converted}
+    return row
+
+
 def has_unexpected_answer(row: Row, columns: Columns) -> bool:
     """Returns whether a row's answer is of a kind that its column's format cannot read."""
-    if columns.options or columns.answer_format == ANY_OF or columns.parser_version < 4:
+    if columns.options or columns.answer_format == ANY_OF or reads_as_before(0, 9):
         return False
     cell = get_cell(row, columns.answer or "")
     if columns.answer_format == "plain" and isinstance(cell, str) and "####" in cell:
-        return not has_sections(cell, columns.parser_version)
+        return not has_sections(cell)
     if columns.answer_format in SOLUTION_FORMATS and cell_format(cell) == "plain":
-        return not has_sections(cell, columns.parser_version)
+        return not has_sections(cell)
     return isinstance(cell, dict) or cell_format(cell) == ANY_OF
 
 
@@ -312,9 +330,9 @@ def read_answer(row: Row, columns: Columns, is_required: bool) -> str:
     if not is_required and not is_filled(cell) and not is_object:
         return ""
     if answer_format not in CHOICE_FORMATS:
-        parser = answer_parser(answer_format, columns.parser_version)
+        parser = answer_parser(answer_format)
         return convert_cell(row, name, "answer_column", parser)
-    letter = correct_letter(row, columns.options, name, answer_format, columns.parser_version)
+    letter = correct_letter(row, columns.options, name, answer_format)
     if letter is None:
         raise InvalidRow(f"column {name!r} (data.answer_column) is null")
     return letter
@@ -331,7 +349,7 @@ def read_completion(cell: Any) -> Turns:
     """Reads a solution cell as chat messages, which must begin with an assistant message."""
     if isinstance(cell, str):
         cell = parse_text(cell, "chat")
-    messages = tuple(map(read_message, cell if isinstance(cell, list) else [cell]))
+    messages = read_messages(cell if isinstance(cell, list) else [cell])
     if not is_answer(messages[0]):
         raise InvalidRow(f"has no text of the assistant, but a message of {messages[0]['role']}")
     for answer in filter(is_answer, messages):
@@ -351,10 +369,10 @@ def read_solution(row: Row, columns: Columns) -> str | None:
     try:
         text = to_text(value)
         has_mark = columns.solution == columns.answer and columns.answer_format == "hashes"
-        if has_mark and (columns.parser_version < 4 or ends_with_answer(text)):
+        if has_mark and (reads_as_before(0, 9) or ends_with_answer(text)):
             # For GSM8K, remove the calculator notes and put the answer in a box, as the prompts
             # request.
-            note = CALCULATOR_NOTE if columns.parser_version > 3 else "<<.*?>>"
+            note = "<<.*?>>" if reads_as_before(0, 9) else CALCULATOR_NOTE
             text = re.sub(note, "", text.rpartition("####")[0]).strip()
             return f"{text}\n\\boxed{{{hashes(value)}}}"
     except InvalidRow:
@@ -388,7 +406,7 @@ def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> 
 
 
 def has_tolerance(cell: Any) -> bool:
-    return cell not in (None, "") if began_before(0, 9) else is_filled(cell)
+    return cell not in (None, "") if reads_as_before(0, 9) else is_filled(cell)
 
 
 def read_tolerance(value: Any) -> str:
@@ -400,5 +418,6 @@ def read_tolerance(value: Any) -> str:
 
 
 @lru_cache(2**16, typed=True)
-def parse_answer_cell(value: Any, answer_format: str, parser_version: int) -> str:
-    return answer_parser(answer_format, parser_version)(value)
+def parse_answer_cell(value: Any, answer_format: str, release: Release) -> str:
+    """Parses an answer once for all rows that have it. `release` is only a key of the cache."""
+    return answer_parser(answer_format)(value)

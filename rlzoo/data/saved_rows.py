@@ -20,7 +20,7 @@ from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.types.images import vision
 from rlzoo.utils.atomic_files import write_shared_file
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     dict, the column is stored as JSON.
     """
     types = {*map(type, cells)}
-    if np.float32 in types and types & {float, np.float64} and not began_before(0, 9):
+    if np.float32 in types and types & {float, np.float64} and not reads_as_before(0, 9):
         # Arrow would widen the float32 0.1 to 0.1000000015.
         cells = [array_values(x) if isinstance(x, np.float32) else x for x in cells]
     nested = {i: cell for i, cell in enumerate(cells) if isinstance(cell, dict | list | tuple)}
@@ -199,7 +199,7 @@ def to_json(cell: Any) -> str:
             return array_values(value)
         raise TypeError(f"JSON cannot hold a {type(value).__name__}.")
 
-    return json.dumps(cell, default=None if began_before(0, 9) else convert)
+    return json.dumps(cell, default=None if reads_as_before(0, 9) else convert)
 
 
 def has_image_objects(value: Any) -> bool:

@@ -1,10 +1,12 @@
 """Validates and hashes all rows of a table before training uses them."""
 
 import logging
+import operator
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from fractions import Fraction
 from functools import partial
 from typing import NamedTuple
@@ -48,6 +50,7 @@ from rlzoo.rewards.math.values import tight
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash, text_key
+from rlzoo.utils.data_release import data_release
 from rlzoo.utils.input_limits import TEXT
 
 log = logging.getLogger(__name__)
@@ -240,7 +243,12 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     batches = zip(table.starts.tolist(), table.batches, strict=False)
     # With two threads, one can parse JSON in Arrow while the other holds the GIL.
     pool = ThreadPoolExecutor(2)
-    indexed = pool.map(partial(index_columns, reader, found.kinds), table.batches)
+    # The threads need this one's context, which has the `parser_version`.
+    tasks = [
+        partial(copy_context().run, index_columns, reader, found.kinds, batch)
+        for batch in table.batches
+    ]
+    indexed = pool.map(operator.call, tasks)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
         # Release the memory-mapped pages of the row batches that were already read.
         table.free_memory()
@@ -367,6 +375,8 @@ def index_columns(
     has_arguments = columns.tools or columns.template_arguments or columns.image
     if answer is None or any(more) or has_arguments or needs_row or len(columns.question) != 1:
         return None
+    if reader.has_declared_lists:
+        return None
     try:
         rows = batch
         if JSON in batch.schema.names:
@@ -383,7 +393,7 @@ def index_columns(
             return None
         answers = rows[answer].to_pylist()
         parsed = {
-            value: parse_answer_cell(value, columns.answer_format, columns.parser_version)
+            value: parse_answer_cell(value, columns.answer_format, data_release())
             for value in set(answers)
         }
         answer_hashes = {value: text_hash(text) for value, text in parsed.items()}

@@ -22,14 +22,13 @@ import pyarrow.feather
 import pyarrow.parquet
 from numpy.typing import NDArray
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.files import cache_file, find_files, path_text
 from rlzoo.data.formats import JSON, Content, detect_content, read_batches
 from rlzoo.data.oversized import read_excess, screen, to_metadata
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 from rlzoo.utils.open_files import allow_open_files
 
@@ -220,7 +219,7 @@ def is_converted(field: pyarrow.Field) -> bool:
     Nested values count too.
     """
     has_type = any(word in str(field.type) for word in ("float", "arrow.json", *SPARSE))
-    has_map = "map<" in str(field.type) and not began_before(0, 9)
+    has_map = "map<" in str(field.type) and not reads_as_before(0, 9)
     return has_type or has_map or field.name in SPARSE
 
 
@@ -262,7 +261,6 @@ def open_table(
     key: str = "path",
     *,
     file_format: str = "auto",
-    parser_version: int = PARSER_VERSION,
     skip_totals: bool = False,
     **options: Any,
 ) -> Table:
@@ -271,7 +269,7 @@ def open_table(
     Args:
         path, key, options: see `rlzoo.data.files.find_files`.
         file_format: the expected format; "auto" accepts any.
-        parser_version, skip_totals: see `rlzoo.data.prompts.FilePrompts`.
+        skip_totals: see `rlzoo.data.prompts.FilePrompts`.
 
     Raises:
         UserError: there are no such files, or they cannot be read.
@@ -284,10 +282,7 @@ def open_table(
     for file in files:
         try:
             content = detect_content(file, file_format)
-            # Only the conversion of CSV files depends on `parser_version`. Other formats leave it
-            # out of the cache key, so all parser versions share their cached copy.
             if content.kind == "csv":
-                content = content._replace(parser_version=parser_version)
                 sheets.append(str(file))
             write = partial(write_stream, file, content)
             stream = cache_file((file_stamps([file]), content, ROW), ".arrow", write)

@@ -56,7 +56,7 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.types.images import SMALLER_IMAGES, vision
 from rlzoo.types.prompts import text_hash
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reading_as, reads_as_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import plain_value, unescape
 from rlzoo.utils.values import AtLeast1
@@ -336,6 +336,7 @@ class PromptTemplate:
         if not source:
             source = options["chat_template"] = PLAIN_TEXT
         arguments = {*self.arguments}
+        sources = [source]
         if isinstance(source, dict):
             choice = options.get("chat_template", "default")
             if choice not in source:
@@ -343,9 +344,11 @@ class PromptTemplate:
                     f"The tokenizer of {name} has several chat templates, {sorted(source)}, but no"
                     f' {choice!r}. Set "data.template.arguments={{chat_template: NAME}}".'
                 )
-            source = source[choice]
+            # Unless one is chosen, transformers renders a chat that has tools with `tool_use`.
+            names = {choice, options.get("chat_template", "tool_use")}
+            sources = [source[key] for key in names & source.keys()]
             arguments = arguments - {"chat_template"}
-        variables = template_variables(source)
+        variables = set[str]().union(*map(template_variables, sources))
         available = variables - RESERVED - set(tokenizer.special_tokens_map)
         if unknown := sorted(arguments - available):
             raise UserError(
@@ -354,13 +357,17 @@ class PromptTemplate:
             )
         if self.tool_schemas:
             options["tools"] = self.tool_schemas
-        if "strftime_now" in variables:
-            date = datetime.datetime.fromisoformat(self.date or DEFAULT_DATE)
-            chosen = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
-            options["chat_template"] = with_date(chosen, date)
+        chosen = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
+        if "strftime_now" in template_variables(chosen):
+            options["chat_template"] = self.dated_template(tokenizer, options.get("tools"))
         for argument in sorted(arguments):
             options[argument] = read_switch(argument, tokenizer, options)
         return options
+
+    def dated_template(self, tokenizer: PreTrainedTokenizerBase, tools: Any) -> str:
+        """Returns the tokenizer's template for a chat with these tools, with the date pinned."""
+        chosen = tokenizer.get_chat_template(self.arguments.get("chat_template"), tools)
+        return with_date(chosen, datetime.datetime.fromisoformat(self.date or DEFAULT_DATE))
 
     def render(
         self,
@@ -445,7 +452,7 @@ class PromptTemplate:
         """Parses tool call arguments from JSON strings to dicts, if the chat template needs it."""
         if not text_arguments(messages):
             return messages
-        if not began_before(0, 9):
+        if not reads_as_before(0, 9):
             messages = map_arguments(messages, str, lambda text: text or "{}")
         if takes_text_arguments(messages, apply):
             return messages
@@ -489,6 +496,10 @@ class PromptTemplate:
         options = {**options, **arguments}
         if not arguments:
             return options
+        has_several = self.apply_chat_template and isinstance(tokenizer.chat_template, dict)
+        if has_several and "tools" in arguments:
+            # The row's tools may select another of the tokenizer's templates.
+            options["chat_template"] = self.dated_template(tokenizer, arguments["tools"])
         source = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
         available = template_variables(source) - (RESERVED - {"tools", "documents"})
         for name in sorted(arguments.keys() - available):
@@ -612,14 +623,14 @@ def has_answers(prompts: Sequence[Prompt]) -> bool:
     """
     if isinstance(prompts, LazyPrompts):
         prompts = [*prompts.create(sample_indices(prompts))]
-    elif began_before(0, 9):
+    elif reads_as_before(0, 9):
         prompts = prompts[:NUM_PROBED]
     return any(p.turns is None and (p.answer or p.solution) for p in prompts)
 
 
 def sample_indices(prompts: LazyPrompts) -> Array:
     """Chooses prompts with a reference answer and prompts without, regardless of their order."""
-    if began_before(0, 9):
+    if reads_as_before(0, 9):
         return np.arange(min(NUM_PROBED, len(prompts)))
     order = np.argsort(prompts.hashes.questions)
     is_empty = prompts.hashes.answers[order] == np.uint64(text_hash(""))
@@ -637,7 +648,7 @@ def takes_text_arguments(messages: list[Message], apply: Render) -> bool:
             return apply(chat)
         return ""
 
-    if began_before(0, 9):
+    if reads_as_before(0, 9):
         text = render(messages)
         return bool(text) and all(
             x in text and f'"{x}"' not in text for x in text_arguments(messages)
@@ -727,9 +738,9 @@ def encode_split(
         source.require(solution=False)
     prompts = source.load(split)
     template = source.template
-    with naming_row(source):
+    with naming_row(source), reading_as(source):
         if split == "train" and isinstance(prompts, LazyPrompts):
-            return encode_lazily(prompts, template, tokenizer, max_prompt_tokens, on_too_long)
+            return encode_lazily(prompts, source, tokenizer, max_prompt_tokens, on_too_long)
         encoded = as_lazy(template.encode(prompts, tokenizer, max_prompt_tokens, on_too_long))
     if len(encoded) < len(prompts):
         encoded.hashes_as_loaded = index_prompts(prompts)
@@ -749,7 +760,7 @@ def count_added_tokens(prompts: Sequence[Prompt], tokenizer: PreTrainedTokenizer
 
 def encode_lazily(
     prompts: LazyPrompts,
-    template: PromptTemplate,
+    source: PromptSource,
     tokenizer: PreTrainedTokenizerBase,
     max_prompt_tokens: int,
     on_too_long: Literal["error", "drop"],
@@ -760,14 +771,16 @@ def encode_lazily(
         on_too_long: with `error`, all prompts that might be too long are measured immediately. With
             `drop`, the caller drops long prompts when it accesses them.
     """
+    template = source.template
 
+    @reading_as(source)
     def create(indices: Array) -> list[Prompt]:
         return template.encode([*prompts.create(indices)], tokenizer, max_prompt_tokens, "keep")
 
     sample = create(sample_indices(prompts))
     added = count_added_tokens(sample, tokenizer)
     # An environment's observation can have any length.
-    if template.observe is not None and on_too_long == "error" and not began_before(0, 9):
+    if template.observe is not None and on_too_long == "error" and not reads_as_before(0, 9):
         added = ANY_LENGTH
     # An upper bound on each prompt's token count. It starts from the question's size in bytes,
     # since every token has at least one byte.

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.errors import UserError
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reads_as_before
 
 MAX_DEPTH = 100
 
 
 def data_limits_lifted() -> bool:
-    """Returns whether rows may have any size, since the run began before they were limited."""
-    return began_before(0, 8)
+    """Returns whether rows may have any size, as they may in the releases before 0.8."""
+    return reads_as_before(0, 8)
 
 
 class Excess(NamedTuple):

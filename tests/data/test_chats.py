@@ -77,9 +77,80 @@ def test_chat_with_its_answer_is_asked_without_it(tmp_path: Path) -> None:
 
 
 def test_unknown_role_is_named(tmp_path: Path) -> None:
-    call = {"from": "function_call", "value": "{}"}
-    with pytest.raises(UserError, match="line 1: column 'prompt' .*the role 'function_call'"):
+    call = {"from": "narrator", "value": "Later"}
+    with pytest.raises(UserError, match="line 1: column 'prompt' .*the role 'narrator'"):
         load(tmp_path, [{"prompt": [SHAREGPT[1], call], "answer": 2}])
+
+
+FUNCTIONS = [{"name": "add", "arguments": {"a": a}} for a in (1, 2)]
+TOOL_TURNS = {
+    "ms-swift": (
+        [
+            {"role": "assistant", "content": "Wait."},
+            *({"role": "tool_call", "content": json.dumps(x)} for x in FUNCTIONS),
+        ],
+        [{"role": "tool_response", "content": '{"sum": 3}'}],
+    ),
+    "LLaMA-Factory": (
+        [
+            {"from": "gpt", "value": "Wait."},
+            {"from": "function_call", "value": json.dumps(FUNCTIONS)},
+        ],
+        [{"from": "observation", "value": '{"sum": 3}'}],
+    ),
+    "Responses": (
+        [
+            {"type": "message", "role": "assistant", "content": "Wait."},
+            *({"type": "function_call"} | x for x in FUNCTIONS),
+        ],
+        [{"type": "function_call_output", "output": {"sum": 3}}],
+    ),
+    "Anthropic": (
+        [
+            {
+                "role": "assistant",
+                "content": [
+                    {"type": "text", "text": "Wait."},
+                    *({"type": "tool_use", "name": "add", "input": {"a": a}} for a in (1, 2)),
+                ],
+            }
+        ],
+        [{"role": "user", "content": [{"type": "tool_result", "content": '{"sum": 3}'}]}],
+    ),
+}
+
+
+@pytest.mark.parametrize("layout", TOOL_TURNS)
+@pytest.mark.parametrize("write", [list, json.dumps])
+def test_tool_calls_of_any_layout_give_the_same_chat(tmp_path: Path, layout: str, write) -> None:
+    calls, results = TOOL_TURNS[layout]
+    tool_calls = [{"type": "function", "function": x} for x in FUNCTIONS]
+    turn = {"role": "assistant", "content": "Wait.", "tool_calls": tool_calls}
+    (prompt,) = load(tmp_path, [{"messages": write([ASK, *calls, *results, *calls]), "answer": 3}])
+    assert prompt.turns == (ASK, turn, {"role": "tool", "content": '{"sum": 3}'})
+    assert prompt.completion == (turn,)
+
+
+@pytest.mark.parametrize(
+    ("result", "text"),
+    [
+        (22, "22"),
+        ([{"type": "city"}], '[{"type": "city"}]'),
+        ([{"type": "text", "text": "a"}], "a"),
+    ],
+)
+def test_tool_result_may_be_data(tmp_path: Path, result: Any, text: str) -> None:
+    chat = [ASK, {"role": "tool", "content": result}]
+    (prompt,) = load(tmp_path, [{"prompt": chat, "answer": 3}])
+    assert prompt.turns == (ASK, {"role": "tool", "content": text})
+
+
+def test_request_of_nemo_gym_is_a_chat_with_tools(tmp_path: Path) -> None:
+    tools = [{"type": "function", "name": "multiply"}]
+    row = {"responses_create_params": {"input": [ASK], "tools": tools}, "expected_answer": "B"}
+    (prompt,) = load(tmp_path, [row | {"options": [{"A": "1"}, {"B": "2"}]}])
+    assert (prompt.turns, prompt.answer) == ((ASK,), "B")
+    assert prompt.template_arguments == {"tools": tools}
 
 
 def test_fix_of_a_chat_with_its_answer_works(tmp_path: Path) -> None:

@@ -1,6 +1,5 @@
 """Corrections of how data is read. Earlier runs resume with their `parser_version`."""
 
-import copy
 import json
 from itertools import product
 
@@ -9,11 +8,9 @@ import pytest
 from rlzoo.data.answers import has_work
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
-from rlzoo.loop.supervised.data import SFTDataModule
-from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.math.references import read_reference_answer
-from rlzoo.rollouts.datamodule import RolloutDataModule
-from rlzoo.samplers import Uniform
+from rlzoo.types.prompts import text_hash
+from rlzoo.utils.data_release import reading_as
 from rlzoo.utils.first_release import begun_in
 from tests.data.loaded_rows import load
 
@@ -55,25 +52,6 @@ def test_constant_column_is_not_taken_for_the_question(tmp_path, column):
         load(tmp_path, rows)
     assert [x.question for x in load(tmp_path, rows, parser_version=1)] == ["Solve"]
     assert [x.question for x in load(tmp_path, rows[:1] * 2)] == ["Solve"]
-
-
-def test_only_a_checkpoint_of_an_earlier_version_is_told_of_the_parser(tmp_path):
-    path = tmp_path / "sums.jsonl"
-    rows = [{"question": f"What is {i} + 1?", "answer": i + 1} for i in range(40)]
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    sizes = {"prompts_per_epoch": 16, "responses_per_prompt": 4, "responses_per_step": 16}
-    data = RolloutDataModule(FilePrompts(str(path)), load_tokenizer("tiny"), Uniform(), **sizes)
-    data.setup("fit")
-    state = copy.deepcopy(data.state_dict())
-    state["fingerprint"]["train"]["texts"] = "other"
-    with pytest.raises(UserError, match="init_from=CHECKPOINT.$"):
-        data.load_state_dict(state)
-    state["fingerprint"]["newest_parser"] = 2
-    with pytest.raises(UserError, match="data.parser_version=2"):
-        data.load_state_dict(state)
-    del state["fingerprint"]["newest_parser"]
-    with pytest.raises(UserError, match="data.parser_version=1"):
-        data.load_state_dict(state)
 
 
 THOUGHTS = ["Add.", "The answer is 5.\nNo.", r"Maybe \boxed{5}.", "#### 5", "<answer>5</answer>"]
@@ -121,6 +99,44 @@ def test_answer_keeps_its_value(tmp_path, options, cell, answer, earlier):
     rows = [{"question": "Which?", "answer": cell}]
     assert load(tmp_path, rows, **options)[0].answer == answer
     assert load(tmp_path, rows, parser_version=3, **options)[0].answer == earlier
+
+
+@pytest.mark.parametrize(
+    ("cell", "answer"),
+    [
+        ("The answer is 5 cm. This is the radius.", "5 cm"),
+        ("The answer is 5 N. That's the force.", "5 N"),
+        ("So the answer is therefore 5.", "5"),
+        ("The answer is option B. It is even.", "B"),
+        ("The answer is The Hague. It is a city.", "The Hague"),
+        ("The answer is St. Louis in Missouri.", "St. Louis in Missouri"),
+        ("We add.\n\n#### Final Answer\n41", "41"),
+        ("We add.\n#### Result:\n\n$x+1$\n\nDone.", "$x+1$"),
+        ("We add.\r\n#### Result\r\n$$\r\n41\r\n$$\r\nDone.", "41"),
+        ("We look.\n#### Answer\nParis", "Paris"),
+        ("We look.\n#### Paris\nDone.", "Paris"),
+    ],
+)
+def test_words_around_the_answer_are_left_out(tmp_path, cell, answer):
+    assert load(tmp_path, [{"question": "Which?", "answer": cell}])[0].answer == answer
+
+
+@pytest.mark.parametrize("write", [list, json.dumps, str])
+@pytest.mark.parametrize(
+    "option",
+    [
+        lambda label, text: {label: text},
+        lambda label, text: dict.fromkeys("ABCD") | {label: text},
+        lambda label, text: [label, text],
+        lambda label, text: {"key": label, "value": text},
+        lambda label, text: {"description": text, "name": f"({label})"},
+        lambda label, text: {"option": text},
+    ],
+)
+def test_options_of_any_layout_give_the_same_question(tmp_path, option, write):
+    options = [*map(option, "ABC", ["7", "plum", "fig"])]
+    (prompt,) = load(tmp_path, [{"question": "Q", "options": write(options), "answer": "B"}])
+    assert (prompt.question, prompt.answer) == ("Q\n\nA. 7\nB. plum\nC. fig", "B")
 
 
 def test_markdown_heading_is_not_the_answer(tmp_path):
@@ -171,6 +187,7 @@ def test_chat_as_text_stays_a_chat_beside_a_context(tmp_path):
 @pytest.mark.parametrize(
     ("cells", "now", "earlier"),
     [
+        ({"answer": "10²"}, ("Q", "10²"), ("Q", "102")),
         ({"answer": "['18']"}, ("Q", "18"), ("Q", "['18']")),
         ({"answer": "#### (3,100)"}, ("Q", "(3,100)"), ("Q", "(3100)")),
         ({"answer": "#### 1,2,100"}, ("Q", "1,2,100"), ("Q", "1,2100")),
@@ -183,11 +200,12 @@ def test_chat_as_text_stays_a_chat_beside_a_context(tmp_path):
         ({"question": "[{'role': 'user', 'content': 'array(x)'}]"}, ("array(x)", "1"), ("x)", "1")),
     ],
 )
-def test_resumed_run_keeps_the_prompts_of_its_release(tmp_path, cells, now, earlier):
+def test_setting_and_resume_select_the_same_parser(tmp_path, cells, now, earlier):
     rows = [{"question": "Q", "answer": "1"} | cells]
     assert [(x.question, x.answer) for x in load(tmp_path, rows)] == [now]
+    assert [(x.question, x.answer) for x in load(tmp_path, rows, parser_version=3)] == [earlier]
     with begun_in("0.8.0"):
-        assert [(x.question, x.answer) for x in load(tmp_path, rows, parser_version=3)] == [earlier]
+        assert [(x.question, x.answer) for x in load(tmp_path, rows)] == [earlier]
 
 
 @pytest.mark.parametrize(
@@ -248,21 +266,15 @@ def test_older_parser_keeps_its_reference_answers(tmp_path, frame, cell, current
 
 @pytest.mark.parametrize("version", [3, 4])
 def test_line_ends_within_an_answer_are_no_work(version):
-    assert not has_work("<answer>x\r\ny</answer>", version)
+    with reading_as(FilePrompts("rows.jsonl", parser_version=version)):
+        assert not has_work("<answer>x\r\ny</answer>")
 
 
-@pytest.mark.parametrize("release, version", [("0.3.0", 1), ("0.4.0", 2), ("0.8.0", 3)])
-def test_supervised_resume_names_the_parser_of_its_release(tmp_path, release, version):
-    path = tmp_path / "sums.jsonl"
-    rows = [{"question": f"{i} + 0?", "answer": f"Add.\n#### {i}\nDone."} for i in range(12)]
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-
-    def datamodule(**options):
-        data = SFTDataModule(FilePrompts(str(path), **options), load_tokenizer("tiny"))
-        data.setup("fit")
-        return data
-
-    with begun_in(release):
-        state = datamodule(parser_version=version).state_dict()
-        with pytest.raises(UserError, match=f"data.parser_version={version}"):
-            datamodule().load_state_dict(state)
+def test_lazy_prompts_keep_the_parser_of_their_source(tmp_path, monkeypatch):
+    monkeypatch.setattr("rlzoo.data.prompts.MAX_EAGER", 0)
+    path = tmp_path / "rows.jsonl"
+    path.write_text(json.dumps({"question": "Q", "answer": "#### (3,100)"}))
+    old, new = (FilePrompts(str(path), parser_version=x).load("train") for x in (3, 4))
+    assert [x[0].answer for x in (old, new)] == ["(3100)", "(3,100)"]
+    for prompts in (old, new):
+        assert prompts.hashes.answers.tolist() == [text_hash(prompts[0].answer)]

@@ -33,6 +33,11 @@ def test_interval_is_no_list_of_answers(tmp_path):
     assert [*prompts[0].accepted_answers] == ["[1, 2]"]
 
 
+def test_declared_list_may_have_numbers(tmp_path):
+    prompts = load(tmp_path, ["[1, 2.5]", "[0, 1)", "7"], answer_format="any_of")
+    assert [[*p.accepted_answers] for p in prompts] == [["1", "2.5"], ["[0, 1)"], ["7"]]
+
+
 def test_rewards_accept_any_answer_of_a_list(tmp_path):
     single, several = load(tmp_path, ["7", ["4", "-4"]])
     prompts = [several, single, several, several]

@@ -2,6 +2,7 @@ import dataclasses
 import datetime
 import logging
 import re
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -222,6 +223,18 @@ def test_one_of_several_chat_templates_is_chosen_by_name(
     assert rendered(tokenizer).endswith("default")
 
 
+@pytest.mark.parametrize("default", [CHATML, "{{ strftime_now('%Y') }}" + CHATML])
+def test_template_for_tools_gets_the_arguments_and_the_date(tokenizer, default):
+    for_tools = "{{ strftime_now('%Y') }} {{ brief }} {{ tools | length }}" + CHATML
+    tokenizer.chat_template = {"default": default, "tool_use": for_tools}
+    plain = Prompt("plain", "Hi", "")
+    with_tools = dataclasses.replace(plain, template_arguments={"tools": [{"name": "add"}]})
+    template = PromptTemplate(arguments={"brief": True})
+    options = template.options(tokenizer)
+    assert template.render(with_tools, tokenizer, options).startswith("2024 True 1")
+    assert "True" not in template.render(plain, tokenizer, options)
+
+
 def test_template_with_a_date_gets_a_fixed_date(
     tokenizer: PreTrainedTokenizerFast,
 ) -> None:
@@ -384,5 +397,5 @@ def test_text_that_only_a_late_row_gets_counts_for_the_limit(tokenizer, cause):
     else:
         template.add_tools([], observe=lambda prompt: text * (prompt.id == "p100"))
     with pytest.raises(UserError, match="'p100' .* over datamodule.max_prompt_tokens=64"):
-        encode_lazily(as_lazy(rows), template, tokenizer, 64, "error")
+        encode_lazily(as_lazy(rows), SimpleNamespace(template=template), tokenizer, 64, "error")
     assert has_answers(rows) == has_answers(as_lazy(rows)) == (cause == "answer")

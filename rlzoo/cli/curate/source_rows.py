@@ -25,6 +25,7 @@ from rlzoo.data.tables import InvalidRow, Row, parse
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
 from rlzoo.utils.atomic_files import atomic_write
+from rlzoo.utils.data_release import reading_as
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ class SourceRows:
     """
 
     def __init__(self, source: PromptSource) -> None:
+        self.source = source
         self.prompts: Sequence[Prompt] = ()
         self.batches: Sequence[pyarrow.RecordBatch] = ()
         self.layout = Layout(())
@@ -99,11 +101,12 @@ class SourceRows:
         # Releases the memory-mapped pages of the previous chunk.
         self.table.free_memory()
         rows = {}
-        for i, row in enumerate(parse(self.batches[number])):
-            if row is not None:
-                values = row if isinstance(row, dict) else {}
-                columns = self.layout.columns_of(values)
-                rows[i] = values if self.is_arrow else plain_row(values, columns), columns
+        with reading_as(self.source):
+            for i, row in enumerate(parse(self.batches[number])):
+                if row is not None:
+                    values = row if isinstance(row, dict) else {}
+                    columns = self.layout.columns_of(values)
+                    rows[i] = values if self.is_arrow else plain_row(values, columns), columns
         return rows
 
     def select(self, indices: Sequence[int]) -> Iterator[pyarrow.RecordBatch]:

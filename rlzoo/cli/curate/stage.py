@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, Protocol
 import pyarrow
 from datasets import Dataset
 
-from rlzoo.data.columns import Columns
 from rlzoo.data.lazy import hash_prompts
 from rlzoo.data.prompts import FilePrompts, PromptSource
 from rlzoo.data.rows import RowReader
@@ -21,6 +20,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import atomic_write
+from rlzoo.utils.data_release import reading_as
 
 BATCH = 4096  # the number of rows that are read at a time
 # These columns are internal to the curation stages and are not written to the output file.
@@ -109,7 +109,7 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
     """
     if isinstance(source, FilePrompts):
         table, reader = source.open_split("train")
-        stamp: object = [table.stamp, [*map(column_settings, reader.layout.variants)]]
+        stamp: object = [table.stamp, reader.layout.variants]
         rows = read_table(table, reader)
         by_row = reader.needs_row
     else:
@@ -122,9 +122,10 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
         texts = []
         others = list[Row]()
         schema = pyarrow.schema([(name, pyarrow.string()) for name in TEXTS])
-        while chunk := list(islice(rows, BATCH)):
-            texts.append(pyarrow.RecordBatch.from_pylist(chunk, schema))
-            others += [{k: short_cell(row[k]) for k in row.keys() - {*TEXTS}} for row in chunk]
+        with reading_as(source):
+            while chunk := list(islice(rows, BATCH)):
+                texts.append(pyarrow.RecordBatch.from_pylist(chunk, schema))
+                others += [{k: short_cell(row[k]) for k in row.keys() - {*TEXTS}} for row in chunk]
         if not texts:
             raise UserError("The data has no training rows to curate. Check data.path.")
         columns = pyarrow.Table.from_batches(texts, schema)
@@ -139,15 +140,6 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
                 sink.write_table(columns, BATCH)
     check_same_source(path, description)
     return Dataset.from_file(str(path))
-
-
-def column_settings(columns: Columns) -> list[Any]:
-    """Returns the column settings, for checking that a cache file matches the current data.
-
-    `parser_version` is left out, so that a curation begun by an earlier version of rlzoo can
-    continue.
-    """
-    return [value for name, value in columns._asdict().items() if name != "parser_version"]
 
 
 def check_same_source(path: Path, description: dict[bytes, bytes]) -> None:

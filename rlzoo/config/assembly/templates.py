@@ -28,6 +28,7 @@ from rlzoo.models.trained_template import (
 )
 from rlzoo.types.sources import naming_source
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.data_release import reading_as
 from rlzoo.utils.plain_values import unescape, value_at
 from rlzoo.utils.targets import build
 
@@ -144,7 +145,7 @@ def trains_on_answers(cfg: Settings, data: Settings) -> bool:
     # Only the prompt datasets `FilePrompts` and `Mixture` have the method `require`.
     if hasattr(source, "require"):
         source.require(solution=is_supervised(cfg))
-    with without_data_log():
+    with without_data_log(), reading_as(source):
         return has_answers(source.load("train"))
 
 

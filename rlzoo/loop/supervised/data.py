@@ -14,7 +14,8 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.compatibility.checkpoints import upgrade_data_state
-from rlzoo.data.chats import read_message
+from rlzoo.config.corrections import unexplained_changes
+from rlzoo.data.chats import read_messages
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
@@ -23,7 +24,6 @@ from rlzoo.data.lazy import (
     as_lazy,
     check_changes,
     drop_overlap,
-    first_parser_version,
     has_images,
     hash_prompts,
     index_prompts,
@@ -44,7 +44,7 @@ from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes
-from rlzoo.utils.first_release import began_before
+from rlzoo.utils.data_release import reading_as, reads_as_before
 from rlzoo.utils.input_limits import ROW, find_excess
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.overriding import default_hooks
@@ -279,7 +279,8 @@ class SFTDataModule(lightning.LightningDataModule):
             return
         weights = getattr(self.source, "source_weights", None)
         if sources and weights:
-            self._mixed_order = MixedCorpusOrder(sources, weights, self.seed)
+            with reading_as(self.source):
+                self._mixed_order = MixedCorpusOrder(sources, weights, self.seed)
         if sources and world()[0] == 0:
             log.info(describe_sources(sources, source_shares(sources, weights), val))
 
@@ -367,7 +368,8 @@ class SFTDataModule(lightning.LightningDataModule):
         encoder = self._encoders[prompt.source]
         image_prompt = encoder.template.image_prompt(prompt, self.tokenizer, encoder.options)
         media = {"media_hash": prompt.media_hash, "images": image_prompt and image_prompt.images}
-        return [row._replace(**media) for row in encoder.encode(prompt)]
+        with reading_as(self.source):
+            return [row._replace(**media) for row in encoder.encode(prompt)]
 
     # --- updates ----------------------------------------------------------------------------
 
@@ -443,8 +445,9 @@ class SFTDataModule(lightning.LightningDataModule):
         return self._pool[1][start : start + self.batch_size]
 
     def _updates_per_pool(self) -> int:
-        if not self.group_by_length or began_before(0, 9):
-            return POOL
+        with reading_as(self.source):
+            if not self.group_by_length or reads_as_before(0, 9):
+                return POOL
         # Sorting a pool that is larger than the corpus would fill each batch with copies of a few
         # examples.
         return min(POOL, max(1, len(self.corpus) // self.batch_size))
@@ -503,8 +506,9 @@ class SFTDataModule(lightning.LightningDataModule):
         now = self.fingerprint()
         before = state["fingerprint"] or {}
         changed = [key for key in before if key in DIGESTS and before[key] != now[key]]
+        changes = [f"the {DIGESTS[key]} differ" for key in changed]
         try:
-            check_changes([f"the {DIGESTS[key]} differ" for key in changed], first_parser_version())
+            check_changes(unexplained_changes(changes, state))
             self._restore_seed(state.get("seed"))
         except UserError:
             # A validation continues nothing, so it accepts a checkpoint from other data.
@@ -536,7 +540,9 @@ class SFTDataModule(lightning.LightningDataModule):
             prompts = [replace(to_prompt(pair), id=str(i)) for i, pair in enumerate(pairs)]
             if not has_token_ids(pairs[0]):
                 template = self.source.template
-                prompts = template.encode(prompts, self.tokenizer, self.max_prompt_tokens, "keep")
+                limit = self.max_prompt_tokens
+                with reading_as(self.source):
+                    prompts = template.encode(prompts, self.tokenizer, limit, "keep")
             targets = [row.response_ids.tolist() for pair in pairs for row in self.encode(pair)]
             sampled = range(0, len(self.corpus), sampling_step(self.corpus))
             hashes = [text_hash(further_parts(self.corpus[i])) for i in sampled]
@@ -604,7 +610,7 @@ def to_prompt(pair: Any, name: str = "") -> Prompt:
     if excess := find_excess(pair, ROW):
         raise UserError(f"datamodule.corpus: example {name} {excess.description}. Remove it.")
     try:
-        turns, completion = (tuple(map(read_message, x)) if is_chat(x) else None for x in pair)
+        turns, completion = (read_messages(x) if is_chat(x) else None for x in pair)
     except InvalidRow as problem:
         raise UserError(f"datamodule.corpus: a chat of example {name} {problem}.") from None
     question = message_text(turns[-1]) if turns else question

@@ -475,7 +475,7 @@ _DISOWNED = re.compile(
 )
 # Matches the end of a remark on an earlier answer, such as "so the answer is correct".
 _REMARK = re.compile(r"(?<=is )(?:indeed )?(?:correct|helpful)(?:[.!]|$)", re.MULTILINE)
-_FILLER = re.compile(
+FILLER = re.compile(
     r"(?:(?:therefore|thus|hence|then|simply|just|now|approximately|about|roughly|exactly|indeed"
     r"|equal to|given by|option|choice|the)\b[,:]?\s*)+",
     re.IGNORECASE,
@@ -634,7 +634,7 @@ def _read_statement(text: str) -> Statement | None:
     rest = _without_currency(text[:MAX_CHARS].lstrip())
     rest = _GUESS.sub(r" or \1", rest)
     phrase = _cut(_cut(rest, _SENTENCE_END), _CLAUSE)
-    if filler := _FILLER.match(phrase):
+    if filler := FILLER.match(phrase):
         phrase = phrase[filler.end() :]
     if not phrase.strip(" *_.:$"):
         return None
