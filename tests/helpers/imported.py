@@ -1,6 +1,7 @@
 """What runs import, for the server of forked.py to have behind it."""
 
 import gc
+import logging
 
 import deepspeed.runtime.zero.muon.muon_optimizer  # noqa: F401  # which imports torch's compiler
 import deepspeed.utils.nvtx
@@ -25,5 +26,10 @@ import rlzoo.strategies  # noqa: F401
 
 torch.set_num_threads(1)
 deepspeed.utils.nvtx.enable_nvtx = False  # marks for a GPU's profiler, around every call of ZeRO
+# Before each phase of each test, pytest gives its handlers to every logger that does not propagate.
+# PyTorch's compiler has seventy of them, which cost 2 ms a test. Unlisted, they still print.
+for name in list(logging.root.manager.loggerDict):
+    if name.startswith(("torch._", "torch.fx")):
+        del logging.root.manager.loggerDict[name]
 gc.set_threshold(20_000)  # new objects until a collection; configurations have thousands
 gc.freeze()  # DeepSpeed collects garbage at every start, which would look at all of this

@@ -1,5 +1,6 @@
 """Hydra composes thousands of configurations from the same files in the tests. Each process reads
-a text or an override once, and merges the files of conf/ once for each combination of choices."""
+a text, a file of conf/ or an override once, and merges the files once for each combination of
+choices."""
 
 import functools
 import pickle
@@ -11,6 +12,7 @@ import omegaconf.base
 from hydra._internal import config_loader_impl
 from hydra._internal import defaults_list as hydra_defaults
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
+from hydra._internal.config_repository import ConfigRepository
 from hydra._internal.defaults_list import DefaultsList, Overrides, create_defaults_list
 from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
@@ -61,6 +63,17 @@ def choices_key(repo: Any, overrides_list: list[Any], **options: Any) -> str | N
     return sources_key(repo, [override.input_line for override in overrides_list], options)
 
 
+def file_key(repo: Any, config_path: str) -> str | None:
+    """None for a sweeper, since `maximize_by_default` changes Optuna's after it may be read."""
+    return None if config_path.startswith("hydra/sweeper") else sources_key(repo, config_path)
+
+
+def placed_file_key(loader: ConfigLoaderImpl, default: Any, repo: Any) -> Hashable:
+    """A key for a file together with the package that its keys go to."""
+    key = file_key(repo, default.config_path)
+    return key and (key, repr(default))
+
+
 def files_key(loader: ConfigLoaderImpl, defaults: list[Any], repo: Any) -> str | None:
     return sources_key(repo, defaults)
 
@@ -98,6 +111,9 @@ def memoize_hydra() -> None:
     OmegaConf.load = staticmethod(memoized(OmegaConf.load, text_of))
     OverridesParser.parse_rule = memoized(OverridesParser.parse_rule, rule_key)
     config_loader_impl.create_defaults_list = defaults_list
+    ConfigRepository.load_config = memoized(ConfigRepository.load_config, file_key)
+    place = ConfigLoaderImpl._load_single_config
+    ConfigLoaderImpl._load_single_config = memoized(place, placed_file_key)
     merge = ConfigLoaderImpl._compose_config_from_defaults_list
     ConfigLoaderImpl._compose_config_from_defaults_list = memoized(merge, files_key)
     omegaconf.base.parse = functools.cache(omegaconf.base.parse)  # of `${...}`; nothing changes it
