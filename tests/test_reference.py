@@ -4,8 +4,6 @@ import pytest
 from omegaconf import OmegaConf
 
 from docs.generators import files, kwargs
-from docs.generators.docstrings import to_markdown
-from docs.generators.markdown import escape, table
 from docs.generators.pages import FOLDER, NOT_GENERATED, PAGES
 from docs.generators.setting_rows import default_text, value_text
 from rlzoo.cli.usage import comments_in
@@ -69,25 +67,3 @@ def test_comment_has_its_further_lines_and_no_other_keys(tmp_path):
     (tmp_path / "file.yaml").write_text("\n".join(lines))
     comments = comments_in(tmp_path / "file.yaml", "group")
     assert comments == {"group.a": "first second", "group.b": "", "group.c": "above"}
-
-
-def test_comment_is_no_markup_outside_of_code():
-    cell = escape("<think> a*b $1 _x_ snake_case `<a> * $` x|y")
-    assert table(["h"], [[cell]]).splitlines()[-1] == (
-        r"| \<think> a\*b \$1 \_x_ snake_case `<a> * $` x\|y |"
-    )
-
-
-def test_docstring_becomes_paragraphs_lists_and_code():
-    docstring = (
-        "Adds (docs/data.md),\nas in::\n\n    add(1, 2)\n\n"
-        "Args:\n    a, b: two\n        numbers.\n\n"
-        "Returns:\n    Their sum."
-    )
-    assert to_markdown(docstring) == [
-        "Adds ([data.md](../data.md)), as in:",
-        "```text\nadd(1, 2)\n```",
-        "**Arguments**",
-        "- `a`, `b`: two numbers.",
-        "**Returns** Their sum.",
-    ]

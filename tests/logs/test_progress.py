@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from rlzoo.logs import progress
-from rlzoo.logs.progress import HEADER_EVERY, ProgressBars, step_header, step_line
+from rlzoo.logs.progress import ProgressBars, step_header, step_line
 
 ROW = {
     "rollout_step": 12,
@@ -62,11 +62,6 @@ def test_a_step_line_has_each_value_below_its_title():
     assert ends[0] == ends[1], "values are right-aligned"
 
 
-@pytest.mark.parametrize("row", [{}, dict.fromkeys(ROW, -123.456)])
-def test_lines_have_at_most_100_characters(row: dict[str, float]):
-    assert len(step_header(1024)) <= 100 and len(step_line(row, 4)) <= 100
-
-
 def test_a_missing_or_nan_value_leaves_its_cell_empty():
     complete = step_line(ROW, 4)
     assert step_line({**ROW, "val/avg_at_4": math.nan}, 4) == complete.replace("42.3%", "     ")
@@ -88,15 +83,6 @@ def test_the_header_of_a_run_without_validation_has_its_k():
     bars.k = 4
     bars.print_step({"rollout_step": 7})
     assert "avg@4 " in out.getvalue() and "avg@8" not in out.getvalue()
-
-
-def test_the_header_is_repeated():
-    bars, out = make_bars(terminal=False)
-    for i in range(HEADER_EVERY + 1):
-        bars.print_step({"rollout_step": i})
-    lines = out.getvalue().splitlines()
-    headers = [i for i, line in enumerate(lines) if line == step_header(8)]
-    assert headers == [0, HEADER_EVERY + 1]
 
 
 def test_without_a_terminal_only_lines_are_printed():

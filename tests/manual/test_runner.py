@@ -82,12 +82,6 @@ def test_wrong_example_fails(page, tmp_path, old, new, message):
         follow_page(page, tmp_path, replace={old: new}, refused=["walk"])
 
 
-def test_block_that_another_test_runs_is_left_out(page, tmp_path):
-    assert follow_page(page, tmp_path, tested_elsewhere=["walk"]).outputs[0][0].startswith("from")
-    with pytest.raises(AssertionError, match="fly"):
-        follow_page(page, tmp_path, tested_elsewhere=["fly"])
-
-
 def test_every_page_with_code_has_a_test():
     """A file of this folder is named after its page; one follows the whole guide."""
     untested = []

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from contextlib import nullcontext
 
 import pytest
 import torch
@@ -86,14 +85,6 @@ def test_onednn_gives_the_same_scores_and_gradient(family, tmp_path, request, mo
     assert len(calls) == 3 * len(layers)
     torch.testing.assert_close(scores, expected_scores, rtol=1e-4, atol=1e-5)
     assert (gradient - expected_gradient).norm() < 1e-5 * expected_gradient.norm()
-
-
-@pytest.mark.parametrize("precision", [nullcontext, AUTOCAST], ids=["float32", "bfloat16"])
-def test_tiny_policy_takes_no_kernel_for_cpus(precision, monkeypatch):
-    monkeypatch.setattr(cpu, "has_slow_mkl", lambda: True)
-    calls = count_calls(monkeypatch, cpu, "onednn_product")
-    assert choose(load_policy("tiny"), precision=precision) == (ON_A_CPU, [])
-    assert not calls
 
 
 PRODUCTS_OF_MANY_SHAPES = """

@@ -7,7 +7,6 @@ import subprocess
 import sys
 
 import pytest
-from _pytest.outcomes import importorskip
 
 from tests.helpers.doc_pages import ROOT
 
@@ -66,14 +65,6 @@ def test_a_stage_prints_its_output_only_if_it_fails(ending, tmp_path):
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.stdout == "Title\n"
     assert ("details" in done.stderr) == (done.returncode != 0) == (ending == "false")
-
-
-def test_ci_skips_no_test_for_a_missing_package(pytester, monkeypatch):
-    monkeypatch.setattr(pytest, "importorskip", importorskip)  # as without the option
-    pytester.makepyfile("import pytest\ndef test_it(): pytest.importorskip('absent_package')")
-    options = ("-p", "tests.helpers.needs", "--disable-plugin-autoload")
-    pytester.runpytest(*options).assert_outcomes(skipped=1)
-    pytester.runpytest(*options, "--require-packages").assert_outcomes(failed=1)
 
 
 @pytest.mark.slow

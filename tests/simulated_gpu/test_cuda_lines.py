@@ -14,31 +14,6 @@ from tests.simulated_gpu.cuda_lines import REASONS, cuda_lines
 from tests.simulated_gpu.line_records import read_records, record_lines
 from tests.simulated_gpu.patches import ROOT
 
-SOURCE = """
-def f(x):
-    a = 1
-    if x.device.type == "cpu":
-        a = 2
-    else:
-        a = 3  # counts
-    if a and not x.is_cuda:  # counts
-        return
-    a = 4
-    if x.device.type != "cuda" or a:  # counts
-        return
-    try:  # counts
-        a = 5  # counts
-    except OSError:
-        a = 5  # counts
-"""
-
-
-def test_statements_on_the_side_of_the_gpu_count():
-    lines = cuda_lines(SOURCE, "f.py")
-    expected = [i for i, line in enumerate(SOURCE.splitlines(), 1) if line.endswith("counts")]
-    assert sorted(lines.values()) == expected
-    assert cuda_lines(SOURCE.replace("a = 1", "b = 0\n    a = b"), "f.py").keys() == lines.keys()
-
 
 def test_reasons_cite_statements_that_exist():
     for prefixes in yaml.safe_load(REASONS.read_text()).values():

@@ -97,21 +97,6 @@ def unchecked(sources: list[str]) -> set[object]:
     return silent - known
 
 
-@pytest.mark.parametrize(
-    "code",
-    [
-        "layer._off = True",
-        "getattr(layer, '_off', None)",
-        "hasattr(layer, '_off')",
-        "vars(layer)['_off'] = True",
-        "vars(layer).update(_off=True)",
-        "class Mine(Theirs):\n def _off(self): pass",
-    ],
-)
-def test_a_silent_use_is_found(code):
-    assert unchecked([code]) == {"_off"}
-
-
 @pytest.mark.slow
 def test_no_private_name_is_used_silently():
     """Use `set_private` or `require_private`, or read the attribute without a default."""

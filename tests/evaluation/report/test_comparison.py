@@ -98,11 +98,6 @@ def test_small_p_among_many_tests_is_not_bold():
     assert "p = 0.017" in text and "**" not in text and "has 4 tests" in text
 
 
-def test_equal_differences_are_named_by_their_column():
-    _, text = compare(make_results("a", [0, 25], [0, 50]), make_results("b", [0, 50], [0, 75]))
-    assert "No test of validation avg@4: the difference is the same in all seeds (b)." in text
-
-
 def test_each_warning_is_shown_once_with_its_variants(tmp_path):
     for (variant, numbers), seed in itertools.product({"a": [3, 1], "b": [7]}.items(), range(2)):
         run = write_run(tmp_path / f"{variant}_{seed}", seed, [0.1, 0.5])

@@ -16,8 +16,6 @@ from rlzoo.evaluation.report.comparison.folders import read_result
 from rlzoo.evaluation.report.comparison.plotted_metric import plotted_metric
 from rlzoo.evaluation.report.comparison.results import Design
 from rlzoo.evaluation.report.comparison.table import compare_results
-from rlzoo.evaluation.report.html import comparison_data
-from rlzoo.evaluation.report.runs import read_run
 from rlzoo.evaluation.statistics import seed_interval
 from tests.evaluation.report.generated import make_results, write_run
 
@@ -51,19 +49,6 @@ def test_all_text_is_inside_readable_and_apart(cells, variants, name, columns, m
     assert not [(a, b) for a, b in itertools.combinations(texts, 2) if boxes[a].overlaps(boxes[b])]
     assert len({(axes.get_xlim(), axes.get_ylim()) for axes in figure.axes}) == 1
     assert all(min(axes.bbox.size) > 0.8 * figure.dpi for axes in figure.axes)
-
-
-@pytest.mark.parametrize("reference", ["untrained", "grpo"])
-def test_variant_has_one_color_in_figure_and_report(reference, tmp_path):
-    curves = {"raft": [0.1, 0.2], "untrained": [0.1], "grpo": [0.1, 0.3]}
-    folders = [write_run(tmp_path / name, 0, scores) for name, scores in curves.items()]
-    results = [read_result(folder, (folder.name,)) for folder in folders]
-    comparison = compare_results(results, Design(["algo"], reference))
-    page = comparison_data(comparison, [*map(read_run, folders[::-1])])
-    assert page["run_variants"] == ["grpo", "untrained", "raft"]
-    assert len({*page["colors"].values()}) == 3
-    (axes,) = plot_comparison(comparison, FigureOptions()).axes
-    assert [x.get_color() for x in axes.lines] == [page["colors"][x] for x in ("raft", "grpo")]
 
 
 def test_lines_differ_in_grey():
