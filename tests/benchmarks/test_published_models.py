@@ -16,7 +16,9 @@ from tests.data.shared_data import DATA, needs_data
 
 LISTED = Results(Path(__file__).parents[2] / "docs" / "published_models.csv").rows
 LIMITS = {case for case, row in LISTED.items() if row.result == "limit"}
-MODELS = sorted(file.parent.name for file in DATA.glob("models/*/config.json"))
+PRESENT = [file.parent.name for file in DATA.glob("models/*/config.json")]
+# Without the data all cases are skipped, but those that the sweep names must exist.
+MODELS = sorted(PRESENT or {model for model, _ in LISTED})
 # A case's id has no dash within a name, since a sweep splits ids at dashes.
 CASES = {f"{model.replace('-', '_')}-{cell}": (model, cell) for model in MODELS for cell in CELLS}
 PROGRAM = """
