@@ -4,6 +4,7 @@ import atexit
 import gc
 import logging
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -11,6 +12,7 @@ import time
 import warnings
 from collections.abc import Generator, Iterator
 from contextlib import nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -25,13 +27,13 @@ if TYPE_CHECKING:  # pytest's own process, which runs no tests, does without
     from transformers import Qwen2ForCausalLM
 
 pytest_plugins = [
-    "pytester",
     "tests.helpers.sweeps",
     "tests.helpers.changed",
     "tests.helpers.needs",
 ]
 # `make test-newest` and `make test-cuda-wheels` name these, which need other environments.
 collect_ignore = ["newest", "cuda_wheels"]
+SLOW_FILE = re.compile(r"^pytestmark = .*\bmark\.(slow|vllm)\b", re.MULTILINE)
 VOCABULARY = 40
 LAUNCHER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "NODE_RANK", "RANK", "LOCAL_RANK", "WORLD_SIZE")
 settings.register_profile("same", derandomize=True, deadline=None)  # on a busy machine, too
@@ -167,9 +169,24 @@ def pytest_runtest_teardown() -> None:
         os.environ.pop(name, None)
 
 
-def pytest_collection_finish() -> None:
-    """No later collection of garbage looks at what has been imported."""
-    gc.freeze()
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """A run of the quick tests does not import the files that are slow as a whole."""
+    markers = config.getoption("markexpr")
+    is_quick_run = "not slow" in markers.split(" and ") and " or " not in markers
+    if is_quick_run and collection_path.match("test_*.py"):
+        return True if SLOW_FILE.search(collection_path.read_text("utf-8")) else None
+    return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """No collection of garbage looks at the imports and the tests, now or later."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
