@@ -1,7 +1,6 @@
 """Validates and hashes all rows of a table before training uses them."""
 
 import logging
-import operator
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -248,7 +247,7 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
         partial(copy_context().run, index_columns, reader, found.kinds, batch)
         for batch in table.batches
     ]
-    indexed = pool.map(operator.call, tasks)
+    indexed = pool.map(lambda task: task(), tasks)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
         # Release the memory-mapped pages of the row batches that were already read.
         table.free_memory()
