@@ -6,8 +6,6 @@ scales losses so that the gradient of an optimizer step is one weighted mean ove
 independent of the number of microbatches and ranks.
 """
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import Mapping, Sequence
@@ -329,7 +327,7 @@ class PolicyAlgorithm(PolicyModule, MovedMethods):
 
     # --- hooks: the responses that train, and their advantages ------------------------------
 
-    def extend_rollouts(self, rollouts: Rollouts, generator: ResponseGenerator) -> Rollouts:
+    def extend_rollouts(self, rollouts: Rollouts, generator: "ResponseGenerator") -> Rollouts:
         """Adds, removes or replaces responses of a rollout step. The default changes nothing.
 
         Called first in each rollout step, on every rank, while the engine is awake. It is not
