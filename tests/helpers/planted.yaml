@@ -191,7 +191,7 @@
 - [training questions of generated tasks are in other splits, ReasoningGymPrompts.generate, "{prompt.question for prompts in self._prompts.values() for prompt in prompts}", set(), tests/data/tasks/test_reasoning_gym.py]
 - ["arguments that no template reads", PromptTemplate.options, "sorted(arguments - available)", "[]", tests/data/test_templates.py]
 - [files with different end tokens are not noticed, PromptTemplate.check_end, "eos not in ends", "False", tests/data/test_foreign_templates.py]
-- ["prompts know the day", PromptTemplate.options, "options['chat_template'] = with_date(chosen, date)", "pass", tests/data/test_templates.py]
+- ["prompts know the day", PromptTemplate.dated_template, "with_date(chosen, datetime.datetime.fromisoformat(self.date or DEFAULT_DATE))", "chosen", tests/data/test_templates.py]
 - [texts are added to questions without an answer, PromptTemplate.turns, "self.only_with_answer and not (prompt.answer or prompt.solution)", "False", tests/data/test_templates.py]
 - [a shared prompt brings its images twice, ImagePass.packed, "row in computed", "True", tests/data/vision/test_image_families.py -k "pixels and idefics3"]
 - [the tokens of an image attend causally in Gemma, ImagePass.__call__, "arguments[token_types_name(self.model)] = self.is_image.long()", "arguments[token_types_name(self.model)] = 0 * self.is_image.long()", tests/data/vision/test_image_families.py -k "pixels and gemma3"]
@@ -448,7 +448,7 @@
 - [only pilots take time for norms, norm_passes, work.pilots or work.responses, work.pilots, tests/cli/test_plan.py -k norms]
 - [auto shards where DDP fits, LayoutSearch.choose, "not self.ddp_fits", "True", tests/memory/test_layout_choice.py]
 - [auto takes a strategy that the start refuses, LayoutSearch.allowed, "sharding not in self.obstacles", "True", tests/memory/test_layout_choice.py]
-- [a resumed run chooses its layout anew, keeps_layout, "cfg.resume == 'exact'", "False", tests/memory/test_layout_choice.py]
+- [a resumed run chooses its layout anew, keeps_layout, "cfg.get('resume', 'exact') == 'exact'", "False", tests/memory/test_layout_choice.py]
 - [a sharded run fills its memory without checkpointing, fits_training, "max(0, free - slack)", "0", tests/memory/test_layout_choice.py]
 - [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layout_choice.py]
 
