@@ -711,5 +711,5 @@
 - [a class made from ours is read as a stranger, is_kind, "isinstance(target, type) and issubclass(target, kind)", "isinstance(target, type) and target is kind", tests/config/test_targets.py]
 - [a response outgrows the model's context, shortened_limit, "return context - len(prompt.token_ids)", "return context - len(prompt.token_ids) + 1", tests/evaluation/test_response_limits.py]
 - [the best loss of a sweep's job is its highest, best_score, "-1 if choose_mode(column, mode or 'auto') == 'min' else 1", "1", tests/config/test_multirun.py]
-- [a resume on the same devices follows a new estimate, forecast_resumed, "has_run_before(forecast, resumed)", "False", tests/memory/test_forecast.py -k same_devices]
-- [a changed setting of the data counts as a correction, allow_corrections, "may_change_prompts(x)", "False", tests/config/test_corrections.py -k only_changes]
+- [a resume on the same devices follows a new estimate, forecast_resumed, "has_run_before(forecast, resumed) or exceeding_phase(forecast) is None", "exceeding_phase(forecast) is None", tests/memory/test_forecast.py -k same_devices]
+- [a changed setting of the data counts as a correction, allow_corrections, "[x for x in compare(before, now) if may_change_prompts(x)]", "[]", tests/config/test_corrections.py -k only_changes]
