@@ -107,7 +107,7 @@ def keep_released_sampler(sampler: Sampler, state: Mapping[str, Any]) -> dict[st
     Returns:
         The values that were set.
     """
-    values = {}
+    values: dict[str, Any] = {}
     if state["has_released_sampler"]:
         values = restore_released_sampler(sampler, unset_arguments(sampler, GVM))
     if state["has_released_discount"]:
