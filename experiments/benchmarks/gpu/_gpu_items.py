@@ -572,6 +572,7 @@ ITEMS = {
                 "tests/models/test_half_precision.py",
                 "tests/models/test_float32_head.py",
                 "tests/models/test_packed.py",
+                "tests/models/test_packed_recurrence.py",
             ),
             "{device}",
         ),
