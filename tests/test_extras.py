@@ -50,6 +50,7 @@ def test_agent_without_its_packages_gets_the_common_hint(monkeypatch):
         environment_class.check_agent(print)
 
 
+@pytest.mark.slow
 def test_nothing_installs_rlzoo_by_its_name():
     files = [*ROOT.glob("rlzoo/**/*.py"), *ROOT.glob("experiments/benchmarks/**/*.py")]
     files += [*ROOT.glob("docs/**/*.md"), ROOT / "README.md"]

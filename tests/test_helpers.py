@@ -1,5 +1,7 @@
 """What helpers/memoized.py remembers changes no configuration."""
 
+import pytest
+
 from rlzoo.config.composition import compose_config, hydra_config
 
 
@@ -11,6 +13,7 @@ def test_configurations_of_the_same_choices_share_nothing():
     assert first.seed != 3 and second.algo.updates != 7 and second.algo.passes != 9
 
 
+@pytest.mark.slow
 def test_a_configuration_follows_files_that_a_test_changes(tmp_path):
     (tmp_path / "main.yaml").write_text("defaults: [part, _self_]")
     for value in (1, 2):

@@ -145,6 +145,7 @@ def test_every_locked_package_allows_every_supported_python() -> None:
     assert refusing == set()
 
 
+@pytest.mark.slow
 def test_docs_do_not_install_another_project_named_rlzoo() -> None:
     pattern = r"rlzoo\[|pip install (-\S+ )*'?rlzoo($|[^-])"
     grep = ["git", "grep", "-nE", pattern, "--", ":!tests"]

@@ -7,11 +7,12 @@ import yaml
 
 from tests.helpers.faults import Package
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 FAULTS = ROOT / "tests/helpers/planted.yaml"
 
 
-@pytest.mark.slow
 def test_planted_faults_find_their_code():
     package, lost = Package(ROOT), []
     for what, target, old, new, _ in yaml.safe_load(FAULTS.read_text()):

@@ -30,6 +30,7 @@ def test_every_page_of_the_reference_is_declared():
     assert {path.name for path in FOLDER.iterdir()} == {*PAGES, *NOT_GENERATED}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "overrides",
     [

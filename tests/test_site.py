@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 
 
-@pytest.mark.slow
 def test_site_builds_with_a_page_for_every_choice(tmp_path):
     pytest.importorskip("sphinx", reason="requirements/cpu.txt has it, cuda.txt has not")
     build = [sys.executable, "docs/site.py", str(tmp_path)]
@@ -32,7 +33,6 @@ def test_site_builds_with_a_page_for_every_choice(tmp_path):
     assert 'href="guide/start.html"' in sidebar and 'href="start.html"' not in sidebar
 
 
-@pytest.mark.slow
 def test_the_notebook_trains_a_custom_algorithm(tmp_path):
     nbformat = pytest.importorskip("nbformat", reason="as above")
     nbclient = pytest.importorskip("nbclient", reason="as above")

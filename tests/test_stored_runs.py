@@ -137,6 +137,7 @@ ACCEPTED_IN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACCEPTED_IN)
 def test_name_is_accepted_only_in_its_places(name, modules, tmp_path):
     for place in PLACES:
@@ -155,6 +156,7 @@ def test_every_component_of_conf_is_accepted(group, tmp_path):
         StoredRun({group: node}, tmp_path).component(group)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_released_run_opens_even_if_untrusted(name):
     run = StoredRun.of_directory(FIXTURES / name, untrusted=True)

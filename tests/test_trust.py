@@ -51,6 +51,7 @@ def test_a_models_own_code_is_not_run_unless_it_is_asked_for(engine, stranger, t
     assert not (tmp_path / "mark").exists()
 
 
+@pytest.mark.slow
 def test_nor_is_that_of_a_model_that_weights_are_taken_from(stranger, tmp_path):
     load_policy("tiny", init_from=str(stranger))
     assert not (tmp_path / "mark").exists()
@@ -76,6 +77,7 @@ def test_code_of_a_reward_model_is_not_run(stranger, tmp_path, prompts):
     assert not prompts and not (tmp_path / "mark").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trust", [False, True])
 def test_model_of_a_run_follows_its_trust_remote_code(trust, stranger, tmp_path, prompts, caplog):
     stranger.rename(tmp_path / "policy")
@@ -106,6 +108,7 @@ def test_untrusted_overrules_a_stored_trust_remote_code(
     assert not prompts and not (tmp_path / "mark").exists()
 
 
+@pytest.mark.slow
 def test_every_auto_class_gets_trust_remote_code():
     """Without the argument, transformers asks on the terminal whether to run a model's code."""
     loading = re.compile(r"(Auto\w+|auto_class\(.*\))\.from_(pretrained|config)")

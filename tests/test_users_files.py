@@ -29,6 +29,8 @@ from tests.evaluation.report.generated import write_evaluation
 from tests.helpers import toy_runs, warm
 from tests.helpers.released import FIXTURES, fill
 
+pytestmark = pytest.mark.slow
+
 MINE = "written by hand\n"
 ONE_STEP = (*warm.TOY, "limits.max_responses=16")
 RELEASED_RUN = FIXTURES / "format_10"
@@ -163,7 +165,6 @@ def count_mine(folder: Path) -> int:
     return sum(path.is_file() and path.read_bytes() == MINE.encode() for path in folder.rglob("*"))
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("compare", "curate", "export", "tables", "init")
 @pytest.mark.parametrize("name", COMMANDS)
 def test_command_keeps_users_files_and_takes_its_own(name, tmp_path, monkeypatch):
@@ -192,7 +193,6 @@ def test_command_keeps_users_files_and_takes_its_own(name, tmp_path, monkeypatch
         command(moved)
 
 
-@pytest.mark.slow
 def test_config_file_in_run_dir_is_refused_untouched(tmp_path):
     files = {
         "config.yaml": "lr: 0.001\n",
@@ -208,7 +208,6 @@ def test_config_file_in_run_dir_is_refused_untouched(tmp_path):
         assert {path.name: path.read_text() for path in tmp_path.iterdir()} == files
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_sweep_keeps_users_multirun_file(tmp_path):
     plant(tmp_path, [Path("multirun.yaml")])

@@ -119,7 +119,7 @@ def test_every_option_of_grpo_changes_the_update():
 ONE_RESPONSE = ("datamodule.responses_per_prompt=1", "datamodule.responses_per_step=8")
 
 
-@pytest.mark.quick("options1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, message",
     [
@@ -145,6 +145,7 @@ def test_options_that_would_mix_up_the_pairs_of_dpo_are_refused(option):
         build("iterative_dpo", configure=False, **option)
 
 
+@pytest.mark.slow
 def test_groups_of_one_response_are_logged_once(caplog):
     algo = build("grpo", max_logprob_gap=1e9)
     for _ in range(2):

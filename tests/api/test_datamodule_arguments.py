@@ -72,7 +72,13 @@ def test_file_of_conf_repeats_the_defaults_of_the_model(model, path):
     assert defaults == {name: configured[name] for name in defaults}
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(
+    "{'lr': 0.5}",
+    "{'kl_coef': 0.1}",
+    "{'model.lora': {'r': 4}}",
+    "{'num_generations': 4}",
+    "{'temperature': 0}",
+)
 @pytest.mark.parametrize(
     "settings, advice",
     [
@@ -97,7 +103,7 @@ def test_file_of_conf_repeats_the_defaults_of_the_model(model, path):
     ],
     ids=str,
 )
-@pytest.mark.quick("{'lr", "{'kl", "{'model.lora", "{'temp", "{'num_gen")
+@pytest.mark.slow
 def test_setting_that_is_not_read_is_refused_with_its_owner(settings, advice):
     with pytest.raises(UserError, match=advice):
         RolloutDataModule(**settings)
@@ -236,7 +242,7 @@ def test_arguments_are_logged_and_loaded_from_a_checkpoint(tmp_path):
         ),
     ],
 )
-@pytest.mark.quick("<lambda>-expected3")
+@pytest.mark.slow
 def test_memory_forecast_reads_the_algorithm(make, expected, tmp_path, monkeypatch):
     forecasts = []
     monkeypatch.setattr(assembly, "check_memory", forecasts.append)
@@ -271,6 +277,7 @@ def built_data(**settings):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings, message",
     [

@@ -18,6 +18,8 @@ from rlzoo.loop.launch import training  # noqa: F401
 from rlzoo.loop.supervised import SFT
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 SHORT = (*warm.TOY, "callbacks.validation=null")
 
 
@@ -56,8 +58,7 @@ def optimization(algo):
     return type(optimizer), optimizer.defaults, scheduler.func, scheduler.keywords
 
 
-@pytest.mark.quick("settings0-WithBoth")
-@pytest.mark.sweep
+@pytest.mark.sweep("settings0-WithBoth")
 @pytest.mark.parametrize("algorithm", [WithSGD, WithDecay, WithBoth, WithConstructor])
 @pytest.mark.parametrize("settings", [{}, {"lr": 0.25}])
 def test_settings_give_the_optimizer_of_the_class(algorithm, settings):
@@ -65,7 +66,6 @@ def test_settings_give_the_optimizer_of_the_class(algorithm, settings):
     assert optimization(configured(algorithm, **settings)) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [WithSGD, WithConstructor, Supervised])
 def test_configured_schedule_keeps_the_optimizer_of_the_class(algorithm):
     algo = configured(algorithm, max_updates=9, **{"algo.scheduler.num_warmup_steps": 3})
@@ -79,7 +79,6 @@ def trained_with(run_dir):
     return "SGD" if "momentum" in group else "AdamW"
 
 
-@pytest.mark.slow
 def test_setting_that_replaces_a_hook_is_named(tmp_path):
     settings = *SHORT, "algo.optimizer.weight_decay=0.5", "limits.max_responses=16"
     output = warm.passed(tmp_path, *settings, f"algo={__name__}.WithBoth", small=False)
@@ -88,7 +87,6 @@ def test_setting_that_replaces_a_hook_is_named(tmp_path):
     assert "WithBoth.default_scheduler is not used" in output
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("WithBoth-settings0-SGD", "WithBoth-settings1-AdamW")
 @pytest.mark.parametrize(
     "name, settings, optimizer",

@@ -35,6 +35,8 @@ from tests.helpers import warm
 from tests.helpers.every_setting import GROUPS, RUN, TEXT, owner, settings_of, value_in
 from tests.helpers.offline import offline
 
+pytestmark = pytest.mark.slow
+
 NOT_BUILT = ("rlzoo.logs.trackers", "rlzoo.strategies.deepspeed")  # need optional packages
 OTHER_NAMES = {"environment.target": ["environment"], "datamodule.prefetch": ["pipeline"]}
 READ_LATER = ("debug", "report", "resume")  # after an error, after training, with a checkpoint
@@ -328,7 +330,6 @@ def is_own_argument(setting):
     return owner(setting.target, setting.name).__module__.startswith("rlzoo.")
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("sampler-trainer")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("group", [*GROUPS, RUN])

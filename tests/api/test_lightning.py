@@ -72,6 +72,7 @@ def test_rows_of_a_plain_trainers_logger_have_its_steps(tmp_path):
     assert [row["step"] for row in rows if row["reward"]] == ["1", "3"]
 
 
+@pytest.mark.slow
 def test_an_algorithm_with_a_models_name_has_the_settings_of_conf():
     node, algo = compose_config(["algo=gspo", "lr=0.5"], "train").algo, GSPO("tiny", lr=0.5)
     names = ("updates", "passes", "aggregation", "clip_low", "clip_high", "dual_clip", "rejected")
@@ -81,6 +82,7 @@ def test_an_algorithm_with_a_models_name_has_the_settings_of_conf():
     assert GSPO("tiny", clip_low=0.25).clip_low == 0.25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algo, data, callbacks, message",
     [

@@ -18,6 +18,8 @@ from tests.data.source_files import sums, write
 from tests.helpers import warm
 from tests.loop.whole_runs import killed_after, run
 
+pytestmark = pytest.mark.slow
+
 HOSTILE = "=1+1, <script>/$x_$"
 POEMS = [{"prompt": f"Write {i} words."} for i in range(12)]
 SIZES = {"prompts_per_epoch": 8, "responses_per_step": 16, "responses_per_prompt": 4}
@@ -55,7 +57,6 @@ def reference(tmp_path_factory) -> Path:
     return folder / "run"
 
 
-@pytest.mark.slow
 def test_each_source_has_its_metrics(reference):
     table = metrics(reference)
     responses = pd.read_parquet(reference / "rollouts" / "step_000002.parquet")
@@ -72,7 +73,6 @@ def test_each_source_has_its_metrics(reference):
     assert f"val/source/{HOSTILE}/avg_at_2" not in table
 
 
-@pytest.mark.slow
 def test_name_of_a_source_stays_text(reference):
     header = read_csv(reference / "metrics.csv")[0]
     assert f"source/{HOSTILE}/reward" in header and all(name[0].isalpha() for name in header)
@@ -81,19 +81,16 @@ def test_name_of_a_source_stays_text(reference):
     assert "<script>" not in (reference / "policy" / "README.md").read_text()
 
 
-@pytest.mark.slow
 def test_policy_records_the_template_of_each_source(reference):
     template = trained_template(str(reference / "policy"))
     assert template["system"] is None and template["sources"]["hard"]["system"] == "Think"
 
 
-@pytest.mark.slow
 def test_saved_settings_repeat_the_run(reference, tmp_path):
     warm.passed(tmp_path, "--config", str(reference / "config.yaml"), small=False)
     pd.testing.assert_frame_equal(metrics(tmp_path), metrics(reference))
 
 
-@pytest.mark.slow
 def test_replay_has_the_metrics_of_each_source(reference, tmp_path):
     replay = f"replay={reference / 'rollouts'}"
     warm.passed(tmp_path / "run", *arguments(tmp_path, "uniform"), replay, small=False)
@@ -101,7 +98,6 @@ def test_replay_has_the_metrics_of_each_source(reference, tmp_path):
     pd.testing.assert_frame_equal(metrics(tmp_path / "run")[columns], metrics(reference)[columns])
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_killed_mixture_resumes_equally(reference, tmp_path):
     killed_after(1, tmp_path / "run", *arguments(tmp_path))
@@ -109,7 +105,6 @@ def test_killed_mixture_resumes_equally(reference, tmp_path):
     pd.testing.assert_frame_equal(metrics(tmp_path / "run"), metrics(reference))
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_two_ranks_have_the_prompts_and_metrics_of_one(reference, tmp_path):
     run(tmp_path / "run", *arguments(tmp_path), "trainer.devices=2")
@@ -121,7 +116,6 @@ def test_two_ranks_have_the_prompts_and_metrics_of_one(reference, tmp_path):
     assert pd.read_parquet(files[0]).prompt_id.equals(pd.read_parquet(files[1]).prompt_id)
 
 
-@pytest.mark.slow
 def test_resume_with_other_weights_is_refused(reference, tmp_path):
     shutil.copytree(reference, tmp_path / "run", symlinks=True)
     changed = ("ckpt_path=last", "data.sources.poems.weight=9")
@@ -129,7 +123,6 @@ def test_resume_with_other_weights_is_refused(reference, tmp_path):
     assert "data.sources.poems.weight: 1.0 -> 9.0" in message
 
 
-@pytest.mark.slow
 def test_subclass_trains_on_a_mixture_in_a_trainer(tmp_path):
     class Recording(GRPO):
         def compute_advantages(self, rollouts):

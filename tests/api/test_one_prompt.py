@@ -28,6 +28,8 @@ from tests.evaluation.evaluations import passed
 from tests.helpers import warm
 from tests.helpers.other_model import make_other_model, make_random_smollm, on_date
 
+pytestmark = pytest.mark.slow
+
 QUESTION = "What is 12 + 30?"
 ROWS = [
     {"question": f"What is {a} + 30?", "answer": str(a + 30), "solution": f"\\boxed{{{a + 30}}}"}
@@ -160,7 +162,6 @@ def fit(algo, file, folder, callbacks=(), **settings):
     return trainer
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("other-all")
 @pytest.mark.parametrize(
     "name, given, result",
@@ -204,7 +205,6 @@ def test_a_question_has_the_same_tokens_everywhere(
     check("train", "val")
 
 
-@pytest.mark.slow
 def test_the_template_of_a_trainer_is_in_all_that_it_writes(other, file, asked, tmp_path):
     callback = Export(tmp_path, load_tokenizer(other))
     trainer = fit(GRPO(other, updates=1), file, tmp_path, [callback], **TEXTS)
@@ -225,7 +225,6 @@ def test_the_template_of_a_trainer_is_in_all_that_it_writes(other, file, asked, 
         assert asked["train"] == expected_ids(other, TEXTS), policy
 
 
-@pytest.mark.slow
 def test_later_runs_take_the_template_of_an_earlier_one(other, file, asked, tmp_path):
     first = train(tmp_path / "first", file, model=other, template=ALL_KEYS)
     expected = expected_ids(other, ALL_KEYS)
@@ -244,7 +243,6 @@ def test_later_runs_take_the_template_of_an_earlier_one(other, file, asked, tmp_
     assert (cfg.data.template.user_prefix, cfg.data.template.date) == ("Add: ", "2025-03-01")
 
 
-@pytest.mark.slow
 def test_system_reaches_prompts_without_answers(other, asked, tmp_path):
     """It does so even if it equals the default, which such prompts do not get."""
     system = BOXED["system"]
@@ -254,14 +252,12 @@ def test_system_reaches_prompts_without_answers(other, asked, tmp_path):
     assert asked["train"] == generated_from(run) == expected_ids(other, {"system": system})
 
 
-@pytest.mark.slow
 def test_a_suite_is_asked_as_the_validation(other, file, asked, tmp_path):
     suite = ["eval=file", f"eval.file.path={file}"]
     train(tmp_path / "run", file, *suite, model=other, template=NO_THINKING)
     assert asked["suite"] == asked["val"]
 
 
-@pytest.mark.slow
 def test_a_suite_with_its_own_template_says_so(other, file, asked, tmp_path, caplog):
     own = "data/template@eval.file.data.template=number"
     run = train(tmp_path / "run", file, "eval=file", f"eval.file.path={file}", own, model=other)
@@ -270,7 +266,6 @@ def test_a_suite_with_its_own_template_says_so(other, file, asked, tmp_path, cap
     assert caplog.text.count("file: the prompt template has system='Reply with the number") == 2
 
 
-@pytest.mark.slow
 def test_a_run_on_chats_alone_answers_a_question(other, tmp_path):
     chats = tmp_path / "chats.jsonl"
     rows = ({"prompt": [{"role": "user", "content": row["question"]}]} for row in ROWS)

@@ -34,7 +34,7 @@ def by_transformers():
     ],
     ids=["trained", "new", "transformers"],
 )
-@pytest.mark.quick("trained")
+@pytest.mark.slow
 def test_copy_computes_the_same_and_has_equal_adapters(build, is_trained, tmp_path, caplog):
     model = build()
     expected = logits(model)
@@ -47,6 +47,7 @@ def test_copy_computes_the_same_and_has_equal_adapters(build, is_trained, tmp_pa
     assert ("merged into" in caplog.text) == is_trained
 
 
+@pytest.mark.slow
 def test_given_lora_settings_hold(tmp_path):
     assert model_settings(with_trained_adapters(tiny()), tmp_path, {"r": 2}).lora == {"r": 2}
 

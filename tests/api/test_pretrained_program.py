@@ -13,6 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlzoo import GRPO, RolloutDataModule
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TEXT = "What is 12 + 30? The answer is 42."
 PROGRAM = """
@@ -35,7 +37,6 @@ if trainer.is_global_zero:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.vllm
 @pytest.mark.deepspeed
 @pytest.mark.heavy
@@ -58,7 +59,6 @@ def test_saved_model_has_the_logprobs_of_the_trained_policy(tmp_path):
     assert saved < 5e-4 and initial > 5 * saved, differences
 
 
-@pytest.mark.slow
 def test_lightning_cli_trains_with_arguments_of_both_classes(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["program.py"])
     arguments = [

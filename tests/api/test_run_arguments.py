@@ -30,8 +30,8 @@ CASES = [  # key, value, and the setting that the message names
 ]
 
 
-@pytest.mark.quick("datamodule.prefetch")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("datamodule.prefetch")
 @pytest.mark.parametrize("key, value, advice", CASES)
 def test_an_argument_that_the_run_passes_is_refused(tmp_path, key, value, advice):
     message = warm.refused(tmp_path, f"{key}={value}", "plan=true")

@@ -217,6 +217,7 @@ def test_configured_optimizer_has_the_lr_of_the_subclass(built_by):
     assert (defaults["lr"], defaults["weight_decay"]) == (3e-5, 0.5)
 
 
+@pytest.mark.slow
 def test_run_of_a_released_version_resumes_with_its_values():
     with configured_by((), algorithm_choice(Declared)) as cfg:
         check_settings(cfg)
@@ -267,6 +268,7 @@ def test_subclass_with_its_own_adapters_resumes_and_is_exported(tmp_path):
     assert load_policy(str(tmp_path / "policy")) and (tmp_path / "adapter").is_dir()
 
 
+@pytest.mark.slow
 def test_arguments_of_the_constructor_are_settings_of_algo():
     cfg = compose_config(["algo.lr=0.5", "algo.lora.r=4"], "train")
     assert (cfg.algo.optimizer.lr, cfg.model.lora) == (0.5, {"r": 4})

@@ -19,6 +19,8 @@ from tests.api.users_data import COMMON, LENGTH, ROWS, SIZES, checksum, reinforc
 from tests.helpers import warm
 from tests.helpers.other_model import GPT2, SMOLLM, make_other_model, on_date
 
+pytestmark = pytest.mark.slow
+
 DATE = datetime.date(2024, 7, 26)
 SFT = {
     "algo": "sft",
@@ -89,7 +91,6 @@ def runs(request, tmp_path_factory):
     shutil.rmtree(folder)  # a checkpoint of SmolLM2 has 1.6 GB
 
 
-@pytest.mark.slow
 @over_models
 def test_supervised_training_makes_the_solution_more_likely(runs):
     start = len(render(runs.tokenizer, chat(ROWS[0]), add_generation_prompt=True)) - 1
@@ -143,7 +144,6 @@ def test_resumed_run_ends_with_the_same_weights(runs):
     )
 
 
-@pytest.mark.slow
 def test_gpt2_makes_a_step_in_lightnings_trainer(tmp_path):
     """GPT-2 has dropout, learned positions, and neither a chat template nor a padding token.
 

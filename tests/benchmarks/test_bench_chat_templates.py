@@ -8,8 +8,9 @@ from rlzoo.data.targets import TargetEncoder
 from rlzoo_bench.families import chat_templates
 from tests.loop.supervised.chat_models import TEXT, template
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_results_are_counted_by_kind_of_chat(tmp_path, capsys, monkeypatch):
     def counts():
         chat_templates.main([str(tmp_path), "--tokenizer", "tiny"])

@@ -20,6 +20,8 @@ from rlzoo_bench.families._published.sizes import shrink_config
 from rlzoo_bench.families._published.small_model import build_small_model
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 RELEASES = Path(__file__).parent / "published"
 
 

@@ -36,6 +36,7 @@ class EqualPrompts(Uniform):
     weigh = GVM(weighting="per_prompt_mean").weigh
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weighting", ["uniform", "per_prompt_mean"])
 @pytest.mark.parametrize("objective, name", [("ln_p", "raft_pp"), ("p", "rloo")])
 def test_responses_have_the_weights_of_training(objective, name, weighting):

@@ -57,6 +57,7 @@ def step(callback: Curriculum, data: RolloutDataModule, num_correct: int) -> tup
     return {prompt.row["level"] for prompt in prompts}, run.row["curriculum/level"]
 
 
+@pytest.mark.slow
 def test_the_next_level_is_added_once_the_highest_is_solved():
     callback = Curriculum(threshold=0.6)
     data = make(callback)
@@ -76,6 +77,7 @@ def test_supervised_training_is_refused():
         Curriculum().setup(SimpleNamespace(datamodule=data_of(PAIRS)), None, "fit")
 
 
+@pytest.mark.slow
 def test_a_restored_callback_continues_at_its_level():
     callback, restored = Curriculum(), Curriculum()
     data = make(callback)

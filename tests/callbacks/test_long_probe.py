@@ -10,6 +10,8 @@ from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import load_policy
 from tests.models.families import saved
 
+pytestmark = pytest.mark.slow
+
 
 class OpaqueEngine:
     """Scores with a model whose weights cannot be read back, as vLLM does."""

@@ -17,6 +17,8 @@ from rlzoo.errors import UserError
 from rlzoo.models.checkpoints import read_state
 from tests.helpers.toy_runs import LAST, train, varied
 
+pytestmark = pytest.mark.slow
+
 
 def strategy_of_run(folder, asynchronous, plugin=None):
     checkpoint = Checkpoint(str(folder), asynchronous=asynchronous)
@@ -56,7 +58,6 @@ def test_users_plugin_writes_the_checkpoints_of_the_run(in_thread, asynchronous,
     assert torch.load(tmp_path / LAST) == {"signed": True}
 
 
-@pytest.mark.slow
 def test_asynchronous_run_and_model_checkpoint_keep_their_files(tmp_path):
     options = {"save_weights_only": True, "save_top_k": -1, "every_n_train_steps": 2}
     mine = ModelCheckpoint(tmp_path / "mine", **options)
@@ -68,7 +69,6 @@ def test_asynchronous_run_and_model_checkpoint_keep_their_files(tmp_path):
     assert read_state(run.path / LAST)["optimizer_states"]
 
 
-@pytest.mark.slow
 def test_second_writer_of_last_ckpt_gets_a_warning(tmp_path):
     train(tmp_path, 1, callbacks=[ModelCheckpoint(tmp_path / "checkpoints", save_last=True)])
     assert "Give ModelCheckpoint another dirpath" in (tmp_path / "log.txt").read_text()
@@ -95,7 +95,6 @@ def test_thread_writes_the_state_as_it_was(state, tmp_path):
     assert repr(torch.load(tmp_path / LAST, weights_only=False)["mine"]) == expected
 
 
-@pytest.mark.slow
 def test_bucket_as_run_dir_is_refused(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for start in (Checkpoint, lambda url: train(url, 1)):
@@ -119,14 +118,12 @@ def fit(max_epochs, *callbacks):
     return trainer
 
 
-@pytest.mark.slow
 def test_best_model_path_is_that_of_model_checkpoint(tmp_path):
     trainer = fit(1, Checkpoint(tmp_path), ModelCheckpoint(tmp_path / "mine"))
     loaded = Weighted.load_from_checkpoint(trainer.checkpoint_callback.best_model_path)
     assert loaded.scales.tolist() == [0, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_new_fit_keeps_the_earlier_files(tmp_path):
     fit(2, Checkpoint(tmp_path))
@@ -135,7 +132,6 @@ def test_new_fit_keeps_the_earlier_files(tmp_path):
     assert read_state(tmp_path / "checkpoints" / "earlier_1" / "last.ckpt")["global_step"] == 2
 
 
-@pytest.mark.slow
 def test_trainer_validates_a_file_of_save_weights_only(tmp_path):
     trainer = fit(1, ModelCheckpoint(tmp_path, save_weights_only=True))
     trainer.validate(datamodule=trainer.datamodule, ckpt_path="best")

@@ -34,6 +34,7 @@ def test_settings_to_change_first_are_those_of_the_guide():
     assert "  lr=0.0001                peak learning rate, or auto" in lines
 
 
+@pytest.mark.slow
 def test_overview_has_the_values_that_hydra_composes():
     lines = usage.overview().splitlines()[2:12]
     values = dict(line.split()[0].split("=") for line in lines)
@@ -89,6 +90,7 @@ def test_a_question_prints_value_comment_and_files(question, lines):
     assert [line for line in lines if line not in text] == []
 
 
+@pytest.mark.slow
 def test_unknown_name_in_a_question_offers_the_nearest():
     assert usage.help_text(["algo=grpo"]) is None
     for question, name in (("samplr=?", "sampler"), ("kl_coeff=?", "algo.kl_coef")):

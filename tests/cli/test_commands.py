@@ -49,6 +49,7 @@ def test_its_settings_are_known(command):
     check_overrides(*command)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [c for c in COMMANDS if c[0] not in HYDRA], ids=" ".join)
 def test_its_options_are_known(command, monkeypatch):
     parse_options(*command, monkeypatch)

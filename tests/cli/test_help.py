@@ -9,6 +9,8 @@ import pytest
 from rlzoo.__main__ import COMMANDS
 from rlzoo_bench.__main__ import names
 
+pytestmark = pytest.mark.slow
+
 SLOW_LIBRARIES = "torch lightning transformers datasets pyarrow numpy matplotlib sympy".split()
 # Runs each command line as `python -m` does, and prints its exit code, its output and its slow
 # imports as JSON. Such an import fails, so that the next command would have to repeat it.
@@ -49,7 +51,6 @@ HELPS = [
 BAD_FLAGS = [f"{program} --no-such-flag" for program in (*PROGRAMS, BENCHMARKS[0])]
 
 
-@pytest.mark.slow
 def test_help_and_bad_flags_import_no_slow_library(tmp_path):
     command = [sys.executable, "-c", PROGRAM, *HELPS, *BAD_FLAGS]
     process = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)

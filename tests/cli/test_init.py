@@ -60,6 +60,7 @@ def test_folder_is_created_once_under_any_name(tmp_path, monkeypatch, capsys):
         init.main()
 
 
+@pytest.mark.slow
 def test_settings_are_valid_within_the_folder(project):
     with project.in_folder():
         cfg = checked_settings("--config", "run.yaml", "seed=3")
@@ -75,12 +76,14 @@ def parent(project):
     project.forget_modules()
 
 
+@pytest.mark.slow
 def test_settings_are_valid_from_the_parent_folder(parent):
     with parent.in_folder():
         cfg = checked_settings("--config", "project/run.yaml")
     assert (cfg.algo._target_, cfg.data.path) == ("mine.MyAlgorithm", "project/questions.jsonl")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "name", "is_input"),
     [
@@ -217,6 +220,7 @@ def test_the_saved_configuration_of_a_run_repeats_it(tmp_path):
     assert OmegaConf.to_container(second, resolve=True) == expected
 
 
+@pytest.mark.slow
 def test_saved_configuration_takes_another_learning_rate_and_seed(tmp_path):
     saved = tmp_path / "config.yaml"
     saved.write_text(OmegaConf.to_yaml(compose_config(["run_dir=a"], "train"), resolve=True))
@@ -227,6 +231,7 @@ def test_saved_configuration_takes_another_learning_rate_and_seed(tmp_path):
     assert cfg.callbacks.validation.every == 2
 
 
+@pytest.mark.slow
 def test_only_outputs_of_a_run_are_moved(tmp_path):
     overrides = ["run_dir=tiny", "data=file", "data.path=tiny/questions.jsonl"]
     saved = tmp_path / "config.yaml"

@@ -46,6 +46,7 @@ def shape():
     return shape_of(config, empty_model(config))
 
 
+@pytest.mark.slow
 def test_known_models_have_the_published_number_of_parameters():
     assert SIZES.keys() == PARAMETERS.keys()
     for path, number in PARAMETERS.items():
@@ -87,6 +88,7 @@ def test_a_run_draws_what_its_plan_counts(options, tmp_path):
         assert len(list(csv.DictReader(file))) in (work.steps, work.steps + 1)
 
 
+@pytest.mark.slow
 def test_plan_without_a_limit_is_for_one_epoch():
     free = [*warm.SMALL[:-3], "limits.max_responses=null"]
     epoch, two = (plan.count_work(compose(*free, f"trainer.max_epochs={n}"), 1.0) for n in (-1, 2))
@@ -140,6 +142,7 @@ def test_plan_of_a_run_that_does_not_fit_has_a_fix(tmp_path):
     assert "updates, at most" in output and "hours" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "memory", "expected"),
     [
@@ -177,6 +180,7 @@ def test_plan_without_hours_for_an_unknown_gpu(monkeypatch):
     assert "no speed of RTX 9000 in bfloat16 is known" in text
 
 
+@pytest.mark.slow
 def test_validation_responses_of_a_small_held_out_file():
     """64 texts with two responses each at the start, in the middle and at the end."""
     study = yaml.safe_load((ROOT / "experiments/sentiment/variants.yaml").read_text())
@@ -187,10 +191,12 @@ def test_validation_responses_of_a_small_held_out_file():
     assert plan.count_work(cfg, 1.0, size.validated).validated == 384
 
 
+@pytest.mark.slow
 def test_a_gpu_that_a_run_does_not_use_is_refused(tmp_path):
     assert "Add trainer=gpu" in warm.refused(tmp_path, "plan=h100", small=False)
 
 
+@pytest.mark.slow
 def test_a_model_of_which_nothing_is_known_is_told_with_the_fix(tmp_path):
     assert "config.json" in warm.refused(
         tmp_path, "model=hf", f"model.path={tmp_path}", "plan=true"

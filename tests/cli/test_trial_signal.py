@@ -39,6 +39,7 @@ def sources_of(step):
     return compare_rewards(step, step.group_ids, ~step.excluded, WEIGHTS)
 
 
+@pytest.mark.slow
 def test_counts_agree_with_a_loop_over_the_groups():
     rng = random.Random(0)
     for _ in range(60):

@@ -214,6 +214,7 @@ def missing_arguments(node: Mapping[str, Any]) -> set[str]:
     return {key for key in node if key[0] != "_"} - taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", COMPLETE)
 def test_documented_classes_take_their_settings(commit):
     conf = RELEASED[commit]["conf"]
@@ -355,6 +356,7 @@ def test_documented_options_are_accepted(command, monkeypatch, tmp_path):
 OPTIONS = [RELEASED[commit]["options"] for commit in COMPLETE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted({name for options in OPTIONS for name in options}))
 def test_documented_command_has_its_flags(name, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["rlzoo", name, "--help"])

@@ -59,6 +59,7 @@ def test_module_that_became_a_package_keeps_its_names():
     assert plain_name.__module__ == "rlzoo.models.lora.adapters"
 
 
+@pytest.mark.slow
 def test_file_of_an_algorithm_may_list_its_old_path(tmp_path):
     (tmp_path / "algo").mkdir()
     (tmp_path / "algo" / "mine.yaml").write_text(json.dumps(VERSION["conf"]["algo/opsd"]))

@@ -17,7 +17,7 @@ from tests.compatibility.releases import RELEASED
 from tests.compatibility.trainer_checkpoints import SETTINGS
 from tests.helpers import warm
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 TINY = {
     "num_threads": 1,
     "report": False,
@@ -85,7 +85,6 @@ class Attributes(Callback):
         run.row["seen"] = number
 
 
-@pytest.mark.slow
 def test_documented_classes_and_functions_train(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     rewards = program("rewards_0")
@@ -114,7 +113,6 @@ def test_documented_classes_and_functions_train(tmp_path, monkeypatch):
     assert (run.metrics["first_length"].dropna() > 0).all() and Path("responses.txt").stat().st_size
 
 
-@pytest.mark.slow
 def test_documented_tools_train(tmp_path):
     tools = program("tools_0", TABLE={"France": "68 million"}).trained[0]["tools"]
     maze = program("tools_1", rows=QUESTIONS).trained[0]["environment"]
@@ -130,7 +128,6 @@ def test_documented_tools_train(tmp_path):
     assert {"tools/turns", "tools/calls", "tools/tokens", "tools/seconds"} <= {*run.metrics}
 
 
-@pytest.mark.slow
 def test_documented_lightning_program_trains():
     program("lightning_trainer", "029a03f")  # It differs only in its imports.
     example = program("lightning_trainer")
@@ -140,7 +137,6 @@ def test_documented_lightning_program_trains():
         assert len(example.main()) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["aa0b002", "d7a761c8"])
 def test_documented_plain_program_trains(commit, capsys):
     example = program("grpo_in_one_file", commit)
@@ -170,7 +166,6 @@ def in_tmp_path(tmp_path, monkeypatch):
         yield
 
 
-@pytest.mark.slow
 def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
     budgets = [2, 3, 4, 7]
     monkeypatch.setattr("rlzoo.samplers.GVM.budgets", lambda *_: budgets)
@@ -182,7 +177,6 @@ def test_trainer_of_the_example_trains(in_tmp_path, monkeypatch):
     assert scores["val/avg_at_8"] > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "commit, page, name, arguments",
     [
@@ -207,7 +201,6 @@ def test_documented_subclass_trains_in_a_trainer(commit, page, name, arguments, 
     assert (algorithm.clip_low, algorithm.dual_clip, algorithm.updates) == (0.2, 3.0, 4)
 
 
-@pytest.mark.slow
 def test_documented_pass_rates_are_measured(in_tmp_path):
     example = program("pass_rates", "d7a761c8")
     assert len(example.pass_rates(example.folder)) == 20
@@ -218,14 +211,12 @@ def test_documented_pass_rates_are_measured(in_tmp_path):
 ONE_STEP = TINY | {"max_responses": 16, "run_dir": "run"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", ["agents_0", "agent"])
 def test_documented_agent_trains(page, in_tmp_path):
     run = rlzoo.train(agent=program(page, "93b21e86").solve, data=QUESTIONS, **ONE_STEP)
     assert run.metrics["agent/sequences"].dropna().tolist() == [2]
 
 
-@pytest.mark.slow
 def test_documented_environment_trains_with_a_bonus_for_turns(in_tmp_path):
     rows = [row | {"start": 2} for row in QUESTIONS]
     (settings,) = program("tools_2", "93b21e86", rows=rows).trained
@@ -234,7 +225,6 @@ def test_documented_environment_trains_with_a_bonus_for_turns(in_tmp_path):
     assert run.metrics["reward"].max() > 0 and run.summary["updates"] == 1
 
 
-@pytest.mark.slow
 def test_documented_reward_of_a_group_trains(in_tmp_path):
     shortest = program("rewards_2", "93b21e86").shortest
     rows = [{"question": f"What is {i} + 47?", "answer": i + 47} for i in range(50, 58)]

@@ -211,7 +211,7 @@ def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
         assert_same_row(now, then)
 
 
-@pytest.mark.quick("format_1", "format_8")
+@pytest.mark.quick("format_12")
 def test_a_released_run_gives_a_report(released, tmp_path):
     assert read_run(released).config["reward.parts.accuracy.num_workers"]
     html.write([released], tmp_path / "report.html")
@@ -359,6 +359,7 @@ def test_old_settings_act_under_todays_keys(settings):
         assert override[0] == "~" or named in messages
 
 
+@pytest.mark.slow
 def test_an_old_setting_in_a_config_file_acts_under_todays_key(tmp_path):
     (tmp_path / "algo").mkdir()
     file = tmp_path / "algo" / "mine.yaml"
@@ -416,6 +417,7 @@ class OwnSampler(Sampler):
         self.n_max = n_max
 
 
+@pytest.mark.slow
 def test_custom_reward_keeps_an_argument_named_as_an_old_key():
     own = "reward={_target_: tests.compatibility.test_released.Judge, num_workers: 2}"
     with hydra_config(["~reward", f"+{own}", "reward.num_workers=3"]) as cfg:

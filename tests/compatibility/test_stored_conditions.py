@@ -97,6 +97,7 @@ def test_finished_released_study_is_not_repeated(commit, tmp_path, capsys):
     assert changed_jobs([Job(changed, 0)], folder)
 
 
+@pytest.mark.slow
 def test_evaluation_notices_an_edited_token_row(tmp_path):
     model = copy_of_tiny(tmp_path / "model")
     stored = conditions(model)

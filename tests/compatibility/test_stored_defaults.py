@@ -9,6 +9,8 @@ from rlzoo.config.records import Record
 from rlzoo.evaluation.report.runs import Run, differing_settings
 from rlzoo.utils.plain_values import leaves
 
+pytestmark = pytest.mark.slow
+
 CPU = {"accelerator": "cpu", "precision": "32-true"}
 GPU = {"accelerator": "gpu", "precision": "32-true"}
 AUTO = {"_target_": "rlzoo.engines.auto.auto_engine", "vllm": {"dtype": "auto"}}

@@ -32,6 +32,7 @@ def recorded_state(version):
     return read_state(FIXTURES / version / "checkpoints" / "last.ckpt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", FORMATS)
 def test_a_released_checkpoint_is_read_with_the_keys_of_the_last_release(version):
     state = recorded_state(version)
@@ -45,7 +46,7 @@ def test_a_released_checkpoint_is_read_with_the_keys_of_the_last_release(version
     assert data["shard"].keys() == data_state(last)["shard"].keys()
 
 
-@pytest.mark.quick("format_1", "format_8")
+@pytest.mark.slow
 @pytest.mark.parametrize("version", FORMATS)
 def test_a_second_upgrade_changes_nothing(version):
     state = recorded_state(version)

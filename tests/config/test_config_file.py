@@ -154,6 +154,7 @@ def test_a_change_does_to_a_saved_run_what_it_does_to_its_command(tmp_path, firs
         assert repeated[group] == direct[group]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [*CHOICES, "data=[a.jsonl,b.jsonl]", "eval=a.jsonl"])
 def test_a_later_choice_leaves_nothing_of_an_earlier_one(first):
     group = first.partition("=")[0]

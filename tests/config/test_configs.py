@@ -144,6 +144,7 @@ def assert_commented(path):
             assert "#" in line or above.startswith("#"), f"{path}: {line}"
 
 
+@pytest.mark.slow
 def test_algorithm_of_another_package_is_found_by_its_name(tmp_path: Path, monkeypatch):
     package = tmp_path / "outside"
     (package / "conf" / "algo").mkdir(parents=True)

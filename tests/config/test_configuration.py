@@ -51,6 +51,7 @@ def test_overrides_that_fit_pass(conf: Path, overrides: list[str]) -> None:
     check_overrides(overrides, config_dir=conf)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "wanted"),
     [
@@ -83,6 +84,7 @@ def test_an_override_that_does_not_fit_is_named_with_its_fix(
     assert [part for part in wanted if part not in message] == [], message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [[], ["sed=1"]])  # the second does not compose either
 def test_only_the_chosen_options_keys_are_offered(conf: Path, others: list[str]) -> None:
     with pytest.raises(UserError) as raised:
@@ -90,6 +92,7 @@ def test_only_the_chosen_options_keys_are_offered(conf: Path, others: list[str])
     assert "Did you mean algo" not in str(raised.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -163,6 +166,7 @@ def conf_dir_or_none() -> Path | None:
         return None
 
 
+@pytest.mark.slow
 def test_choices_take_import_paths_and_short_names(tmp_path):
     file = tmp_path / "run.yaml"
     file.write_text("algo: examples.extremes.Extremes\ntemplate: hashes\ndata: gsm8k\n")
@@ -179,6 +183,7 @@ def test_choices_take_import_paths_and_short_names(tmp_path):
             assert "####" in cfg.data.template.user_suffix
 
 
+@pytest.mark.slow
 def test_algorithm_without_a_file_of_its_own_is_a_choice():
     with hydra_config(["algo=rlzoo.algos.PolicyAlgorithm", "clip_low=0.1"]) as cfg:
         assert (cfg.algo._target_, cfg.algo.clip_low) == ("rlzoo.algos.PolicyAlgorithm", 0.1)
@@ -198,6 +203,7 @@ def test_usual_names_of_the_math_reward_suggest_it():
         check_overrides(["reward=accuracy"], None)
 
 
+@pytest.mark.slow
 def test_keys_of_a_mapping_that_is_null_can_be_set():
     lora = {"r": 16, "alpha": 32}
     with configured_by([], {"lora": lora}) as cfg:
@@ -206,6 +212,7 @@ def test_keys_of_a_mapping_that_is_null_can_be_set():
         assert cfg.model.lora == lora
 
 
+@pytest.mark.slow
 def test_a_list_of_rewards_sums_them_in_a_file_and_an_override(tmp_path):
     file = tmp_path / "run.yaml"
     file.write_text("reward: [math, mine.short]")
@@ -215,6 +222,7 @@ def test_a_list_of_rewards_sums_them_in_a_file_and_an_override(tmp_path):
             assert cfg.reward.parts.accuracy is not None and cfg.reward.verdict == ["accuracy"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "added", ["reward=[math,mine.short]", "+reward.parts.short={_target_:mine.short}"]
 )
@@ -224,6 +232,7 @@ def test_keys_of_a_part_from_the_command_line_can_be_set_there(added, key):
         assert cfg.reward.parts.short == {"_target_": "mine.short", key: 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["num_val", "val_prompts", "data.num_val", "data.val_prompts"])
 @pytest.mark.parametrize("data, key", [("arithmetic", "num_val"), ("file", "val_prompts")])
 def test_both_names_set_the_number_of_validation_prompts(name, data, key):

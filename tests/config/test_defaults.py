@@ -51,6 +51,7 @@ def python_defaults(path: str) -> dict[str, Any]:
     return {parameter.name: parameter.default for parameter in parameters}
 
 
+@pytest.mark.slow
 def test_classes_have_the_defaults_of_their_files():
     differing: dict[str, set[str]] = {}
     for file in sorted(conf_dir().rglob("*.yaml")):
@@ -77,6 +78,7 @@ def test_constructors_name_lr_and_lora():
         assert {"lr", "lora"} <= inspect.signature(get_object(path).__init__).parameters.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["tiny", "hf"])
 def test_optimizer_and_schedule_are_those_of_the_files(model):
     node = compose_node("algo", "ppo", [f"model={model}"])
@@ -86,6 +88,7 @@ def test_optimizer_and_schedule_are_those_of_the_files(model):
     assert algo.critic_lr == node.critic_lr
 
 
+@pytest.mark.slow
 def test_optimizer_and_schedule_of_sft_are_those_of_its_file():
     node = compose_node("algo", "sft", ["model=tiny", "limits.max_updates=300"])
     algo = SFT("tiny")

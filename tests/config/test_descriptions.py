@@ -49,6 +49,7 @@ def record(form, value):
     return make_record({"reward": FORMS[form](value)}, Caller.EXACT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_other_data_is_a_difference_and_other_objects_are_none(form):
     for name, make in VALUES.items():

@@ -8,6 +8,8 @@ from rlzoo.config.effects import ALLOW, Caller
 from rlzoo.config.names import to_container
 from rlzoo.config.records import make_record
 
+pytestmark = pytest.mark.slow
+
 
 def record_of(*overrides):
     cfg = compose_config([*overrides, "run_dir=unused"], "train")

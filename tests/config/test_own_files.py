@@ -12,6 +12,8 @@ from rlzoo.config.schema import check_settings
 from rlzoo.config.sources import expand_sources
 from rlzoo.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 REWARD = "{_target_: rlzoo.rewards.parts.boxed}"
 
 
@@ -23,7 +25,6 @@ def write_choice(folder, name, content):
     return f"hydra.searchpath=[file://{folder}]"
 
 
-@pytest.mark.slow
 def test_reward_in_a_list_is_found(tmp_path):
     search = write_choice(tmp_path, "reward/my", REWARD)
     assert any("parts.boxed" in x for x in expand_config_file(["reward=[my,math]", search]))
@@ -33,7 +34,6 @@ def test_reward_in_a_list_is_found(tmp_path):
         expand_config_file(["reward=[my,math]"])
 
 
-@pytest.mark.slow
 def test_reward_in_a_list_of_a_program_is_found(tmp_path, monkeypatch):
     def fit(cfg):
         raise UserError(f"parts: {sorted(cfg.reward.parts)}")
@@ -44,7 +44,6 @@ def test_reward_in_a_list_of_a_program_is_found(tmp_path, monkeypatch):
         rlzoo.train(search, reward=["my", "math"], run_dir=tmp_path / "run")
 
 
-@pytest.mark.slow
 def test_template_of_a_source_is_found(tmp_path):
     search = write_choice(tmp_path, "data/template/my", "{defaults: [plain, _self_], system: Hi}")
     overrides = ["data.sources.a.data=arithmetic", "data.sources.a.template=my", search]
@@ -53,7 +52,6 @@ def test_template_of_a_source_is_found(tmp_path):
         assert cfg.data.sources.a.data.template.system == "Hi"
 
 
-@pytest.mark.slow
 def test_choice_in_a_settings_file_is_found(tmp_path):
     search = write_choice(tmp_path, "algo/my", "defaults: [grpo, _self_]")
     (tmp_path / "run.yaml").write_text("algo: my\nkl_coef: 0.5")
@@ -67,13 +65,11 @@ def compose_with_template(folder, system):
     return compose_config(["data/template=my", search], "train")
 
 
-@pytest.mark.slow
 def test_error_for_latex_in_a_file_names_the_escape(tmp_path):
     with pytest.raises(UserError, match=r"system.*begins a reference.*Write `\\\$\{`"):
         compose_with_template(tmp_path, r"a ${1 \over 2}$")
 
 
-@pytest.mark.slow
 def test_escaped_text_of_a_file_reaches_the_template(tmp_path):
     cfg = compose_with_template(tmp_path, r"a \${1 \over 2}$, ${x}^2$, ${seed}")
     check_settings(cfg)

@@ -10,6 +10,8 @@ from rlzoo.config.source_nodes import data_nodes, reward_nodes
 from rlzoo.config.sources import expand_sources
 from rlzoo.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 YAML = """
 data:
   "a, <b>/${c}": {data: gsm8k, weight: 0.7}
@@ -28,7 +30,6 @@ def settings(*arguments: str):
     return cfg
 
 
-@pytest.mark.slow
 def test_file_of_settings_names_sources(tmp_path):
     (tmp_path / "run.yaml").write_text(YAML)
     cfg = settings("--config", str(tmp_path / "run.yaml"), "data.sources.programs.weight=0.1")
@@ -40,7 +41,6 @@ def test_file_of_settings_names_sources(tmp_path):
     assert own[first[0]] is None and own["programs"].parts.code.isolation == "limits"
 
 
-@pytest.mark.slow
 def test_settings_of_the_run_reach_sources_without_their_own():
     cfg = settings(
         "data=[a.jsonl,b.jsonl,code]",
@@ -59,7 +59,6 @@ def test_settings_of_the_run_reach_sources_without_their_own():
     assert (code.verdict, code.truncated) == ("code", "wrong")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -16,12 +16,14 @@ def check(*overrides: str) -> str:
     return str(cfg.run_dir)
 
 
+@pytest.mark.slow
 def test_environment_variables_in_paths_are_expanded(monkeypatch):
     monkeypatch.setenv("SCRATCH", "/big")
     assert check("run_dir='$SCRATCH/x'") == "/big/x"
     assert check("run_dir='runs/${oc.env:SCRATCH}'") == "runs//big"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("override", "words"),
     {
@@ -52,6 +54,7 @@ def test_setting_with_dashes_is_explained(arguments, words):
         flags_first(arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "words"),
     [

@@ -42,6 +42,7 @@ def home(tmp_path, monkeypatch):
     assert not [*tmp_path.rglob("~")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_project", [False, True])
 @pytest.mark.parametrize("run_dir", ["out/run", "./out/run/"])
 @pytest.mark.parametrize("move", MOVES)

@@ -27,6 +27,8 @@ from rlzoo.config.texts import escape
 from rlzoo.errors import UserError
 from rlzoo.utils.plain_values import ESCAPED
 
+pytestmark = pytest.mark.slow
+
 
 class Rule(enum.StrEnum):
     DROP = "drop"
@@ -73,8 +75,11 @@ def test_value_that_settings_cannot_hold_is_refused(settings, message):
 TEXTS = [r"Half of 1 is ${1 \over 2}$. ", "${x}^2$ and ${}_nC_k$", "echo ${HOME} ${a:-b}", "${"]
 
 
-@pytest.mark.sweep
-@pytest.mark.quick("program-Half", "command line-${x}", "file-echo")
+@pytest.mark.sweep(
+    "program-Half of 1 is ${1 \\\\over 2}$. ",
+    "command line-${x}^2$ and ${}_nC_k$",
+    "file-echo ${HOME} ${a:",
+)
 @pytest.mark.parametrize("example", TEXTS)
 @pytest.mark.parametrize("way", ["program", "command line", "file"])
 def test_text_with_dollar_and_brace_reaches_the_template(tmp_path, way, example):
@@ -113,7 +118,6 @@ def test_jobs_of_a_sweep_are_in_run_dir(run_dir, monkeypatch):
         assert cfg.hydra.sweep.dir == "/big/search"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting",
     ["experiment=minimalist/raft_pp_qwen25_math_7b", "experiment=open_rs/exp3", "eval=[math500]"],

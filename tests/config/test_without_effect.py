@@ -50,6 +50,7 @@ def refused(before, after, caller):
     return [x.key for x in with_action(compare(before, after), caller, REFUSE)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reward", ["reward", "reward_by_source.code"])
 @pytest.mark.parametrize(
     ("target", "name", "counts"),

@@ -11,6 +11,7 @@ from rlzoo.types.cells import parse_literal
 TEXTS = ["a", "", " ", "np.array([1], dtype=int)", '"a" "b"', "'a', 'b'", "'\"\\", "} {\n%s"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("to_cell", [list, np.array, lambda items: [*np.array(items)]])
 def test_list_survives_as_text(to_cell):
     lists = [[*pair] for pair in product(TEXTS, repeat=2)]

@@ -37,6 +37,7 @@ GUESSED: list[tuple[dict[str, Any], str]] = [  # a row, and what is said of it
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("row", "said"), GUESSED)
 def test_what_can_only_be_meant_is_taken_and_said(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, row: dict[str, Any], said: str
@@ -110,6 +111,7 @@ PROMPTS: dict[str, tuple[dict[str, Any], str, bool]] = {  # row, column, whether
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROMPTS)
 def test_prompt_column_is_asked_as_trl_asks_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str
@@ -174,6 +176,7 @@ OBJECTS: dict[str, dict[str, Any]] = {  # reference answers that are no text
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OBJECTS)
 def test_reward_functions_get_objects_unchanged(tmp_path: Path, name: str) -> None:
     row, received = OBJECTS[name], []
@@ -193,6 +196,7 @@ def test_reward_functions_get_objects_unchanged(tmp_path: Path, name: str) -> No
             load(tmp_path, [row])
 
 
+@pytest.mark.slow
 def test_answer_format_is_any_unless_the_verifier_reads_it() -> None:
     for reward, expected in (("math", "auto"), ("hashes", "auto"), ("environment", "any")):
         cfg = compose_config([f"reward={reward}", "data=file", "data.path=a.jsonl"], "train")

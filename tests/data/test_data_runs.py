@@ -8,6 +8,8 @@ import pytest
 
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 FILE = (
     *(setting for setting in warm.SMALL if not setting.startswith("data.")),
     *("data=file", "data.template.system=null", "data.template.user_suffix=''"),
@@ -22,7 +24,6 @@ def write(path: Path, rows: list[dict | str]) -> str:
     return f"data.path={path}"
 
 
-@pytest.mark.slow
 def test_run_with_numbers_as_answers_names_its_validation_data(
     tmp_path: Path,
 ) -> None:
@@ -49,7 +50,6 @@ def test_run_with_numbers_as_answers_names_its_validation_data(
     assert "prompts_per_epoch=8, but the data has only 7" in dropped
 
 
-@pytest.mark.quick("settings1")
 @pytest.mark.parametrize(
     ("settings", "named"),
     [

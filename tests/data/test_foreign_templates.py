@@ -20,6 +20,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt
 from tests.helpers.overrides import compose
 
+pytestmark = pytest.mark.slow
+
 QUESTION = [Prompt("a", "1+1?", "2")]
 START = "<|user|>1+1?<|assistant|>"
 

@@ -103,6 +103,7 @@ def test_one_file_has_no_splits(hub: list[tuple[str, str | None]], tmp_path: Pat
     assert len(benchmark.load("test")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", [".cache/huggingface/trees/0a1b.json", ".notes.json"])
 def test_hidden_files_are_no_second_format(hidden: str, tmp_path: Path) -> None:
     folder = tmp_path / ".data" / "sums"  # only names inside of the folder count

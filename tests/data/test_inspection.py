@@ -34,6 +34,7 @@ def warnings(path: Path, lines: list[str], caplog: pytest.LogCaptureFixture) -> 
     return [record.getMessage() for record in caplog.records]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "description"), DAMAGED)
 def test_damaged_text_is_named_with_how_often_and_an_example(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, line: str, description: str

@@ -17,6 +17,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt
 from tests.data.loaded_rows import load
 
+pytestmark = pytest.mark.slow
+
 
 def test_one_line_names_used_and_unused_columns(tmp_path, caplog):
     row = {"prompt": "1+1", "reward_model": {"ground_truth": "2", "style": "rule"}, "level": 3}
@@ -84,7 +86,6 @@ def test_row_of_totals_is_no_question(tmp_path, lines, num_prompts):
     assert len(FilePrompts(str(path), skip_totals=False, **options).load("train")) == 3
 
 
-@pytest.mark.slow
 def test_transform_of_a_data_set_is_applied(tmp_path):
     import datasets
 

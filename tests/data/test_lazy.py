@@ -50,6 +50,7 @@ def lazily(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"max_prompts": 30}, {"seed": 3, "test_fraction": 0.3}])
 def test_lazy_prompts_equal_those_of_a_list(
     path: str, options: dict[str, Any], lazily: pytest.MonkeyPatch
@@ -141,6 +142,7 @@ def test_only_what_is_drawn_is_made(path: str, lazily: pytest.MonkeyPatch) -> No
     assert len(made) - len(data.val_prompts) - before == 16
 
 
+@pytest.mark.slow
 def test_a_prompt_that_is_too_long_is_an_error_at_the_start(
     path: str, lazily: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +151,7 @@ def test_a_prompt_that_is_too_long_is_an_error_at_the_start(
     module(path, on_too_long="error", max_prompt_tokens=200)
 
 
+@pytest.mark.slow
 def test_scan_of_a_large_file_is_cached_until_it_changes(
     path: str, lazily: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -75,6 +75,7 @@ def test_two_answers_or_two_questions_with_an_id_are_invalid(
     assert "1 rows skipped" in caplog.text and conflicts == ("answer" in changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("one", "other"),
     [

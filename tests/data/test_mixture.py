@@ -67,6 +67,7 @@ def test_every_shard_has_the_shares_of_the_weights(tmp_path, sampler):
         assert Counter(prompt.source for prompt in chosen[:10]) == {"a": 5, "b": 3, "c": 2}
 
 
+@pytest.mark.slow
 def test_share_below_one_prompt_a_shard_is_kept_over_time(tmp_path):
     data = module(mixture(tmp_path, a=(99, None), b=(1, None)))
     assert sum(prompt.source == "b" for chosen in read(data, 10) for prompt in chosen) == 2
@@ -87,6 +88,7 @@ def test_small_source_repeats_within_an_allocation(tmp_path, caplog):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lazy", [False, True])
 def test_each_source_has_its_template_and_its_ids(tmp_path, monkeypatch, is_lazy):
     if is_lazy:
@@ -101,6 +103,7 @@ def test_each_source_has_its_template_and_its_ids(tmp_path, monkeypatch, is_lazy
         assert prompt.row["data_source"] == prompt.source
 
 
+@pytest.mark.slow
 def test_resumed_mixture_has_the_same_prompts(tmp_path):
     def make() -> RolloutDataModule:
         return module(mixture(tmp_path, a=(3, 0.33), b=(70, 0.67)), Auto())
@@ -114,6 +117,7 @@ def test_resumed_mixture_has_the_same_prompts(tmp_path):
     assert read(second, 4) == read(first, 4)
 
 
+@pytest.mark.slow
 def test_replacements_are_of_the_replaced_sources(tmp_path):
     data = module(mixture(tmp_path, a=(12, 1), b=(300, 1)))
     used = {prompt.id for prompt in data.allocation_prompts()}
@@ -130,6 +134,7 @@ def test_source_that_a_curriculum_empties_is_left_out(tmp_path):
     assert Counter(prompt.source for prompt in data.allocation_prompts()) == {"a": 10, "b": 10}
 
 
+@pytest.mark.slow
 def test_supervised_examples_have_shares_and_templates(tmp_path):
     data = SFTDataModule(mixture(tmp_path, a=(5, 3), b=(200, 1)), TOKENIZER, batch_size=4)
     data.setup("fit")
@@ -171,6 +176,7 @@ def test_column_of_one_or_many_values_names_no_sources(tmp_path, names):
     assert {prompt.source for prompt in prompts} == {None}
 
 
+@pytest.mark.slow
 def test_run_that_began_without_sources_keeps_its_order(tmp_path):
     before = module(with_column(tmp_path, source_column=None))
     read(before, 2)
@@ -181,6 +187,7 @@ def test_run_that_began_without_sources_keeps_its_order(tmp_path):
         before.load_state_dict(module(with_column(tmp_path)).state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

@@ -7,6 +7,8 @@ from rlzoo.config.composition import compose_in_program
 from rlzoo.config.sources import expand_sources
 from tests.data.source_files import sums
 
+pytestmark = pytest.mark.slow
+
 ONE_REPEAT = [*sums(3), *sums(1)]
 
 

@@ -71,6 +71,7 @@ def load(path: Path, **options: Any) -> list:
     return FilePrompts(str(path), "question", "answer", **options).load("train")
 
 
+@pytest.mark.slow
 def test_a_number_in_json_is_compared_as_it_is_written(tmp_path: Path) -> None:
     lines = [f'{{"question": "q{i}", "answer": {text}}}' for i, (text, *_) in enumerate(JSON)]
     (tmp_path / "rows.jsonl").write_text("\n".join(lines))
@@ -99,6 +100,7 @@ def test_numbers_keep_their_digits_in_lists_and_ids(tmp_path: Path) -> None:
     assert (prompt.question, prompt.answer, prompt.solution, prompt.id) == expected
 
 
+@pytest.mark.slow
 def test_a_number_in_parquet_has_the_digits_of_its_own_width(tmp_path: Path) -> None:
     for kind, value, reference_answer in PARQUET:
         table = pyarrow.table({"question": ["q"], "answer": pyarrow.array([value], kind)})

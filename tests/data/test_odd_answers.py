@@ -18,6 +18,7 @@ def warning(folder, caplog, answers, **options):
     return "".join(text for text in caplog.messages if "accident" in text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
 @pytest.mark.parametrize("odd", [*PLACEHOLDERS, *AMONG_NUMBERS])
 def test_odd_answer_is_named_with_its_line(tmp_path, caplog, odd, options):
@@ -30,6 +31,7 @@ def test_labels_for_the_users_reward_are_not_named(tmp_path, caplog):
     assert not warning(tmp_path, caplog, ["true", "false", "unknown"], answer_format="any")
 
 
+@pytest.mark.slow
 def test_last_rows_of_a_long_csv_file_are_named(tmp_path, caplog):
     answers = [*range(3000), "#DIV/0!", "n/a", "(18)", "18-"]
     path = tmp_path / "rows.csv"

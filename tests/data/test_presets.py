@@ -68,8 +68,8 @@ def test_every_data_set_has_hub_rows() -> None:
     assert NAMES == HUB_ROWS.keys() | FILES
 
 
-@pytest.mark.quick("aime24", "dapo_math", "gsm8k")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("aime24", "dapo_math", "gsm8k")
 @pytest.mark.parametrize("name", sorted(HUB_ROWS))
 def test_a_preset_loads_the_columns_of_the_hub(name: str, tmp_path: Path) -> None:
     cfg = compose(f"data={name}").data
@@ -92,6 +92,7 @@ def test_every_suite_loads_the_columns_of_the_hub(tmp_path: Path) -> None:
         assert set(node.by) <= prompts[0].row.keys()
 
 
+@pytest.mark.slow
 @needs_data
 @pytest.mark.parametrize("name", LOCAL)
 def test_a_local_copy_takes_the_place_of_the_hubs(name: str) -> None:

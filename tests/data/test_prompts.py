@@ -91,6 +91,7 @@ def test_a_value_without_an_answer_in_it_is_refused(answer_format: str, value: A
         ANSWER_FORMATS[answer_format](value)
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(["{", "}", "x", "\\{", "\\}", "1"])).map("".join))
 def test_a_boxed_answer_with_balanced_braces_comes_back_whole(inside: str) -> None:
     depths = [inside[:i].replace("\\{", "").replace("\\}", "") for i in range(len(inside) + 1)]
@@ -170,6 +171,7 @@ def test_hash_splits_have_the_given_fractions(write: Writer) -> None:
     assert abs(len(ids["val"]) - 200) < 60 and abs(len(ids["test"]) - 400) < 80
 
 
+@pytest.mark.slow
 def test_the_split_of_a_prompt_does_not_depend_on_the_other_rows(write: Writer) -> None:
     whole = source(write(rows(400)), val_fraction=0.2)
     part = source(write(rows(400)[::-3], "part.jsonl"), val_fraction=0.2, test_fraction=0.3)
@@ -179,6 +181,7 @@ def test_the_split_of_a_prompt_does_not_depend_on_the_other_rows(write: Writer) 
     assert 0 < len(in_val) < 400
 
 
+@pytest.mark.slow
 def test_another_seed_gives_another_split(write: Writer) -> None:
     path = write(rows(400))
     splits = [source(path, val_fraction=0.2, seed=seed).load("val") for seed in (0, 0, 1)]
@@ -217,6 +220,7 @@ BAD_ROWS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bad", "named"), BAD_ROWS)
 def test_a_bad_row_is_an_error_that_names_file_line_and_cause(
     write: Writer, bad: Any, named: str
@@ -339,6 +343,7 @@ def test_solutions_to_a_question_are_examples_in_one_split(write: Writer) -> Non
     assert len(data.load("train")) == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "column"),
     [

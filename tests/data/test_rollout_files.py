@@ -234,6 +234,7 @@ DAMAGED_TURNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGED_TURNS)
 def test_turns_that_do_not_fit_their_response_are_refused(damage: str, tmp_path: Path):
     path = tmp_path / "step_000000.parquet"

@@ -21,6 +21,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from tests.data.loaded_rows import load
 from tests.loop.supervised.chat_models import template, tokenizer_with
 
+pytestmark = pytest.mark.slow
+
 BRIEF = {"role": "system", "content": "Be brief."}
 USER = {"role": "user", "content": "1+1"}
 
@@ -344,7 +346,6 @@ def test_bins_bytes_and_gaps_of_a_frame_are_read(tmp_path):
     assert found == [("(0, 1]", "a", 1), ("(1, 2]", "b", 0)]
 
 
-@pytest.mark.slow
 def test_data_may_have_more_files_than_the_limit_on_open_files(tmp_path):
     path = str(save_rows([{"question": "1+1", "answer": "2"}], tmp_path))
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -356,7 +357,6 @@ def test_data_may_have_more_files_than_the_limit_on_open_files(tmp_path):
     assert len(table) == 65
 
 
-@pytest.mark.slow
 def test_subset_applies_to_test_data_without_training_data(tmp_path):
     configs = [{"config_name": name, "data_files": f"{name}.csv"} for name in "ab"]
     (tmp_path / "README.md").write_text(f"---\nconfigs: {configs}\n---\n")

@@ -13,6 +13,7 @@ def test_column_of_sources_is_found_as_spreadsheets_spell_it(header, tmp_path):
     assert [prompt.source for prompt in prompts] == ["easy", "hard"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["auto", "data_source"])
 def test_column_of_sources_may_begin_late(setting, tmp_path):
     rows = [{"question": f"What is {i}+1?", "answer": i + 1} for i in range(300)]
@@ -23,6 +24,7 @@ def test_column_of_sources_may_begin_late(setting, tmp_path):
     assert [prompt.source for prompt in prompts[-2:]] == ["unknown", "hard"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("train", "val", "test"), ("test", "val", "train")])
 def test_splits_do_not_depend_on_the_order_of_loading(order, tmp_path):
     (tmp_path / "train.csv").write_text("question,answer,data_source\n1+1,2,a\n1+2,3,b\n")

@@ -37,6 +37,8 @@ from tests.engines.servers.recording_server import UNAVAILABLE, Server, recorder
 from tests.engines.servers.running_servers import LENGTHS
 from tests.helpers.forked import forks_for_spawn
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def policies():
@@ -67,22 +69,18 @@ def engine(request, tmp_path_factory, frozen_imports):
     engine.close()
 
 
-@pytest.mark.slow
 def test_each_part_has_the_logprobs_of_its_weights(engine, policies):
     interruptions.check_each_part_has_the_logprobs_of_its_weights(engine, policies)
 
 
-@pytest.mark.slow
 def test_cut_responses_begin_as_uncut_ones_with_stop_strings(engine, policies):
     interruptions.check_cut_responses_begin_as_uncut_ones_with_stop_strings(engine, policies)
 
 
-@pytest.mark.slow
 def test_interrupted_engine_leaves_nothing_running(engine, policies):
     interruptions.check_interrupted_engine_leaves_nothing_running(engine, policies)
 
 
-@pytest.mark.slow
 def test_transformers_continues_as_without_the_cut(policies):
     engine = TransformersEngine(tiny_policy, [EOS], 0, MAX_ROWS, "cpu")
     load(engine, policies[0])
@@ -144,7 +142,6 @@ def test_lost_weights_are_noticed_during_a_long_call(tmp_path, monkeypatch):
         synced([replica.address], tmp_path).generate([], PARAMS, 0, calls.add, calls)
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_error_in_a_callback_leaves_no_responses_for_the_next_call(engine):
     engine.load_weights(tiny_policy().named_parameters(), 0)

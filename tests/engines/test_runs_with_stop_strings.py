@@ -11,6 +11,8 @@ import rlzoo
 from rlzoo.errors import UserError
 from tests.engines.stopping_model import model_with_stop_strings
 
+pytestmark = pytest.mark.slow
+
 QUESTIONS = [{"question": f"What is {10 + i} + 21 + 3?", "answer": str(34 + i)} for i in range(12)]
 SIZES = {
     "prompts_per_epoch": 4,
@@ -70,7 +72,6 @@ def trained(tmp_path_factory):
     return run, texts.by_use
 
 
-@pytest.mark.slow
 def test_training_validation_and_suites_stop(trained):
     run, texts = trained
     for use in ("train", "val", "suite"):
@@ -79,7 +80,6 @@ def test_training_validation_and_suites_stop(trained):
     assert not responses.truncated[responses.response.str.endswith("=")].any()
 
 
-@pytest.mark.slow
 def test_generate_has_the_stop_strings_of_the_run(trained):
     run, _ = trained
     questions = [row["question"] for row in QUESTIONS[:3]]
@@ -89,7 +89,6 @@ def test_generate_has_the_stop_strings_of_the_run(trained):
     assert run.generate(questions, stop_strings="+") == [x[: x.index("+")] for x in whole]
 
 
-@pytest.mark.slow
 def test_evaluation_has_the_stop_strings_of_the_run(trained, tmp_path):
     run, _ = trained
     file = write(tmp_path, "test")
@@ -102,7 +101,6 @@ def test_evaluation_has_the_stop_strings_of_the_run(trained, tmp_path):
         run.evaluate(file, **settings, stop=[], run_dir=str(folder))
 
 
-@pytest.mark.slow
 def test_trainer_takes_the_stop_strings_of_the_model(tmp_path):
     texts = Texts()
     data = rlzoo.RolloutDataModule(write(tmp_path, "all"), reward=texts, **SIZES)

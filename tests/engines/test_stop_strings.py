@@ -46,6 +46,7 @@ def pretrained(name):
     return pytest.param(partial(AutoTokenizer.from_pretrained, name), marks=pytest.mark.slow)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make_tokenizer",
     [
@@ -93,6 +94,7 @@ def test_engine_stops_at_strings(engine_class):
         engine.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "of_model", "expected"),
     [

@@ -132,6 +132,7 @@ def check_round_trips(format_: ToolFormat, num_answers: int) -> None:
         assert spelled(format_.parse(prefix + text)) == spelled(calls), prefix + text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_rendered_calls_are_read_back(name):
     format_ = make_format(name)
@@ -139,6 +140,7 @@ def test_rendered_calls_are_read_back(name):
     check_round_trips(format_, 40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_offered_names_may_have_any_character(name):
     keys = ["$filter", "page[size]", "file name"]
@@ -151,6 +153,7 @@ def test_offered_names_may_have_any_character(name):
     assert format_.parse(written_answer(format_, format_.calls.style.message([call]))) == [call]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_call_that_is_cut_off_does_not_run(name):
     format_ = make_format(name)
@@ -177,6 +180,7 @@ def says_done(prompts, texts, truncated):
     return [float(text.strip().endswith("Done.")) for text in texts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES[-len(PUBLISHED) - 3 :] + ["name in id, json as text"])
 def test_tools_and_agents_play_the_same_episode(name):
     format_ = make_format(name)
@@ -220,6 +224,7 @@ UNREADABLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", UNREADABLE.values(), ids=UNREADABLE)
 @pytest.mark.parametrize("is_agent", [False, True])
 def test_the_start_names_an_unreadable_format(source, is_agent, caplog):

@@ -175,6 +175,7 @@ def test_a_class_written_for_trl_works_unchanged():
     assert rollouts.rewards.tolist() == [1.0, 1.0]
 
 
+@pytest.mark.slow
 def test_instances_without_close_are_reused_as_new():
     class Connected:
         opened = 0
@@ -406,6 +407,7 @@ def test_reset_gets_cells_unchanged_as_in_trl():
     assert environment.observe(Prompt("p", "q", "2", row={"label": "#### 2"})) == "2"
 
 
+@pytest.mark.slow
 def test_rows_with_the_same_question_are_different_episodes(tmp_path):
     def load(seeds: Iterable[int]) -> list[Prompt]:
         file = tmp_path / f"{max(seeds)}.jsonl"

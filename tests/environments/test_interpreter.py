@@ -20,6 +20,7 @@ def interpreter():
     environment.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code, result",
     [

@@ -8,8 +8,9 @@ import pytest
 from tests.helpers import warm
 from tests.helpers.doc_pages import ROOT
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_example_prints_the_pass_rate_of_each_question(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with warm.process_kept():

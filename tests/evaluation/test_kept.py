@@ -23,6 +23,8 @@ from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
 from tests.conftest import make_tiny_model
 
+pytestmark = pytest.mark.slow
+
 PROMPTS = [Prompt(f"p{i}", f"{i}?", str(i), token_ids=tuple(range(3, 5 + i))) for i in range(7)]
 TOKENIZER = SimpleNamespace(
     decode=lambda ids: " ".join(map(str, ids)), eos_token_id=None, pad_token_id=None
@@ -70,7 +72,6 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
-@pytest.mark.slow
 def test_killed_generation_resumes_to_the_same_files(tmp_path):
     assert ask(tmp_path / "whole") == 21
     assert ask(tmp_path / "killed", draws=2) == 12
@@ -80,7 +81,6 @@ def test_killed_generation_resumes_to_the_same_files(tmp_path):
     assert ask(tmp_path / "whole") == 0
 
 
-@pytest.mark.slow
 def test_more_responses_are_added_to_those_that_are_there(tmp_path):
     """The sixth of six is the sixth of three and three."""
     ask(tmp_path / "at_once", k=6)
@@ -90,7 +90,6 @@ def test_more_responses_are_added_to_those_that_are_there(tmp_path):
     assert len({rate for rate, _ in pass_rates(tmp_path / "later").values()}) > 1
 
 
-@pytest.mark.slow
 def test_deleted_file_causes_no_repeated_responses_after_k_was_raised(tmp_path):
     def responses():
         table = pq.read_table(tmp_path, columns=["prompt_id", "response_ids"])
@@ -148,7 +147,6 @@ def test_other_value_of_a_column_is_refused(tmp_path):
             ask(tmp_path, prompts=[replace(PROMPTS[0], row={"tests": ["a"], column: ["b"]})])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by_response", [True, False])
 def test_ungraded_responses_are_generated_again(by_response, tmp_path, monkeypatch):
     """Alone, or with their groups if the reward gets whole groups."""

@@ -11,6 +11,8 @@ from rlzoo.evaluation.metrics import majority_scores
 from rlzoo.evaluation.responses import read_responses
 from rlzoo.rewards.math.verifier import VerifierPool
 
+pytestmark = pytest.mark.slow
+
 CHOICE = "How many legs do three cats have? (A) 7 (B) 12 (C) 6"
 # A question, two wrong answers to it, and whether they are the same answer.
 CASES = [
@@ -50,7 +52,6 @@ def scores_of(rows, folder):
         return majority_scores(read_responses(folder), pool.verify).tolist()
 
 
-@pytest.mark.slow
 def test_wrong_answers_are_compared_for_their_question(tmp_path):
     """Three correct responses beat two pairs of wrong ones, unless the pairs vote together."""
     rng = random.Random(0)
@@ -64,7 +65,6 @@ def test_wrong_answers_are_compared_for_their_question(tmp_path):
     assert {case for case, score in zip(cases, scores, strict=True) if score == case[-1]} == set()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answers", "vague", "expected"),
     [

@@ -59,6 +59,7 @@ def table_row(*folders):
     return rlzoo.compare({"A": folders}).iloc[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_run_shows_only_the_score_of_its_latest_weights(seed):
     actions = ["train", "stop", "delete", "move", "evaluate", "evaluate"]
@@ -88,6 +89,7 @@ def test_run_shows_only_the_score_of_its_latest_weights(seed):
         assert ("x is not of the run's latest" in str(named.notes)) == (evaluated != step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_released", [False, True])
 def test_evaluation_finds_its_run_from_any_directory(is_released, tmp_path, monkeypatch):
     run = train_step(write_run(Path("outputs/run"), 5, [0.1]), 1)
@@ -139,6 +141,7 @@ def test_policy_exported_before_the_end_is_labelled():
     assert "may be of earlier weights" in table_row(run).notes
 
 
+@pytest.mark.slow
 def test_suites_of_one_model_are_one_sample():
     base, other = write_model(Path("base"), 0), write_model(Path("other"), 1)
     first = evaluate(base, Path("first"), x=[4, 0])
@@ -151,6 +154,7 @@ def test_suites_of_one_model_are_one_sample():
     assert "x and y are of different weights" in table_row(first).notes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["question", "file", "released"])
 def test_unfinished_suite_has_no_score(cause):
     whole, part = (write_evaluation(Path(name), x=[4, 0], y=[1, 2]) for name in ("whole", "part"))

@@ -90,6 +90,7 @@ def built_data(**settings):
     return data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_response_ends_at_its_limit_or_the_context(seed):
     rng = random.Random(seed)
@@ -113,6 +114,7 @@ def test_tool_result_is_read_beside_a_nearly_full_row():
     torch.testing.assert_close(decoder.read([[6], [6] * 8])[0], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, trained, validated, own",
     [
@@ -148,6 +150,7 @@ def test_vllm_gets_the_length_of_the_longest_validation():
     assert engine._arguments()["max_model_len"] == suite.longest_prompt + 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream, tokens", [("train", 100 + 8), ("val", 100 + 64)])
 def test_agent_has_more_context_only_in_validation(stream, tokens):
     """Its own prompt is a little longer than `max_prompt_tokens`."""
@@ -182,7 +185,7 @@ def forecast(*overrides, resumed=None):
         (["eval=open_rs"], 1024),  # the model's context
     ],
 )
-@pytest.mark.quick("overrides1")
+@pytest.mark.slow
 def test_validation_sizes_the_engine_and_not_the_trainer(overrides, tokens):
     plain = forecast()
     longer = forecast(*overrides)

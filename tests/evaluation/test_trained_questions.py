@@ -171,6 +171,7 @@ def test_study_counts_each_kind_of_training_data(overrides, count, tmp_path, mon
     assert not (tmp_path / LEAKS).exists()
 
 
+@pytest.mark.slow
 def test_list_has_the_questions_that_a_kept_run_trained_on(tmp_path, monkeypatch):
     """`--changed keep` uses a run whose training data may no longer have these questions."""
     monkeypatch.chdir(tmp_path)

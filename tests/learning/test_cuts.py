@@ -72,6 +72,7 @@ def read_tokens(model):
     return counts
 
 
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("seed, attention", [*enumerate(ATTENTIONS)])
 def test_logprobs_and_gradient_are_those_of_one_pass_for_each_call(seed, attention):
     rollouts = recorded_episodes(seed=seed)
@@ -83,8 +84,8 @@ def test_logprobs_and_gradient_are_those_of_one_pass_for_each_call(seed, attenti
     assert_same(gradient_of(model, logprobs), gradient_of(model, expected))
 
 
-@pytest.mark.quick("grpo", "ppo")
-@pytest.mark.sweep
+@pytest.mark.quick("grpo")
+@pytest.mark.sweep("ppo")
 @pytest.mark.parametrize("name", NAMES)
 def test_merged_sequences_have_the_gradient_of_a_sequence_for_each_call(name):
     algo = build(name, overlong_buffer=0.0)  # the length limit is that of a sequence
@@ -106,6 +107,7 @@ def test_equal_prompts_of_any_sequences_are_computed_once():
     assert counts == [len(prompt) + 3 + 6] == [count_tokens(rollouts, [[[0, 1]]])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attention", ATTENTIONS)
 def test_episodes_without_a_token_have_no_scores_and_change_no_others(attention):
     rollouts = with_calls(recorded_rollouts((3,)), [[], [Call(0, [7, 8], [3, 4])], []])
@@ -145,6 +147,7 @@ class Declared(GRPO):
     policy_loss = token_level(lambda self, *arguments: GRPO.policy_loss(self, *arguments))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, options, reason",
     [
@@ -228,6 +231,7 @@ def test_the_diagnosis_finds_sampled_tokens_behind_a_long_context(monkeypatch):
     assert_same(test.logprobs, call_logprobs(algo.policy, [7] * 9, [3, 4]))
 
 
+@pytest.mark.slow
 def test_costs_count_the_tokens_that_the_passes_read():
     algo, rollouts = build("grpo", tokens_per_microbatch=16), recorded_episodes()
     counts = read_tokens(algo.policy)

@@ -56,6 +56,7 @@ def check_uses(batch):
             torch.testing.assert_close(result, use(*plain), equal_nan=True)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:std")
 @pytest.mark.parametrize("kind", ["lists", "tensors", "tokens"])
 def test_targets_work_in_their_own_type_and_as_floats(kind):
@@ -104,6 +105,7 @@ def halved(values, mask):
     return values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [BooleanFloats, IntegerFloats])
 @pytest.mark.parametrize(
     "use",

@@ -62,7 +62,7 @@ def built(name: str, changes: dict) -> PolicyAlgorithm | None:
         return None
 
 
-@pytest.mark.quick("grpo")
+@pytest.mark.slow
 @pytest.mark.sweep(*KINDS)
 @pytest.mark.parametrize("name", NAMES)
 def test_any_step_is_prepared_and_trained_on_without_a_fault(name):
@@ -114,6 +114,7 @@ def all_dropped() -> Rollouts:
     return dataclasses.replace(filled(1.0, truncated=True), drop_truncated=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("made", [nothing_drawn, all_dropped])
 @pytest.mark.parametrize(
     "kind, sampler", [(NeedsResponses, Sampler()), (GRPO, KeepsByLength())], ids=["algo", "sampler"]
@@ -155,6 +156,7 @@ def test_many_empty_updates_in_a_row_are_said_ever_more_rarely(caplog):
     assert algo.update_watch.empty_in_a_row == 0
 
 
+@pytest.mark.slow
 def test_first_step_without_training_still_compares_logprobs():
     algo = build("raft", max_logprob_gap=0.1)
     rollouts = filled(0.0)

@@ -51,6 +51,7 @@ def random_arguments(formula, high):
     return arguments
 
 
+@pytest.mark.slow
 @each_formula
 def test_any_form_gives_the_result_of_float32(formula):
     for arguments in (random_arguments(formula, high) for high in (2, 4)):
@@ -68,6 +69,7 @@ def test_any_form_gives_the_result_of_float32(formula):
                 )
 
 
+@pytest.mark.slow
 @each_formula
 def test_argument_without_numbers_is_refused_by_name(formula):
     arguments = random_arguments(formula, 2)

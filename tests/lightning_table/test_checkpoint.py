@@ -222,6 +222,7 @@ def test_better_weights_of_the_same_step_replace_the_others(tmp_path):
     assert checkpoint.best == [(0.75, "a")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["dirpath", "filename", "save_last", "FILE_EXTENSION"])
 def test_changed_attribute_without_effect_is_refused(name, tmp_path):
     checkpoint = Checkpoint(tmp_path)

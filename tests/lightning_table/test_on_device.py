@@ -7,6 +7,8 @@ from rlzoo.engines.transformers.engine import TransformersEngine
 from tests.lightning_table.programs import fit, make_data
 from tests.simulated_gpu import run_on_simulated_gpu
 
+pytestmark = pytest.mark.slow
+
 
 def fit_then_validate(folder):
     dtypes = []
@@ -29,6 +31,5 @@ def fit_then_validate(folder):
     assert metrics["val/length"] == 4
 
 
-@pytest.mark.slow
 def test_engine_starts_outside_of_autocast(tmp_path):
     run_on_simulated_gpu(fit_then_validate, tmp_path)

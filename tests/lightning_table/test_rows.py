@@ -18,6 +18,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from tests.helpers import forked
 from tests.lightning_table.programs import SIZES, checksum, fit, make_algo
 
+pytestmark = pytest.mark.slow
+
 # Two epochs of two rollout steps, which have two updates each. All values are derived from the
 # number of the step, which is the key here.
 EXPECTED = {
@@ -148,7 +150,6 @@ def no_rows_sent():
     Remote.rows_sent.clear()
 
 
-@pytest.mark.slow
 def test_each_logger_has_each_value_in_its_row(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -164,7 +165,6 @@ def test_each_logger_has_each_value_in_its_row(tmp_path):
     )
 
 
-@pytest.mark.slow
 def test_rows_are_the_same_after_resumes(tmp_path):
     for step in (2, 3):  # within an epoch, and at its end
         with pytest.raises(KeyError, match="killed"):
@@ -182,14 +182,12 @@ def fit_on_rank(rank, folder, port):
     fit(folder, *callbacks, algo=make_algo(Logging), logger=CSVLogger(folder), **options)
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_two_ranks_in_a_plain_trainer_log_the_same_rows(tmp_path):
     forked.on_ranks(fit_on_rank, (tmp_path, forked.free_port()), 2)
     assert in_file(tmp_path) == EXPECTED
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_metrics_and_validations_of_lightning_join_their_rows(tmp_path):
     class WithMetric(GRPO):
@@ -211,7 +209,6 @@ def test_metrics_and_validations_of_lightning_join_their_rows(tmp_path):
     assert float(last) == pytest.approx(float(trainer.callback_metrics["val/reward"]))
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_supervised_rows_have_the_values_of_their_block(tmp_path):
     data = SFTDataModule(

@@ -55,6 +55,7 @@ def test_merged_states_give_the_value_of_all_updates(kind):
     torch.testing.assert_close(merged, metric.compute())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_step_has_the_updates_that_were_not_discarded(kind):
     rng = random.Random(0)

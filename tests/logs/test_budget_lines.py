@@ -11,6 +11,8 @@ from rlzoo.evaluation.report.html import page_data
 from rlzoo.evaluation.report.runs import read_run
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 LINE = re.compile(r": budgets (\d+) to (\d+)(?:; (\d+) of (\d+) prompts got none)?")
 NO_VALIDATION = "callbacks.validation=null"
 
@@ -26,7 +28,6 @@ def gvm_run(tmp_path_factory):
     return run_dir, output, budgets
 
 
-@pytest.mark.slow
 def test_log_has_the_budgets_of_an_allocation(gvm_run):
     run_dir, _, budgets = gvm_run
     log = (run_dir / "log.txt").read_text()
@@ -35,7 +36,6 @@ def test_log_has_the_budgets_of_an_allocation(gvm_run):
     assert f"got none; {pilots:.1%} of the pilots were correct" in log
 
 
-@pytest.mark.slow
 def test_report_has_questions_of_prompts_without_response(gvm_run):
     run_dir, _, budgets = gvm_run
     pilots = pd.read_parquet(run_dir / "rollouts" / "pilots_000000.parquet")
@@ -46,7 +46,6 @@ def test_report_has_questions_of_prompts_without_response(gvm_run):
     assert shown["by_pass_rate"] == sorted([*pair, count] for pair, count in counts.items())
 
 
-@pytest.mark.slow
 def test_unequal_budgets_without_pilots_are_printed(tmp_path):
     two_rounds = (*warm.SMALL, "sampler.first=2", "datamodule.responses_per_prompt=8")
     two_rounds += ("datamodule.responses_per_step=64", "limits.max_responses=128")
@@ -55,7 +54,6 @@ def test_unequal_budgets_without_pilots_are_printed(tmp_path):
     assert "length budgets" in output
 
 
-@pytest.mark.slow
 def test_plain_trainer_prints_budgets_in_each_epoch(tmp_path, capsys):
     sizes = {"prompts_per_epoch": 8, "responses_per_step": 32, "max_response_tokens": 32}
     data = rlzoo.RolloutDataModule("arithmetic", responses_per_prompt=4, **sizes)

@@ -206,6 +206,7 @@ def loggers_of(choice: str, run_dir: Path) -> dict[str, object]:
     return {name: instantiate(node) for name, node in config.get("logger", {}).items()}
 
 
+@pytest.mark.slow
 def test_each_logger_writes_to_the_run_directory(tmp_path: Path):
     default = loggers_of("default", tmp_path)
     assert default.keys() == {"csv", "tensorboard"}

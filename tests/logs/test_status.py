@@ -34,6 +34,7 @@ def simulate(limits: Limits, costs: StepCosts, start: Spent) -> list[Spent]:
     return totals[1:]
 
 
+@pytest.mark.slow
 def test_estimate_is_exact_for_equal_steps_under_any_limits():
     rng = random.Random(0)
     for _ in range(100):

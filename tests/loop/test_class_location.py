@@ -50,6 +50,7 @@ def passing_on(hook):
     return f"def {hook}(self, *args, **kwargs): return super().{hook}(*args, **kwargs)"
 
 
+@pytest.mark.slow
 def test_every_hook_is_compared_with_the_base_class(define):
     for parent, hooks in (("GRPO", HOOKS), ("RolloutDataModule", ("setup", "val_dataloader"))):
         inherited = {x for x in hooks if overrides(getattr(rlzoo, parent), x)}
@@ -68,6 +69,7 @@ def test_callbacks_of_lightning_are_base_classes():
         assert overrides(type("Mine", (parent,), {hook: print, "__module__": "rlzoo.x"})(), hook)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parent", ["GRPO", "PPO"])
 @pytest.mark.parametrize(
     "hook", ["select", "build_models", "parameter_groups", "configure_optimizers", "optimizer_step"]

@@ -188,11 +188,13 @@ def synced(check: str, times: int, engine: CountingEngine, policy=None) -> int:
     return engine.scored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("check", "times"), [("first", 2), ("always", 4), ("never", 0)])
 def test_first_means_the_start_and_the_first_sync_after_a_sleep(check, times):
     assert synced(check, 4, CountingEngine()) == times
 
 
+@pytest.mark.slow
 def test_stale_weights_fail_the_probe_and_broken_numbers_do_too():
     engine = CountingEngine()
     engine.off = 0.01

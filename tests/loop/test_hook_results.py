@@ -137,14 +137,14 @@ def tiny_policy():
     return build("grpo").policy
 
 
-@pytest.mark.quick("shape_rewards1", "keep")
+@pytest.mark.slow
 @each_step_case
 def test_any_form_trains_as_float32_does(train, hook, numbers, members):
     results = {form: train(members(values)) for form, values in forms_of(numbers).items()}
     assert not [form for form, result in results.items() if result != results["float32"]]
 
 
-@pytest.mark.quick("shape_rewards1", "keep")
+@pytest.mark.slow
 @each_step_case
 def test_result_without_numbers_is_refused_by_name(train, hook, numbers, members):
     for values in (*no_numbers(6), [1.0] * 5):
@@ -152,6 +152,7 @@ def test_result_without_numbers_is_refused_by_name(train, hook, numbers, members
             train(members(values))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hook, result",
     [
@@ -180,6 +181,7 @@ def test_advantages_may_mix_numbers_with_those_of_tokens(train):
     assert actual == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scores", [MASK, TOKENS])
 def test_extended_rollouts_take_any_form(scores):
     for form, values in forms_of(scores).items():
@@ -207,6 +209,7 @@ SAMPLER_CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hook", SAMPLER_CASES)
 def test_result_of_a_sampler_takes_any_form(hook):
     numbers, call = SAMPLER_CASES[hook]

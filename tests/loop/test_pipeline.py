@@ -16,6 +16,8 @@ from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.models.policy import load_policy
 from tests.helpers import forked, warm
 
+pytestmark = pytest.mark.slow
+
 EPOCHS = (  # two epochs of three rollout steps
     "datamodule.prompts_per_epoch=12",
     "limits.max_responses=96",
@@ -54,7 +56,6 @@ def rows(run_dir: Path) -> list[dict[str, str]]:
     return [row for row in found if row["num_rollouts"]]
 
 
-@pytest.mark.slow
 def test_prefetched_step_has_the_weights_before_the_last_step(tmp_path, whole, beside):
     in_turn = beside[1:-1]  # without the two validations
     assert [name == "rlzoo-ahead" for name in in_turn] == [False, True, True, False, True, True]
@@ -86,7 +87,6 @@ def save_as_released(path: Path) -> None:
     torch.save(checkpoint, path.resolve())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_released", [False, True])
 def test_stopped_pipeline_run_resumes_equally(tmp_path, whole, is_released):
     warm.passed(tmp_path, *AHEAD, "limits.max_seconds=1e-3")  # the next step has been drawn
@@ -104,7 +104,6 @@ def test_stopped_pipeline_run_resumes_equally(tmp_path, whole, is_released):
     assert [row["reward"] for row in rows(whole)] == [row["reward"] for row in rows(tmp_path)]
 
 
-@pytest.mark.slow
 def test_nothing_is_drawn_that_a_limit_would_leave_untrained(tmp_path, beside):
     beside.clear()
     warm.passed(tmp_path, *AHEAD, "limits.max_updates=4")
@@ -112,7 +111,6 @@ def test_nothing_is_drawn_that_a_limit_would_leave_untrained(tmp_path, beside):
     assert beside.count("rlzoo-ahead") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, message",
     [
@@ -130,7 +128,6 @@ def test_what_cannot_draw_beside_training_is_refused(tmp_path, options, message)
     assert "pipeline=one_step: " in told and message in told
 
 
-@pytest.mark.slow
 def test_an_engine_in_a_process_of_its_own_draws_the_same(tmp_path):
     make = functools.partial(load_policy, "tiny")
     policy, ids = make(), ([2], 0)

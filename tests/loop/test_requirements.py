@@ -186,6 +186,7 @@ def test_solutions_of_other_training_prompts_count(split, num_warnings, caplog):
     assert len(warnings_in(caplog)) == num_warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "is_sampler, unjudged, expected",
     [

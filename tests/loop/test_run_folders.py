@@ -62,6 +62,7 @@ def run(finished, tmp_path):
     return shutil.copytree(finished, tmp_path / "run", symlinks=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ckpt_path", [None, "auto", "last", "trunk.ckpt"])
 def test_start_keeps_whatever_remains_of_a_run(ckpt_path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -259,6 +260,7 @@ def test_supervised_run_restarts_and_keeps_its_smallest_loss(tmp_path):
     assert step_of((tmp_path / "checkpoints" / "best.ckpt").resolve()) == losses.idxmin()
 
 
+@pytest.mark.slow
 def test_pool_that_a_run_has_forked_does_not_keep_its_lock(tmp_path):
     with claim(tmp_path, None):
         pool = multiprocessing.get_context("fork").Pool(1)

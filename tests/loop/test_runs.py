@@ -22,6 +22,8 @@ from tests.loop.whole_runs import (
     weights,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -31,7 +33,6 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_dir
 
 
-@pytest.mark.slow
 def test_a_run_directory_explains_itself(reference):
     for name in ("config.yaml", "environment.json", "metrics.csv", "ledger.csv"):
         assert (reference / name).stat().st_size > 0
@@ -52,7 +53,6 @@ def test_a_run_directory_explains_itself(reference):
     assert list((reference / "tensorboard").glob("events*"))
 
 
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_to_the_last_digit(reference, tmp_path):
     """Whether checkpoints are written at once or from a thread."""
     run(tmp_path / "thread", *SMALL, "callbacks.checkpoint.asynchronous=true")
@@ -60,7 +60,6 @@ def test_the_same_seed_gives_the_same_run_to_the_last_digit(reference, tmp_path)
     assert not list((tmp_path / "thread" / "checkpoints").glob("*.partial"))
 
 
-@pytest.mark.slow
 def test_another_seed_gives_another_run(reference, tmp_path):
     small = [option for option in SMALL if not option.startswith("limits")]
     run(tmp_path / "other", *small, *ONLY_TRAINING, "limits.max_responses=1", "seed=1")
@@ -69,7 +68,6 @@ def test_another_seed_gives_another_run(reference, tmp_path):
     assert other["rollout_step"] == first["rollout_step"] and other["tokens"] != first["tokens"]
 
 
-@pytest.mark.slow
 def test_killed_and_interrupted_run_resumes_equally(reference, tmp_path):
     run_dir, again = tmp_path / "stopped", (*SMALL, "ckpt_path=last")
     killed_after(1, run_dir, *SMALL)
@@ -83,7 +81,6 @@ def test_killed_and_interrupted_run_resumes_equally(reference, tmp_path):
     assert summary_of(run_dir)["prompts"] == summary_of(reference)["prompts"]
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_run_killed_after_every_boundary_resumes_equally(reference, tmp_path):
     run_dir, options = tmp_path / "killed", SMALL
@@ -94,7 +91,6 @@ def test_run_killed_after_every_boundary_resumes_equally(reference, tmp_path):
     assert_same_run(run_dir, reference)
 
 
-@pytest.mark.slow
 def test_dynamic_sampling_pays_for_what_it_throws_away(tmp_path):
     small = [o for o in UNIFORM if not o.startswith("sampler")]
     run(tmp_path / "dapo", *small, *ONLY_TRAINING, "algo=dapo", "limits.max_responses=64")
@@ -104,7 +100,6 @@ def test_dynamic_sampling_pays_for_what_it_throws_away(tmp_path):
     assert summary_of(tmp_path / "dapo")["responses"] == sum(drawn)
 
 
-@pytest.mark.slow
 def test_correct_rollouts_are_data_for_supervised_training(reference, tmp_path):
     run(
         tmp_path / "sft",
@@ -120,7 +115,6 @@ def test_correct_rollouts_are_data_for_supervised_training(reference, tmp_path):
     assert summary_of(tmp_path / "sft")["updates"] == 4
 
 
-@pytest.mark.slow
 def test_gradients_that_are_not_finite_stop_the_run_with_a_word(tmp_path):
     output = run(
         tmp_path / "nan",
@@ -133,7 +127,6 @@ def test_gradients_that_are_not_finite_stop_the_run_with_a_word(tmp_path):
     assert "algo.max_skipped_updates=1" in output and "Traceback" not in output
 
 
-@pytest.mark.slow
 def test_full_disk_keeps_the_last_checkpoint(tmp_path):
     options = warm.TOY
     disk = tmp_path / "disk"
@@ -152,7 +145,6 @@ def test_full_disk_keeps_the_last_checkpoint(tmp_path):
         subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
-@pytest.mark.slow
 def test_killed_ppo_resumes_to_equal_actor_and_critic(tmp_path):
     options = (*warm.TOY, *ONLY_TRAINING, "report=false", "limits.max_responses=48")
     options += ("algo=ppo", "algo.critic_warmup=1")

@@ -50,6 +50,7 @@ with output_may_close():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pipe", "terminal"])
 def test_child_process_inherits_no_closed_output(kind):
     with open(without_reader(kind), "w") as stream:
@@ -119,6 +120,7 @@ class FailingTracker(Tracker):
             setattr(self, name, mock.Mock(return_value=("run", "id"), side_effect=effect))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", [*itertools.combinations_with_replacement(TRACKER_CALLS, 2)])
 def test_tracker_outage_warns_once_and_recovers(failing, tmp_path, caplog):
     tracker = FailingTracker(tmp_path, failing)

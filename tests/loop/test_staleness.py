@@ -23,6 +23,8 @@ from tests.environments.agents.scripted import say
 from tests.environments.calling import assert_same_weights, rollouts
 from tests.helpers import forked, warm
 
+pytestmark = pytest.mark.slow
+
 HERE = "tests.loop.test_staleness"
 FIVE_STEPS = ("engine=transformers", "limits.max_responses=80", "callbacks.validation=null")
 SIZES = {"prompts_per_epoch": 8, "responses_per_step": 8, "responses_per_prompt": 2}
@@ -62,7 +64,6 @@ def whole(tmp_path_factory):
     return run_dir
 
 
-@pytest.mark.slow
 def test_steps_have_the_prompts_of_an_on_policy_run(whole, tmp_path):
     warm.passed(tmp_path, *FIVE_STEPS, f"agent={HERE}.slow_tool")
     assert groups(whole) == groups(tmp_path)
@@ -74,7 +75,6 @@ def test_steps_have_the_prompts_of_an_on_policy_run(whole, tmp_path):
     assert 0 < metrics(tmp_path)["time/idle_share"].mean() < 1
 
 
-@pytest.mark.slow
 def test_a_replay_reproduces_the_weights(whole, tmp_path):
     warm.passed(tmp_path, *FIVE_STEPS, f"replay={whole / 'rollouts'}", "max_staleness=2")
     assert_same_weights(whole, tmp_path)
@@ -127,7 +127,6 @@ def age_cases():
         yield pytest.param(settings, id=f"{engine}-{seed}", marks=marks)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("transformers-0")
 @pytest.mark.parametrize("settings", [*age_cases()])
 def test_stored_logprobs_are_those_of_the_weights_of_their_age(settings, tmp_path):
@@ -138,7 +137,6 @@ def test_stored_logprobs_are_those_of_the_weights_of_their_age(settings, tmp_pat
     assert max(algo.errors["own"]) < 1e-3 < 0.05 < max(algo.errors["other"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "trainer, limits, steps",
     [
@@ -159,7 +157,6 @@ def test_no_episode_starts_that_a_limit_leaves_untrained(trainer, limits, steps,
     assert (data.rollout_step, len(started)) == (steps, 8 * steps)
 
 
-@pytest.mark.slow
 def test_a_wrong_sync_is_noticed_after_the_first_ones(tmp_path, monkeypatch):
     load_weights = TransformersEngine.load_weights
 
@@ -184,7 +181,6 @@ def in_sandbox(client, question):
         sandboxes.release()
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_a_validation_gets_the_sandboxes_of_later_steps_and_one_version(tmp_path):
     options = ("engine=transformers", "limits.max_responses=64", "val_every=1", "max_staleness=2")
@@ -194,7 +190,6 @@ def test_a_validation_gets_the_sandboxes_of_later_steps_and_one_version(tmp_path
     assert validations["rollout_step"].nunique() == 5
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("uniform", "gvm")
 @pytest.mark.parametrize("sampler", ["auto", "uniform", "gvm"])
 def test_the_queue_stays_full_between_epochs_unless_pilots_drain_it(sampler, tmp_path):
@@ -209,7 +204,6 @@ def test_the_queue_stays_full_between_epochs_unless_pilots_drain_it(sampler, tmp
     assert lengths == ([1, 0] * 3 if sampler == "gvm" else [2, 2, 2, 2, 1, 0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, fix",
     [
@@ -225,7 +219,6 @@ def test_what_cannot_be_stale_is_refused(options, fix, tmp_path):
     assert "max_staleness=2" in message and fix in message
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("32-true")
 @pytest.mark.parametrize("precision", ["32-true", "bf16-true"])
 def test_train_runs_tools_with_it(precision, tmp_path):
@@ -283,7 +276,6 @@ def last_checkpoint(run_dir):
     return None
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.sweep("2-2")
 @pytest.mark.parametrize("num_kills", [2, 18])
@@ -331,7 +323,6 @@ class Interrupted(rlzoo.GRPO):
         return torch.linspace(-1, 1, len(rollouts))
 
 
-@pytest.mark.slow
 def test_ctrl_c_does_not_wait_for_later_steps(tmp_path):
     options = (f"agent={HERE}.hangs_in_step_3", f"algo={HERE}.Interrupted", "val_every=2")
     options += ("max_staleness=2", "environment.max_episodes=1")

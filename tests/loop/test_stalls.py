@@ -15,6 +15,7 @@ from rlzoo.loop.stalls import StallGuard, only_limit
 from tests.lightning_table.programs import SIZES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limits, of_trainer, expected",
     [

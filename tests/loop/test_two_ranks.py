@@ -24,6 +24,8 @@ from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.zoo import ABLATIONS, NAMES, build, gradient, train_all
 from tests.loop.supervised.sft_runs import rank_gradient, rank_loss
 
+pytestmark = pytest.mark.slow
+
 DISTINCT = [name for name in NAMES if name not in ABLATIONS]
 EVERY = [(name, {}) for name in DISTINCT]
 EVERY += [("grpo", {"kl_coef": 0.2}), ("reinforce", {"kl_coef": 0.2, "kl_in": "reward"})]
@@ -152,8 +154,7 @@ def ranks(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     return [torch.load(folder / f"{rank}.pt", weights_only=True) for rank in range(2)]
 
 
-@pytest.mark.quick("grpo0", "iterative_dpo", "lone", "opd", "ppo", "sft")
-@pytest.mark.sweep
+@pytest.mark.sweep("grpo0", "iterative_dpo", "opd", "ppo", "lone", "sft")
 @pytest.mark.parametrize("case", range(len(IDS)), ids=IDS)
 def test_two_ranks_average_to_the_gradient_of_one(case, ranks):
     expected = gradient_of(case, every=True)
@@ -162,8 +163,7 @@ def test_two_ranks_average_to_the_gradient_of_one(case, ranks):
         assert (averaged[case] - expected).norm() / expected.norm() < 1e-5
 
 
-@pytest.mark.quick("grpo", "iterative_dpo", "ppo", "sft")
-@pytest.mark.sweep
+@pytest.mark.sweep("grpo", "iterative_dpo", "ppo", "sft")
 @pytest.mark.parametrize("name", [*DISTINCT, "sft"])
 def test_a_rank_without_data_logs_what_one_process_alone_does(name, ranks):
     """What the ranks exchange while they log does not depend on what they hold."""

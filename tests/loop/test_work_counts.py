@@ -21,6 +21,8 @@ from rlzoo_bench.helpers._random_policies import make_policy
 from rlzoo_bench.helpers._slots import slots_counted
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 STEP = ("limits.max_responses=16", "callbacks.logprob_check=null", "callbacks.validation=null")
 ALL_TRAIN = "algo=reinforce"  # every response has an advantage, 1 or -1
 LAYERS = 4  # of the tiny policy
@@ -54,7 +56,6 @@ def counted(run_dir: Path) -> int:
     return json.loads((run_dir / "summary.json").read_text())["ledger"]["backward/training"]
 
 
-@pytest.mark.slow
 def test_updates_and_scoring_compute_each_token_once(plain):
     counts, prompts, responses = plain
     tokens = computed(prompts, responses)
@@ -63,7 +64,6 @@ def test_updates_and_scoring_compute_each_token_once(plain):
     assert counts["passes/scoring"] == LAYERS
 
 
-@pytest.mark.slow
 def test_updates_compute_only_responses_with_an_advantage(tmp_path):
     counts, prompts, responses = step(tmp_path)
     table = pyarrow.parquet.read_table(tmp_path / "run/rollouts/step_000000.parquet")
@@ -79,13 +79,11 @@ def test_updates_compute_only_responses_with_an_advantage(tmp_path):
     assert ledger["saved/training"].iloc[-1] == sum(prompts) + sum(responses) - tokens
 
 
-@pytest.mark.slow
 def test_gradient_checkpointing_passes_twice_and_no_more(tmp_path):
     counts, prompts, responses = step(tmp_path, ALL_TRAIN, "model.gradient_checkpointing=true")
     assert counts["slots/training"] == 2 * LAYERS * computed(prompts, responses)
 
 
-@pytest.mark.slow
 def test_small_microbatches_pass_over_each_response_once(tmp_path, plain):
     counts, prompts, responses = step(tmp_path, ALL_TRAIN, "algo.tokens_per_microbatch=300")
     assert counts["slots/training"] == LAYERS * counted(tmp_path / "run")
@@ -94,7 +92,6 @@ def test_small_microbatches_pass_over_each_response_once(tmp_path, plain):
     assert counts["passes/training"] > plain[0]["passes/training"]
 
 
-@pytest.mark.slow
 def test_engine_computes_prompts_once_and_few_unused_tokens(plain):
     counts, prompts, responses = plain
     groups = [prompts[i] for i in range(0, len(prompts), 4)]  # of four responses

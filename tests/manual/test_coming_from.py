@@ -6,10 +6,11 @@ import rlzoo
 from tests.helpers.manual import follow_page
 from tests.manual.short_runs import QUIET, SHORT_RESPONSES, TRAINING_ONLY, in_python
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = (*QUIET, SHORT_RESPONSES, *TRAINING_ONLY)
 
 
-@pytest.mark.slow
 def test_examples_run(tmp_path):
     reader = follow_page(
         "docs/coming_from.md",

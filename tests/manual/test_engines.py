@@ -11,10 +11,11 @@ from tests.helpers.manual import follow_page, read_blocks
 from tests.manual.short_runs import TRAINING_ONLY
 from tests.manual.short_steps import SETTINGS, shorter_limits
 
+pytestmark = pytest.mark.slow
+
 PAGE = "docs/engines.md"
 
 
-@pytest.mark.slow
 def test_examples_run_with_their_settings(tmp_path):
     settings = (*SETTINGS, *TRAINING_ONLY)
     follow_page(PAGE, tmp_path, replace=shorter_limits(PAGE), run_settings=settings)

@@ -8,6 +8,8 @@ from docs.generators.files import declared_names
 from tests.helpers.documented import outputs_of, undeclared
 from tests.helpers.manual import follow_page
 
+pytestmark = pytest.mark.slow
+
 SMALL = (
     *("num_threads=1", "reward.parts.accuracy.num_workers=1"),
     *("data.num_val=4", "responses_per_step=32", "prompts_per_epoch=4"),
@@ -15,7 +17,6 @@ SMALL = (
 )
 
 
-@pytest.mark.slow
 def test_examples_run(tmp_path):
     replace = {
         "max_responses=1024": "max_responses=64",

@@ -53,6 +53,7 @@ def page(tmp_path):
     return str(tmp_path / "page")
 
 
+@pytest.mark.slow
 def test_blocks_run_in_order_in_one_folder(page, tmp_path):
     reader = follow_page(page, tmp_path, replace={"+ 10": "+ 20"}, refused=["walk"])
     assert reader.scope["total"] == 23

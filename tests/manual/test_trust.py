@@ -5,8 +5,9 @@ import pytest
 from tests.helpers import warm
 from tests.helpers.manual import follow_page
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_untrusted_run_is_asked_evaluated_and_exported(tmp_path):
     warm.passed(tmp_path / "outputs/downloaded", "limits.max_responses=16")
     few = {"eval=arithmetic": "eval=arithmetic eval.arithmetic.data.num_test=4"}

@@ -66,7 +66,7 @@ def test_stored_bytes_are_those_of_real_tensors(compute_dtype, attention):
     assert (stored(4) - stored(2)) / (2 * LENGTH) == pytest.approx(measured.stored, rel=0.01)
 
 
-@pytest.mark.quick("qwen2_moe")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "changes", "lora"),
     [
@@ -96,6 +96,7 @@ def test_70b_runs_three_layers_once(monkeypatch):
     assert len(calls) == 3
 
 
+@pytest.mark.slow
 def test_eager_attention_grows_with_the_longest_sequence():
     short, long = (measure(QWEN3, longest=n, attention="eager").stored for n in (1009, 2003))
     weights = 28 * 16 * (4 + 2)  # layers, heads, float32 softmax and its bfloat16 copy
@@ -110,6 +111,7 @@ def test_layers_that_loop_over_tokens_get_shorter_rows(monkeypatch):
     assert long.is_measured and long.peak == pytest.approx(measure(config).peak, rel=0.1)
 
 
+@pytest.mark.slow
 def test_measuring_changes_no_state(uncached):
     config = tiny_config("llama", attention_dropout=0.1)
     before = torch.get_rng_state(), dict(vars(modeling_llama)), torch.cuda.get_device_capability
@@ -135,11 +137,13 @@ def test_layers_that_need_data_count_as_llama_s(uncached, monkeypatch):
     assert "activations as if Llama's" in " ".join(memory_notes(forecast))
 
 
+@pytest.mark.slow
 def test_lora_is_forecast_without_peft(monkeypatch):
     monkeypatch.setitem(sys.modules, "peft", None)
     assert measure(QWEN3, GPU._replace(adapters=1)) == measure(QWEN3)
 
 
+@pytest.mark.slow
 def test_norms_of_qwen3_s_heads_count():
     """They keep 6 bytes of each query and key, which Llama's layer does not."""
     model = empty_model(QWEN3)

@@ -9,10 +9,11 @@ from rlzoo.engines.base import empty_model
 from rlzoo.memory.loading import loading_bytes
 from tests.memory.forecasts import LARGE, foreseen
 
+pytestmark = pytest.mark.slow
+
 CONFIGS = {"dense": LARGE["1.5B"], "mixture": Qwen3MoeConfig(num_hidden_layers=2)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, options, bytes_per_parameter",
     [

@@ -16,6 +16,8 @@ from rlzoo.api.trained_run import TrainedRun
 from rlzoo.models.loading import TINY
 from tests.rewards.classifiers import save_classifier
 
+pytestmark = pytest.mark.slow
+
 STARTS = ["It a", "It b", "This film a", "This film b", "This film c"]
 # What only fits answers that are correct or wrong
 JUDGING = re.compile(r"wrong|no answer|correct|avg@|accept_rate|not improved", re.IGNORECASE)
@@ -56,7 +58,6 @@ def run(base_model, tmp_path_factory, request) -> tuple[TrainedRun, str]:
     return run, capture.read_global_capture()[0]
 
 
-@pytest.mark.slow
 def test_sizes_follow_data_and_model(run):
     run, _ = run
     data, longest = run.config.datamodule, max(map(len, STARTS))
@@ -67,14 +68,12 @@ def test_sizes_follow_data_and_model(run):
     assert run.summary["responses"] == 3 * 4 * 8
 
 
-@pytest.mark.slow
 def test_prompts_are_the_texts_alone(run):
     run, _ = run
     table = pyarrow.parquet.read_table(run.path / "rollouts" / "step_000000.parquet")
     assert {run.tokenizer.decode(ids) for ids in table["prompt_ids"].to_pylist()} <= {*STARTS}
 
 
-@pytest.mark.slow
 def test_nothing_is_called_correct_or_wrong(run):
     run, output = run
     assert "validation" in output and not JUDGING.search(output)
@@ -85,7 +84,6 @@ def test_nothing_is_called_correct_or_wrong(run):
     assert table["verdict"].null_count == len(table)
 
 
-@pytest.mark.slow
 def test_best_checkpoint_has_the_highest_reward(run):
     run, _ = run
     rows = csv.DictReader((run.path / "metrics.csv").open())
@@ -95,7 +93,6 @@ def test_best_checkpoint_has_the_highest_reward(run):
     assert (run.path / "checkpoints" / "best.ckpt").resolve().name == f"weights_{best:06d}.ckpt"
 
 
-@pytest.mark.slow
 def test_trained_model_continues_and_is_evaluated(run, tmp_path):
     run, _ = run
     assert isinstance(run.generate("This film is", max_new_tokens=4), str)
@@ -105,7 +102,6 @@ def test_trained_model_continues_and_is_evaluated(run, tmp_path):
     assert 0 <= result["reward"].item() <= 1 and "avg_at_2" not in result
 
 
-@pytest.mark.slow
 def test_the_example_trains(base_model, tmp_path, monkeypatch, capsys):
     """examples/sentiment.py, with random models and one update."""
     train, reward = rlzoo.train, save_classifier(tmp_path / "classifier")

@@ -229,6 +229,7 @@ def test_partial_checkpoint_is_removed_on_a_full_disk(tmp_path):
         assert found.value.errno == expected and not partial.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE])
 @pytest.mark.parametrize("writer", ["python", "torch", "fsdp"])
 def test_failed_save_names_its_cause_and_leaves_nothing(code, writer, tmp_path):
@@ -289,6 +290,7 @@ def test_a_full_disk_is_reported_with_the_path(tmp_path, asynchronous):
     assert error.value.errno == errno.ENOSPC and not partial.is_symlink()
 
 
+@pytest.mark.slow
 def test_a_limit_on_the_size_of_files_is_reported_as_such(tmp_path):
     partial = tmp_path / "checkpoints" / "step_000001.ckpt.partial"
     policy, tokenizer = load_policy("tiny"), load_tokenizer("tiny")
@@ -306,6 +308,7 @@ def test_a_limit_on_the_size_of_files_is_reported_as_such(tmp_path):
     assert not partial.exists() and not (tmp_path / "policy").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("umask, mode", [(0o022, 0o644), (0o077, 0o600), (0o002, 0o664)])
 def test_exported_files_have_the_permissions_of_the_umask(tmp_path, umask, mode):
     policy, before = load_policy("tiny"), os.umask(umask)

@@ -28,8 +28,8 @@ FAMILIES = (
 )
 
 
-@pytest.mark.quick("gpt2")
-@pytest.mark.sweep("llama", "qwen2", "qwen3")
+@pytest.mark.slow
+@pytest.mark.sweep("llama", "qwen2", "qwen3", "gpt2")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_family_computes_its_own_forward_everywhere(family, tmp_path):
     row = examined(family, tmp_path)
@@ -40,6 +40,7 @@ def test_family_computes_its_own_forward_everywhere(family, tmp_path):
 # --- logits ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family, expected",
     [
@@ -63,6 +64,7 @@ def test_the_logit_transform_is_read_from_the_configuration(family, expected):
     assert transform_of(Policy()) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family, key", [("gemma2", "CAPS"), ("cohere", "FACTORS")])
 def test_an_unsupported_logit_transform_is_refused(family, key, tmp_path, monkeypatch):
     monkeypatch.setattr(rlzoo.models.vocabulary, key, ())
@@ -171,8 +173,8 @@ NOISY = {
 }
 
 
-@pytest.mark.quick("gpt2")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("gpt2")
 @pytest.mark.parametrize("family", NOISY)
 def test_noise_of_a_models_configuration_is_off(family, tmp_path):
     folder = saved(tmp_path, family, **NOISY[family])
@@ -203,6 +205,7 @@ def test_non_finite_logprobs_are_refused_with_the_dtype():
 # --- the engine -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family, decoder", [("minimax", RecomputingDecoder), ("mistral", CachedDecoder)]
 )
@@ -213,6 +216,7 @@ def test_an_engine_takes_a_cache_only_where_it_is_right(family, decoder, tmp_pat
     assert ("without a key-value cache" in caplog.text) == (decoder is RecomputingDecoder)
 
 
+@pytest.mark.slow
 def test_both_decoders_draw_the_same_tokens():
     drawn = []
     for decoder in (CachedDecoder, RecomputingDecoder):

@@ -59,6 +59,7 @@ def test_block_attention_equals_sdpa(window, dtype, tolerance, monkeypatch):
         assert (result - reference).norm() < tolerance * reference.norm()
 
 
+@pytest.mark.slow
 def test_wide_model_takes_block_attention_in_bfloat16(all_are_wide, monkeypatch):
     policy = make_tiny_model()
     paths, switched_off = choose(policy, precision=AUTOCAST)
@@ -71,6 +72,7 @@ def test_wide_model_takes_block_attention_in_bfloat16(all_are_wide, monkeypatch)
     assert FastPath.BLOCK_ATTENTION not in choose(policy)[0]  # also restores the family's rotation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen2", "gpt2"])  # with biases; with transposed weights
 def test_onednn_gives_the_same_scores_and_gradient(family, tmp_path, request, monkeypatch):
     folder = str(saved(tmp_path, family))

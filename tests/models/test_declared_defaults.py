@@ -34,6 +34,7 @@ def configured(*overrides):
     return ModelDefaults(lr=cfg.lr, critic_lr=cfg.critic_lr, **cfg.sizes)
 
 
+@pytest.mark.slow
 def test_the_choice_tiny_agrees_with_the_data_beside_the_weights():
     assert configured("model=tiny") == configured(f"model={TINY}") == model_defaults("tiny")
     assert model_defaults("tiny").lr == 1e-4
@@ -44,6 +45,7 @@ def test_the_shape_of_the_tiny_policy_means_nothing(tmp_path):
     assert configured(f"model={folder}") == model_defaults(folder) == ModelDefaults()
 
 
+@pytest.mark.slow
 def test_any_model_may_declare_defaults(tmp_path):
     folder = declare(make_other_model(tmp_path), OWN)
     assert configured(f"model={folder}") == model_defaults(folder) == ModelDefaults(**OWN)
@@ -75,7 +77,7 @@ def test_defaults_are_handed_on_without_the_rate_of_a_supervised_run(tmp_path):
         assert configured(f"model={folder}") == ModelDefaults(**OWN)
 
 
-@pytest.mark.quick("format_4")
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [f"format_{number}" for number in range(1, 6)])
 def test_a_released_policy_has_the_defaults_and_the_template_of_its_run(version, tmp_path):
     first = undeclared_copy_of_tiny(tmp_path / "outputs" / "first" / "policy")

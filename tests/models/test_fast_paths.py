@@ -38,6 +38,7 @@ def test_faulty_path_is_switched_off(place, kind):
     assert (gradient - expected_gradient).norm() < 1e-5 * expected_gradient.norm()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [1, 2], ids=["weight", "bias"])
 def test_wrong_gradient_of_the_head_alone_is_noticed(index, monkeypatch):
     backward = logprobs.Scored.backward
@@ -53,6 +54,7 @@ def test_wrong_gradient_of_the_head_alone_is_noticed(index, monkeypatch):
     assert choose(policy)[1] == ["tiled head"]
 
 
+@pytest.mark.slow
 def test_wrong_gradient_of_the_entropy_is_noticed(monkeypatch):
     backward = logprobs.Scored.backward
     faulty = staticmethod(lambda ctx, first, entropy: backward(ctx, first, -entropy))
@@ -72,6 +74,7 @@ def test_window_longer_than_the_rows_is_checked(tmp_path, monkeypatch):
     assert policy.config.sliding_window == 4096
 
 
+@pytest.mark.slow
 def test_fault_in_a_frozen_model_changes_all_models():
     policy = make_tiny_model(attention="packed")
     teacher = make_tiny_model(1).eval().requires_grad_(False)

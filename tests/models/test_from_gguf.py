@@ -14,6 +14,8 @@ from rlzoo.models.from_gguf import convert
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 
+pytestmark = pytest.mark.slow
+
 Q8 = GGMLQuantizationType.Q8_0
 SPECIAL = ["<|im_start|>", "<|im_end|>"]
 CHATML = (

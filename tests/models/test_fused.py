@@ -40,8 +40,8 @@ def scores_and_gradient(policy: PreTrainedModel, half: bool = True) -> tuple[Ten
     return logprobs.detach(), torch.cat(gradients)
 
 
-@pytest.mark.quick("qwen2", "deepseek", "gemma2")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("qwen2", "deepseek_v3", "gemma2")
 @pytest.mark.parametrize(
     ("family", "num_norms"),
     [
@@ -93,6 +93,7 @@ def test_copies_have_their_own_weights(monkeypatch):
         assert [bool(output.any()) for output in norms] == [True, False]
 
 
+@pytest.mark.slow
 def test_unfused_layers_are_those_of_transformers(monkeypatch):
     policy = make_policy("qwen2", monkeypatch)
     expected = scores_and_gradient(policy)
@@ -112,6 +113,7 @@ def as_module(func):
     return Wrapper()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family, is_llamas", [("qwen2", True), ("olmo", False)])
 def test_rotation_in_a_module_is_replaced_at_most_once(family, is_llamas, monkeypatch):
     make_policy("llama", monkeypatch)  # for its rotation

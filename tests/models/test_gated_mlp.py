@@ -13,6 +13,7 @@ def num_replaced(policy):
     return sum("forward" in vars(x) and hasattr(x, "act_fn") for x in policy.modules())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "autocast", "targets", "checkpointing"),
     [

@@ -109,6 +109,7 @@ def test_norms_are_of_the_sum_or_the_mean_of_logprobs():
     assert min(norms[0]) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("norm_of", "has_backward"), [("head", False), ("last_layer", True)])
 def test_passes_for_norms_are_counted(norm_of, has_backward):
     algo = build("grpo")
@@ -121,6 +122,7 @@ def test_passes_for_norms_are_counted(norm_of, has_backward):
     assert run.ledger.counts["backward/planning"] == tokens * has_backward
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("norm_of", ["embed_tokens", "lm_head", "last_layer", "full"])
 def test_norms_by_a_backward_pass_are_of_the_parameters_named(norm_of):
     policy, rollouts = make_tiny_model(), recorded_rollouts(longest=20)
@@ -141,6 +143,7 @@ def test_norms_by_a_backward_pass_are_of_the_parameters_named(norm_of):
     assert all(p.grad is None or p.grad.isfinite().all() for p in policy.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("norm_of", ["head", "last_layer", "full"])
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_norms_have_no_dropout(norm_of, recomputes):
@@ -164,6 +167,7 @@ def test_a_norm_of_what_is_not_trained_is_refused():
         )
 
 
+@pytest.mark.slow
 def test_last_layer_is_the_decoders_beside_a_deeper_tower():
     tower = SPECIAL["gemma3"]["vision_config"] | {"num_hidden_layers": 9}
     policy = model_of_family("gemma3", vision_config=tower)

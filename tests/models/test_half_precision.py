@@ -20,6 +20,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import Prompt, Rollouts, collate
 from tests.helpers.devices import CUDA, on_each_device
 
+pytestmark = pytest.mark.slow
+
 TEMPERATURE = 0.9
 COUNT, GROUP = 64, 8  # responses in all, of a prompt
 SUMS = [f"What is {a} + {b}?" for a, b in ((3, 4), (12, 34), (90, 21), (5, 77))]
@@ -90,7 +92,6 @@ def exact(policy, rollouts) -> list[Tensor]:
     return scored(policy, rollouts, "cpu", half=False)
 
 
-@pytest.mark.slow
 @on_each_device
 @pytest.mark.parametrize("half", [False, True], ids=["float32", "bf16"])
 @pytest.mark.parametrize("attention", ["packed", "sdpa"])
@@ -109,7 +110,6 @@ def test_log_probs_and_gradients_are_those_of_float32_on_a_cpu(
     assert longer == pytest.approx(1, abs=0.02 if half else 1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("device", [CUDA])
 @pytest.mark.parametrize("autocast", [False, True], ids=["as_zero", "as_fsdp_and_lora"])
 def test_fused_bfloat16_layers_differ_only_by_rounding(
@@ -149,7 +149,6 @@ def test_gradient_norms_are_those_of_float32_on_a_cpu(device, policy, rollouts, 
     assert off < 0.02
 
 
-@pytest.mark.slow
 @on_each_device
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])  # of the weights
 def test_a_run_keeps_every_fast_path(dtype, device, caplog):

@@ -99,6 +99,7 @@ def classify(folder):
     Classifier(save_classifier(folder), "positive").score([[2, 3]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", [fit, generate_and_score, classify])
 def test_every_pass_has_the_defaults_and_restores(work, passes, tmp_path):
     work(tmp_path)

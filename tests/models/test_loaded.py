@@ -19,7 +19,10 @@ from rlzoo.models.source import PolicySource
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_adapters
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(fan_in_fan_out|tie_word_embeddings|Conv1D)")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:.*(fan_in_fan_out|tie_word_embeddings|Conv1D)"),
+]
 
 
 def assert_same_logits(model, expected):
@@ -72,7 +75,6 @@ def test_model_without_a_name_needs_a_tokenizer():
     assert load_tokenizer(source.path, tokenizer_path=str(TINY)).token_limits.vocabulary == 128
 
 
-@pytest.mark.quick("tiny-settings1", "gpt2")
 @pytest.mark.parametrize(
     "make, settings",
     [
@@ -129,7 +131,6 @@ def test_function_that_adds_adapters_to_one_model_is_called_once():
     assert source.build() is model and source.build() is not model and len(calls) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("targets", [None, "all-linear", ["k_proj", "up_proj"]])
 @pytest.mark.parametrize("make", [tiny, lambda: "tiny"], ids=["loaded", "name"])
 def test_lora_config_gives_the_adapters_of_peft(make, targets):
@@ -181,7 +182,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.quick("use_dora", "adapter on", "IA3Config", "float16", "frozen")
 @pytest.mark.parametrize("words", REFUSED)
 def test_model_that_cannot_train_is_refused(words):
     with pytest.raises(UserError, match=words):

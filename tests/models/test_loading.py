@@ -100,6 +100,7 @@ def test_weights_of_another_vocabulary_are_refused(folder):
     assert "lm_head.weight (70, 32) for (64, 32)" in message and "missing" not in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_weights_that_are_not_finite_are_named(folder, value):
     weight = load_file(folder / WEIGHTS)["model.norm.weight"]
@@ -123,6 +124,7 @@ def test_a_missing_shard_is_named(folder):
     assert shard.name in refusal(folder / "sharded")
 
 
+@pytest.mark.slow
 def test_old_weight_files_are_read(folder):
     policy = load_policy(str(folder))
     torch.save(load_file(folder / WEIGHTS), folder / "pytorch_model.bin")
@@ -179,6 +181,7 @@ def test_float16_weights_are_not_trained(folder):
     assert "model.dtype=float16" in refusal(folder, dtype="float16")
 
 
+@pytest.mark.slow
 def test_engine_has_the_frozen_float16_weights_with_adapters(folder):
     policy = functools.partial(load_policy, str(folder), dtype="float16", lora={"r": 2})
     engine = TransformersEngine(policy, [0], 1)
@@ -238,6 +241,7 @@ def test_init_from_another_size_names_the_weights(original, tmp_path):
     assert "of another shape: model.layers.0.mlp.down_proj.weight" in message
 
 
+@pytest.mark.slow
 def test_an_untied_head_is_not_lost_in_a_tied_model(tmp_path):
     tied, untied = (saved(tmp_path, "llama", tie_word_embeddings=tie) for tie in (True, False))
     assert "lm_head.weight" in refusal(tied, init_from=str(untied))

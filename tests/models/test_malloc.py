@@ -9,7 +9,7 @@ import pytest
 
 from tests.helpers.warm import ROOT
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 PROGRAM = """
 import ctypes, json, sys

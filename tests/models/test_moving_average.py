@@ -42,6 +42,7 @@ def test_small_steps_add_up_also_after_a_resume(dtype):
     assert not frozen.averages["teacher"] and frozen.moved_state("teacher")[KEY].dtype == dtype
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments, message",
     [

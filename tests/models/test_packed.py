@@ -49,7 +49,7 @@ def test_long_responses_to_a_shared_prompt_need_no_mask(monkeypatch):
 WINDOW = {"sliding_window": 6, "use_sliding_window": True, "max_window_layers": 1}
 
 
-@pytest.mark.quick("qwen2", "gpt2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family, changes",
     [
@@ -65,6 +65,7 @@ def test_families_are_packed_if_they_can_be(tmp_path, family, changes):
     assert_packs(load_policy(folder), load_policy(folder, attention="sdpa"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family, reason",
     [
@@ -82,8 +83,8 @@ def test_other_families_are_padded_and_logged(tmp_path, family, reason, caplog):
         load_policy(folder, attention="packed")
 
 
-@pytest.mark.quick("lfm2")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("lfm2", "lfm2_moe")
 @pytest.mark.parametrize(
     "family", ["lfm2", "lfm2_moe", "granitemoehybrid", "minimax", "recurrent_gemma", "zaya"]
 )
@@ -125,6 +126,7 @@ def test_a_setting_of_attention_that_is_not_known_is_refused():
             packed_attention(None, q, q, q, None, cu_seq_lens_q=starts, max_length_q=2, **strange)
 
 
+@pytest.mark.slow
 @on_each_device
 @pytest.mark.parametrize("window", [None, 3])
 @pytest.mark.parametrize("head_size, value_size", [(16, 16), (12, 12), (24, 16), (320, 320)])

@@ -19,6 +19,8 @@ from tests.models.families import saved
 from tests.models.packed_batches import batch, scores_and_gradient
 from tests.models.path_choices import AUTOCAST, choose
 
+pytestmark = pytest.mark.slow
+
 QWEN = "qwen3_5_text"
 
 
@@ -43,8 +45,7 @@ def unwrap_functions(model, monkeypatch):
         monkeypatch.setattr(owner, name, getattr(owner, name).args[0])
 
 
-@pytest.mark.quick(f"{QWEN}-1-True")
-@pytest.mark.sweep
+@pytest.mark.sweep("qwen3_5_text-1-True")
 @pytest.mark.parametrize(("seed", "checkpointing"), [(0, False), (1, True)])
 @pytest.mark.parametrize("family", [QWEN, "qwen3_5_moe_text", "qwen3_next", "olmo_hybrid"])
 def test_packed_rows_equal_padded_rows(tmp_path, family, seed, checkpointing):
@@ -67,7 +68,6 @@ def test_packed_rows_equal_padded_rows(tmp_path, family, seed, checkpointing):
     assert error < 1e-5
 
 
-@pytest.mark.slow
 @on_each_device
 def test_installed_kernels_pass_the_check_of_fast_paths(tmp_path, device):
     policy = load_policy(save(tmp_path)).to(device)
@@ -88,7 +88,6 @@ def test_microbatch_without_rows_has_a_backward_pass(tmp_path):
     assert not gradient.any()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("function", packed_recurrence.WRAPPERS)
 def test_kernel_that_ignores_the_rows_falls_back_to_padding(tmp_path, function, monkeypatch):
     policy = load_policy(save(tmp_path))

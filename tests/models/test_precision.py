@@ -21,8 +21,8 @@ def trained(precision: str, folder: Path, tied: bool = False) -> PolicyAlgorithm
     return fit(case, "auto", 1, folder).lightning_module
 
 
-@pytest.mark.quick("32-true-linear0-embedding0-False", "bf16-mixed-linear1-embedding1-True")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("32-true-linear0-embedding0-False", "bf16-mixed-linear1-embedding1-True")
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize(
     "precision, linear, embedding",
@@ -69,6 +69,7 @@ def test_weights_too_coarse_for_the_learning_rate_are_reported(tmp_path):
     assert "without a key-value cache" not in output
 
 
+@pytest.mark.slow
 def test_half_weights_keep_the_angles_of_positions(tmp_path):
     expected = dict(load_policy(str(policy_folder(tmp_path, False))).named_buffers())
     algo = trained("bf16-true", tmp_path)

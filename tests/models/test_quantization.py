@@ -47,6 +47,8 @@ from tests.models.saved_policies import (
     updated,
 )
 
+pytestmark = pytest.mark.slow
+
 QLORA = {"lora": LORA, "quantization": "nf4"}
 
 
@@ -84,7 +86,6 @@ def algorithm_for(case, folder):
     return GRPO(path, **QLORA), model
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("name")
 @pytest.mark.parametrize("case", ["name", "gpt2", "blocks across rows", "peft", *LOADED])
 def test_engine_and_saved_files_have_the_policy(case, tmp_path):
@@ -110,7 +111,6 @@ def test_engine_and_saved_files_have_the_policy(case, tmp_path):
         assert_same_logprobs(load_adapter(folder / "adapter"), policy)
 
 
-@pytest.mark.slow
 def test_gradient_is_that_of_the_dequantized_model():
     quantized = updated(GRPO("tiny", **QLORA))
     plain = updated(GRPO(merged_copy(load_policy("tiny", **QLORA)), lora=LORA))
@@ -124,7 +124,6 @@ def test_gradient_is_that_of_the_dequantized_model():
     assert trunk_flops(quantized.policy, TOKENS[0]) == trunk_flops(plain.policy, TOKENS[0])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [tiny, partial(gpt2, 353)], ids=["tiny", "gpt2"])
 def test_other_weights_are_loaded_with_their_scales(make, tmp_path, caplog):
     path = directory(make(), tmp_path / "model")
@@ -138,7 +137,6 @@ def test_other_weights_are_loaded_with_their_scales(make, tmp_path, caplog):
     assert "quantize it again" not in caplog.text
 
 
-@pytest.mark.slow
 def test_settings_that_cannot_work_are_refused(tmp_path):
     for arguments in ({"policy": "tiny", "quantization": "nf4"}, {"policy": load_in_4_bits()}):
         with pytest.raises(UserError, match="needs adapters"):
@@ -168,7 +166,6 @@ def short_data():
     return RolloutDataModule("arithmetic", reward=by_parity, **FEW, **sizes)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("GRPO-bfloat16-bf16-mixed")
 @pytest.mark.parametrize(
     "algorithm, dtype, precision",
@@ -195,7 +192,6 @@ def test_adapters_train_in_every_precision(algorithm, dtype, precision, tmp_path
     assert "without" not in caplog.text  # a fast path or the key-value cache
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_loaded_model_trains_on_two_ranks(tmp_path):
     algo = GRPO(load_in_4_bits(), lr=1e-3, lora=LORA)
@@ -208,7 +204,6 @@ def test_loaded_model_trains_on_two_ranks(tmp_path):
     torch.testing.assert_close(logprobs(model), expected, atol=2e-4, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_run_resumes_and_warns_of_a_second_quantization(tmp_path, caplog):
     settings = {"lr": 1e-3, "model.lora": LORA, "reward": by_parity, "temperature": 3.0}
@@ -229,7 +224,6 @@ def test_run_resumes_and_warns_of_a_second_quantization(tmp_path, caplog):
         assert "quantize it again" in caplog.text
 
 
-@pytest.mark.slow
 def test_engine_in_another_process_has_a_whole_copy(tmp_path):
     data = RolloutDataModule("arithmetic", **FEW, **SMALL_STEP | {"engine": "transformers_process"})
     with forks_for_spawn():
@@ -238,7 +232,6 @@ def test_engine_in_another_process_has_a_whole_copy(tmp_path):
     assert "copy stays whole" in forecast_line(data.resolved.forecast)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("mamba")
 @pytest.mark.parametrize("family", ["mamba", "falcon_mamba"])
 def test_mamba_trains_in_4_bits(family, tmp_path):
@@ -249,7 +242,6 @@ def test_mamba_trains_in_4_bits(family, tmp_path):
     assert trainer.callback_metrics["logprob_gap/mean"] < 1e-4
 
 
-@pytest.mark.slow
 def test_skipped_vision_tower_is_accepted(tmp_path):
     model = load_policy(save_model("llava", tmp_path), **QLORA)
     assert "model.vision_tower" in model.config.quantization_config.llm_int8_skip_modules

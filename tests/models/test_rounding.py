@@ -34,6 +34,7 @@ from tests.strategies.steps import STRATEGIES
 WAY_ROUND = "set the environment variable RLZOO_CHECKS=warn"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "difference, measurements, limit",
     [
@@ -73,8 +74,8 @@ def dtype(request):
         yield getattr(torch, request.param, torch.float32)
 
 
-@pytest.mark.quick("tf32-0")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("tf32-0")
 @pytest.mark.parametrize("seed, spread", list(enumerate([0.3, 0.02, 0.1, 0.5])))
 def test_sound_model_passes_every_check(dtype, seed, spread):
     policy = make_tiny_model(seed, spread=spread, width=64, attention="sdpa").to(dtype)
@@ -121,6 +122,7 @@ def test_packed_rows_that_differ_are_padded_with_a_warning(dtype, monkeypatch, c
     assert re.search(r"difference is 0\.\d+ nats, and the limit for rounding 0\.0", caplog.text)
 
 
+@pytest.mark.slow
 def test_refusal_at_loading_can_become_a_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("rlzoo.models.vocabulary.FACTORS", ())
     folder = str(saved(tmp_path, "cohere"))

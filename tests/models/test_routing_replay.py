@@ -190,6 +190,7 @@ def test_engine_records_the_trainers_choices_in_float32(family):
     torch.testing.assert_close(logprobs, batch.engine_logprobs, atol=1e-4, rtol=0)
 
 
+@pytest.mark.slow
 def test_metric_counts_sets_of_experts():
     policy = as_policy(mixture("qwen3_moe"))
     row = max(generated_rows("qwen3_moe"), key=lambda row: len(row.response_ids))

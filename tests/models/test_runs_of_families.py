@@ -11,11 +11,12 @@ from rlzoo.models.tokenizer import load_tokenizer
 from tests.helpers import warm
 from tests.models.family_runs import ROWS, SHORT_STEPS, by_chance, directory
 
+pytestmark = pytest.mark.slow
+
 SMALL = [override for override in warm.SMALL if not override.startswith("reward.")]
 ONE_STEP = [*SMALL, *SHORT_STEPS, "model=hf", "limits.max_responses=16"]
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.parametrize(
     "family, options",
@@ -36,7 +37,6 @@ def test_a_run_trains_resumes_and_exports_another_family(family, options, tmp_pa
     assert all(torch.equal(one, other) for one, other in pairs)
 
 
-@pytest.mark.slow
 def test_model_that_does_not_fit_settings_is_an_error_at_start(tmp_path):
     short = directory(tmp_path, "gpt2", max_position_embeddings=100)
     lengths = ("datamodule.max_response_tokens=96", "datamodule.max_prompt_tokens=64")
@@ -47,7 +47,6 @@ def test_model_that_does_not_fit_settings_is_an_error_at_start(tmp_path):
     assert "16 rows" in warm.refused(tmp_path / "2", "model=hf", f"model.path={narrow}")
 
 
-@pytest.mark.slow
 def test_a_padding_token_outside_of_the_embedding_is_replaced(tmp_path):
     model = directory(tmp_path)
     tokenizer = load_tokenizer(str(model))

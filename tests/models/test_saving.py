@@ -102,8 +102,8 @@ CASES = covering_cases(
 )
 
 
-@pytest.mark.quick("merged-lora-bfloat16-added-tied-used", "name-lora-float32-same-untied-new")
-@pytest.mark.sweep
+@pytest.mark.quick("name-lora-float32-same-untied-new")
+@pytest.mark.sweep("merged-lora-bfloat16-added-tied-used")
 @pytest.mark.parametrize("origin, training, dtype, tokens, head, target", CASES)
 def test_saved_files_give_the_policy(
     origin, training, dtype, tokens, head, target, used_folder, tmp_path
@@ -146,6 +146,7 @@ def test_saved_files_give_the_policy(
 # --- folders --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_files_of_another_model_are_moved_not_deleted(used_folder, tmp_path, caplog):
     shutil.copytree(used_folder, tmp_path, dirs_exist_ok=True)
     before = contents(tmp_path)
@@ -157,6 +158,7 @@ def test_files_of_another_model_are_moved_not_deleted(used_folder, tmp_path, cap
     assert (tmp_path / "notes.txt").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_failed_save_keeps_the_earlier_one(tmp_path):
     algo = updated(GRPO("tiny"))
     algo.save_pretrained(tmp_path)
@@ -218,6 +220,7 @@ def test_adapters_that_peft_moves_to_experts_are_refused(tmp_path):
     assert_same_logprobs(load_adapter(tmp_path / "out" / "adapter"), algo.policy)
 
 
+@pytest.mark.slow
 def test_checkpoint_writes_no_file_outside_its_model(tmp_path):
     algo = updated(GRPO("tiny"))
     algo.policy_origin = {"model_files": {str(tmp_path / "outside"): ""}}

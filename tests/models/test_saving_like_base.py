@@ -27,6 +27,8 @@ from tests.models.saved_policies import (
     updated,
 )
 
+pytestmark = pytest.mark.slow
+
 LORA = {"r": 2, "target_modules": ["q_proj", "o_proj"]}
 
 
@@ -67,8 +69,13 @@ CASES = covering_cases(
 )
 
 
-@pytest.mark.quick("nested-lora-name-export", "fp8_mixture-full-name-save")
-@pytest.mark.sweep("nested_mixture", "state_space", "mxfp4")
+@pytest.mark.sweep(
+    "nested_mixture",
+    "state_space",
+    "mxfp4",
+    "nested-lora-name-export",
+    "fp8_mixture-full-name-save",
+)
 @pytest.mark.parametrize("layout, training, origin, route", CASES)
 def test_saved_model_replaces_its_base(layout, training, origin, route, bases, tmp_path):
     base = bases(layout)
@@ -107,7 +114,6 @@ def test_saved_model_replaces_its_base(layout, training, origin, route, bases, t
         assert_same_logprobs(load_adapter(out / "adapter"), algo.policy)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("layout", ["nested", "mixture", "mxfp4", "fp8_mixture"])
 def test_config_promises_nothing_of_a_lost_base(layout, bases, tmp_path, caplog):
     base = shutil.copytree(bases(layout), tmp_path / "base")
@@ -125,7 +131,6 @@ def test_config_promises_nothing_of_a_lost_base(layout, bases, tmp_path, caplog)
     assert_same_logprobs(load_adapter(tmp_path / "out/adapter"), algo.policy)
 
 
-@pytest.mark.slow
 def test_init_from_a_language_model_keeps_the_nesting(bases, tmp_path):
     base = bases("nested")
     load(base).save_pretrained(tmp_path / "text")
@@ -136,7 +141,6 @@ def test_init_from_a_language_model_keeps_the_nesting(bases, tmp_path):
     assert_same_logprobs(load_completely(own_class(base), tmp_path / "out"), algo.policy)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ["save", "export"])
 def test_language_model_that_a_program_took_out_is_saved(route, tmp_path):
     base = tmp_path / "base"
@@ -155,7 +159,6 @@ def test_language_model_that_a_program_took_out_is_saved(route, tmp_path):
     assert_same_logprobs(load_completely(own_class(out), out), algo.policy)
 
 
-@pytest.mark.slow
 def test_tower_in_4_bits_is_left_out_with_a_warning(bases, tmp_path, caplog):
     options = {"quantization_config": transformers.BitsAndBytesConfig(load_in_4bit=True)}
     base = bases("nested")
@@ -206,7 +209,6 @@ def test_keys_for_transformers_4_never_cost_a_save(fault, tmp_path, monkeypatch,
     assert "no keys for transformers 4" in caplog.text
 
 
-@pytest.mark.slow
 def test_untrained_weights_join_an_index_of_files(bases, tmp_path, monkeypatch):
     monkeypatch.setattr(model_files, "SHARD_BYTES", 5000)
     algo = updated(GRPO(str(bases("nested"))))

@@ -94,6 +94,7 @@ def assert_same(actual, expected):
         assert repr(actual) == repr(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_released", [False, True])
 def test_settings_and_numbers_survive_two_saves(is_released, caplog):
     rng = random.Random(0)
@@ -190,6 +191,7 @@ def is_read_by_torch(file):
     return torch.load(file, weights_only=False).b == 2
 
 
+@pytest.mark.slow
 def test_hooks_of_load_from_checkpoint_get_torchs_own_load(tmp_path):
     own_file = settings_file(tmp_path / "mine.pt")
     results = []

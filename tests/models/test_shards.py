@@ -55,6 +55,7 @@ def test_code_in_it_is_refused_and_not_run(where, read, tmp_path):
     assert not mark.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:torch.distributed")
 @pytest.mark.parametrize("read", [read_state, full_weights, weight_names])
 @pytest.mark.parametrize("lost", [".metadata", "the end of the shard"])

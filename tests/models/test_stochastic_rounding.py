@@ -25,6 +25,7 @@ def test_change_survives_in_the_mean(dtype, size):
     assert torch.equal(round_stochastically(base, dtype, seed=0).float(), base)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("autocast", [False, True])
 @pytest.mark.parametrize("kind", [torch.nn.Linear, Conv1D])
 def test_trainer_keeps_a_small_adapter_and_has_pefts_gradient(kind, autocast):

@@ -48,6 +48,7 @@ def test_impossible_k_is_refused(k):
         response_top_k(make_tiny_model(), collate([]), 1.0, k)
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_tokens_times_vocabulary(monkeypatch):
     vocabulary = 2048
     monkeypatch.setitem(TILE_ELEMENTS, "cpu", 64 * vocabulary)

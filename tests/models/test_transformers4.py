@@ -57,6 +57,7 @@ def exported(folder, kind, config, tokenizer):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_rotary_settings_keep_their_old_names(kind, tmp_path):
     config, _ = exported(tmp_path, kind, FAMILIES[kind], {})
@@ -64,6 +65,7 @@ def test_rotary_settings_keep_their_old_names(kind, tmp_path):
     assert config["torch_dtype"] == "float32", "of the exported weights"
 
 
+@pytest.mark.slow
 def test_model_that_transformers_5_wrote_gets_old_names(tmp_path):
     layers = {
         "full_attention": LINEAR | {"rope_theta": 1e6},
@@ -83,6 +85,7 @@ def test_old_key_that_would_replace_a_new_value_is_left_out(tmp_path):
     assert kind.from_pretrained(tmp_path / "out").rope_parameters == config.rope_parameters
 
 
+@pytest.mark.slow
 def test_tokenizer_has_a_class_and_tokens_of_transformers_4(tmp_path):
     names = FAST | {"additional_special_tokens": ["<|user|>"]}
     _, tokenizer = exported(tmp_path, "llama", {}, names)
@@ -103,6 +106,7 @@ def test_old_names_follow_changed_rotary_settings(original, tmp_path):
     assert [saved.get(key) for key in old] == [5e5, LINEAR]
 
 
+@pytest.mark.slow
 def test_old_key_that_a_family_refuses_is_left_out(tmp_path):
     config = CONFIG_MAPPING["gemma4"]()
     config.save_pretrained(tmp_path)

@@ -10,6 +10,8 @@ from rlzoo_bench.families._tiny_models import SPECIAL, tiny_model
 from tests.models.saved_policies import FEW, LORA, SHAPE, SIZES, directory, fit, random_model
 from tests.simulated_gpu.short_runs import by_parity
 
+pytestmark = pytest.mark.slow
+
 TOWER = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1}
 
 
@@ -34,7 +36,6 @@ class SaveWeights(Callback):
         torch.save(algo.policy.state_dict(), f"{trainer.default_root_dir}/end{algo.global_rank}")
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.sweep("gemma3")
 @pytest.mark.parametrize(("build", "lora"), [(gemma3, LORA), (phi4, None)])

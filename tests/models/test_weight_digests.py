@@ -39,6 +39,7 @@ def digests_of(weights, file):
     return weight_digests(str(file))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(len(SHAPES)))
 def test_any_value_counts_and_no_name_or_format_does(seed, weights, tmp_path):
     rng = random.Random(seed)

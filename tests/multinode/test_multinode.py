@@ -25,6 +25,8 @@ from tests.multinode.hosts import (
     two_hosts,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def only_run(cwd: Path) -> Path:
     """The run directory that all ranks agreed on: the only one there is."""
@@ -51,7 +53,6 @@ def hosts() -> Iterator[tuple[Host, Host]]:
             yield LOOPBACK
 
 
-@pytest.mark.slow  # two nodes of SLURM run by default: test_slurm.py
 @pytest.mark.heavy
 def test_two_hosts_equal_two_local_ranks(hosts, two_local_ranks, tmp_path):
     overrides = (*SMALL, "algo=grpo", "sampler=gvm", "strategy=ddp")
@@ -60,7 +61,6 @@ def test_two_hosts_equal_two_local_ranks(hosts, two_local_ranks, tmp_path):
     assert "Validation avg@8 went" in outputs[0] and "Validation" not in outputs[1]
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("deepspeed_zero3")
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("strategy", ["deepspeed_zero2", "deepspeed_zero3"])
@@ -71,7 +71,6 @@ def test_two_hosts_with_parts_of_the_optimizer_do_too(strategy, hosts, two_local
     assert_one_run_of_two_ranks(only_run(tmp_path), two_local_ranks(strategy, TOY))
 
 
-@pytest.mark.slow
 def test_lightnings_own_launcher_on_two_hosts_makes_that_run_too(hosts, two_local_ranks, tmp_path):
     finish(machines(hosts, *TOY, "strategy=ddp", "run_dir=run", cwd=tmp_path))
     run_dir, expected = tmp_path / "run", two_local_ranks("ddp", TOY)
@@ -80,7 +79,6 @@ def test_lightnings_own_launcher_on_two_hosts_makes_that_run_too(hosts, two_loca
     assert logs == ["log.node1.rank0.txt", "log.txt"]
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_the_variables_of_a_pytorchjob_make_that_run_too(two_local_ranks, tmp_path):
     shared = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}

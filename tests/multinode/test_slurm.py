@@ -17,6 +17,8 @@ from rlzoo_bench.helpers._equal import equal_but_time
 from tests.multinode.conftest import TOY
 from tests.multinode.hosts import PATIENCE, Program, finish, start_rank, stop
 
+pytestmark = pytest.mark.slow
+
 ON_CPUS = ("trainer.accelerator=cpu", "trainer.precision=32-true", "trainer.deterministic=true")
 
 
@@ -88,7 +90,6 @@ def wait_until_it_trains(program: Program, file: Path) -> None:
         time.sleep(0.05)
 
 
-@pytest.mark.slow
 def test_job_at_its_time_limit_saves_and_is_requeued(two_local_ranks, bin_dir, tmp_path):
     job = free_job()
     signalled = tmp_path / "signalled"

@@ -40,10 +40,12 @@ def pool(request, own_server):
         yield pool
 
 
+@pytest.mark.slow
 def test_worker_has_a_memory_limit(pool):
     assert pool.run([("allocate", 128, 20), ("allocate", 16, 0.2)]) == [None, b"done"]
 
 
+@pytest.mark.slow
 def test_worker_has_a_limit_of_processor_time(pool, monkeypatch):
     monkeypatch.setattr("rlzoo.rewards.pool.MAX_SLOWDOWN", 600)
     pool.seconds = 0.1
@@ -52,6 +54,7 @@ def test_worker_has_a_limit_of_processor_time(pool, monkeypatch):
     assert time.monotonic() - start < 30
 
 
+@pytest.mark.slow
 def test_busy_worker_ends_with_its_server(pool):
     (worker,) = pool._workers
     worker.send([0], [("compute",)], seconds=60)
@@ -64,6 +67,7 @@ def test_busy_worker_ends_with_its_server(pool):
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_worker_without_limits_grades_nothing(own_server, monkeypatch):
     monkeypatch.setenv("FORBID_LIMITS", "1")
     limits = {"num_workers": 1, "seconds": 60, "memory_mb": 64, "recycle_after": 10}

@@ -40,6 +40,7 @@ MACHINES = {  # the programs on PATH, the variable PYTHON, and the output
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", MACHINES)
 def test_a_suitable_python_makes_the_environment(machine, tmp_path):
     programs, chosen, expected = MACHINES[machine]

@@ -30,6 +30,7 @@ from tests.loop.whole_runs import ONLY_TRAINING
 PROMPTS = [Prompt(id=f"p{i}", question="?", answer="5") for i in range(3)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rewards", "correct"),
     [
@@ -147,6 +148,7 @@ def test_a_reward_may_return_any_finite_numbers(returned):
     assert verdicts.dtype == torch.int8 and verdicts.tolist() == [1, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("returned", "message"),
     [

@@ -55,6 +55,7 @@ def test_padding_does_not_change_the_score(reward_model):
     assert len({*scores.tolist()}) == 4
 
 
+@pytest.mark.slow
 def test_reward_is_the_probability_of_the_label(sentiment):
     positive, negative = (Classifier(sentiment, label) for label in ("positive", "NEGATIVE"))
     sums = sum(each(PROMPTS, TEXTS, [False] * 4) for each in (positive, negative))
@@ -63,6 +64,7 @@ def test_reward_is_the_probability_of_the_label(sentiment):
     torch.testing.assert_close(positive(PROMPTS, TEXTS, [False] * 4), torch.stack(expected))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("correct_above", [None, 0.5])
 @pytest.mark.parametrize("answer", ["", "42"])
 def test_only_a_threshold_gives_verdicts(answer, correct_above, sentiment, reward_model, caplog):
@@ -173,6 +175,7 @@ def test_path_may_begin_with_the_home_folder(sentiment, monkeypatch):
     assert Classifier.device_bytes({"model": "~/"}, on_gpu=False) > 0
 
 
+@pytest.mark.slow
 def test_model_that_reads_the_last_position_never_scores_padding(tmp_path):
     torch.manual_seed(0)
     sizes = {"vocab_size": SIZES["vocab_size"], "d_model": 8, "n_layer": 1, "n_head": 1}

@@ -51,6 +51,7 @@ def test_f(a, b, total):
     assert f(a, b) == total"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tests", "program"),
     [
@@ -120,6 +121,7 @@ def test_last_test_over_its_own_limit_fails(monkeypatch):
     assert json.loads(report) == [0, "test 1: over the limit of 1.5 seconds"]
 
 
+@pytest.mark.slow
 def test_tests_that_other_columns_complete(reward):
     private = pickle.dumps(json.dumps([{"testtype": "functional", "input": "1\n2", "output": "3"}]))
     rows = [
@@ -190,10 +192,12 @@ def test_a_correct_program_passes(reward, program):
     assert printed(reward, program, "7") == (1.0, "1 of 1 tests")
 
 
+@pytest.mark.slow
 def test_a_program_may_print_as_much_as_is_expected(reward):
     assert printed(reward, "print('a' * 3_000_000)", "a" * 3_000_000)[0] == 1.0
 
 
+@pytest.mark.slow
 def test_program_gets_the_share_of_passed_tests_if_partial(reward):
     tests = ["assert f(0) == 0", "assert f(1) == 1", "assert f(2) == 4", "assert f(3) == 9"]
     assert graded(reward, "def f(x): return x", tests) == (0.5, "test 3: wrong result")
@@ -205,6 +209,7 @@ def test_program_gets_the_share_of_passed_tests_if_partial(reward):
         reward.partial = True
 
 
+@pytest.mark.slow
 def test_only_solutions_of_the_shipped_functions_pass(reward):
     data = CodePrompts()
     train, held_out = data.load("train"), data.load("val")
@@ -235,6 +240,7 @@ def test_a_program_cannot_pass_without_the_expected_values(reward, program):
     assert graded(reward, program, ["assert f(2) == 4"])[0] == 0.0
 
 
+@pytest.mark.slow
 def test_a_program_cannot_find_the_expected_output(reward):
     """It looks through all that the functions which run it know, and through its memory."""
     program = """
@@ -312,6 +318,7 @@ def test_no_file_is_left_for_the_next_program(reward, last):
     assert printed(reward, "import os\nprint(os.listdir())", "[]")[0] == 1.0
 
 
+@pytest.mark.slow
 def test_programs_see_no_secrets_and_numpy_starts_no_thread(own_server, monkeypatch):
     """numpy would start one for each core, more than a program may have."""
     monkeypatch.setenv("SECRET_KEY", "secret")
@@ -338,6 +345,7 @@ print(os.getuid(), sandbox.check(isolation.{LIMITS}))
 """
 
 
+@pytest.mark.slow
 def test_root_of_a_container_without_other_users_is_isolated(reward, tmp_path):
     command = [sys.executable, "-c", ONLY_ROOT]
     assert subprocess.run(command, capture_output=True, text=True).stdout == "0 \n"
@@ -360,12 +368,14 @@ print(os.listdir(inner), [os.access(path, os.W_OK) for path in (sys.argv[1], inn
 """
 
 
+@pytest.mark.slow
 def test_mounts_within_a_visible_folder_are_read_only(reward, tmp_path):
     command = [sys.executable, "-c", INNER_MOUNT, str(tmp_path / "site-packages")]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.stdout.endswith("['library'] [False, False]\n"), result.stderr
 
 
+@pytest.mark.slow
 def test_programs_run_with_a_umask_that_excludes_others(reward):
     previous = os.umask(0o077)
     try:
@@ -487,6 +497,7 @@ def test_the_program_is_the_last_python_block(text, program):
     assert last_program(text) == program
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("add", 10), ("gcd", 2)])
 def test_function_that_needs_no_import_does_not_replace_the_tested_one(reward, name, value):
     check = f"assert {name}(4, 6) == {value}"
@@ -517,6 +528,7 @@ SAME = "def f(x): return x"
 COUNTER = "f = count(1).__next__"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tests", "right", "wrong"),
     [
@@ -627,6 +639,7 @@ def test_program_may_be_written_in_steps(steps):
     assert last_program("".join(f"```python\n{x}\n```\n" for x in steps)) == "\n".join(steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tests",
     [["from re import match", "match('1', str(f()))"], "import numpy\nnumpy.isclose(f(), 1)"],
@@ -635,6 +648,7 @@ def test_check_without_assert_counts_after_an_import(reward, tests):
     assert [graded(reward, f"def f(): return {x}", tests)[0] for x in (0, 1)] == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tests",
     [

@@ -104,6 +104,7 @@ def waiting():
         yield pool
 
 
+@pytest.mark.slow
 def test_slow_task_of_one_call_leaves_workers_to_others(waiting, tmp_path):
     files = [tmp_path / name for name in "abc"]
     futures = []

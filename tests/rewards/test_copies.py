@@ -80,6 +80,7 @@ def test_only_a_copy_becomes_wrong(question, reference, answer):
     assert is_correct == ((question, reference, answer) in ANSWERS)
 
 
+@pytest.mark.slow
 def test_generated_expressions_must_be_worked_out():
     rng = random.Random(0)
     prompts = []
@@ -146,6 +147,7 @@ OPTIONS = [("cat", "dog", "hen"), ("3", "4", "5"), ("Vitamin A", "Vitamin B", "V
 LABELS = ["{}. {}", "({}) {}", "{}) {}", "{}: {}", "- {}. {}", "**{}.** {}", "{}. {}\n", "{}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label, texts, letter", covering_cases(LABELS, OPTIONS, "ABC"))
 def test_list_of_options_chooses_none(label, texts, letter):
     options = "\n".join(map(label.format, "ABC", texts))
@@ -162,6 +164,7 @@ def test_choice_within_a_list_counts(ending):
     assert grade("B", f"A. 3 is odd.\nB. 4 {ending}").result == "correct"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference", "question"),
     [

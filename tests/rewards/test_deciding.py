@@ -104,7 +104,7 @@ def brief(prompts, texts, truncated, *, verdicts):
     return [1.0] * len(texts)
 
 
-@pytest.mark.quick("functions0-", "functions3-", "functions12-")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("functions", "decides"),
     [
@@ -143,6 +143,7 @@ def test_explicit_verdict_has_precedence():
     assert "The reward format_reward decides" in describe_verdict(reward)
 
 
+@pytest.mark.slow
 def test_settings_before_a_list_of_rewards_apply():
     settings = ["reward.verdict=boxed", "++reward.parts.overlong.weight=0.5"]
     cfg = compose_config(expand_config_file([*settings, "reward=[dapo,boxed]"]), "train")
@@ -150,7 +151,7 @@ def test_settings_before_a_list_of_rewards_apply():
     assert cfg.reward.parts.overlong.weight == 0.5
 
 
-@pytest.mark.quick("hashes")
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["hashes", "dapo", "math"])
 def test_math_after_a_reward_with_accuracy_is_a_part(first):
     cfg = compose_config(expand_config_file([f"reward=[{first},math]"]), "train")
@@ -226,6 +227,7 @@ def named(name):
     return function
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -256,6 +258,7 @@ def warned_choice(reward):
     return re.search(r"reward.verdict=(\w+)", str(caught[0].message))[1] if caught else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("functions", "choice"),
     [

@@ -56,6 +56,7 @@ def outcome(reward):
     return table.has_verdicts, scores.verdicts.tolist(), scores.rewards.tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("gives_verdicts", [True, False])
 def test_name_wrapper_and_list_change_no_result(gives_verdicts, caplog):
@@ -124,6 +125,7 @@ def reasons(completions):
     return [float("So" in x) for x in completions]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 8])
 @pytest.mark.parametrize("function", [above_others, shortest, unique, reasons])
 def test_scores_that_only_compare_measure_no_progress(function, size, caplog):

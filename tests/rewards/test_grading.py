@@ -167,6 +167,7 @@ def test_thoughts_do_not_contain_the_answer():
         assert [text for text in wrong if verdict(reference, text) is not Verdict.WRONG] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference", "text"),
     [

@@ -55,6 +55,7 @@ def noise(completions):
     return torch.rand(len(completions))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "by_group", "sizes", "warning"),
     [
@@ -97,6 +98,7 @@ def test_by_group_is_refused_where_a_call_cannot_have_a_group():
         only(lambda completions, environments: [], by_group=True)
 
 
+@pytest.mark.slow
 def test_by_group_is_a_setting_of_a_part():
     overrides = [f"reward={__name__}.rank_in_eights", "reward.parts.custom.by_group=true"]
     cfg = compose_config(overrides, "train")

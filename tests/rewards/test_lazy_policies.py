@@ -18,6 +18,7 @@ LOOPHOLES = {  # whether a response is correct
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group_size", [None, 1, 3, 8])
 @pytest.mark.parametrize("policy", LOOPHOLES)
 def test_each_loophole_is_shown_with_its_reward(policy, group_size, caplog):

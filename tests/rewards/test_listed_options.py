@@ -51,6 +51,7 @@ def test_grade_reads_the_options(reference, good, bad):
     assert results == ["correct", "wrong"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_only_spellings_of_the_correct_option_count(layout):
     rng = random.Random(layout)
@@ -68,7 +69,7 @@ def test_only_spellings_of_the_correct_option_count(layout):
             assert not is_correct(question, reference, response.format(answer))
 
 
-@pytest.mark.quick("amc")
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_several_options_choose_none(layout):
     options = listing(VALUES[0], layout)
@@ -79,6 +80,7 @@ def test_several_options_choose_none(layout):
             assert not is_correct(f"Which? {options}", reference, response)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "answer", "letters"),
     [
@@ -101,6 +103,7 @@ def test_ambiguous_answer_chooses_at_most_one_option(values, answer, letters):
     assert [x for x in "ABC" if is_correct(question, x, rf"\boxed{{{answer}}}")] == [*letters]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("question", "reference", "response", "expected"),
     [

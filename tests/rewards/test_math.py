@@ -197,6 +197,7 @@ def test_a_number_within_the_tolerance_is_correct(
     assert verdict("4.2", boxed(answer), Fraction(tolerance)) is expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference", "near", "far"),
     [

@@ -8,6 +8,8 @@ import pytest
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.verdicts import verdict
 
+pytestmark = pytest.mark.slow
+
 RIGHT = [
     (r"$\frac{1}{12}$", r"$0.0833333333333333$"),
     (r"$(1,\frac{9}{2})$", r"$(1,4.5)$"),
@@ -218,13 +220,11 @@ WRONG = [
 ]
 
 
-@pytest.mark.quick("0")
 @pytest.mark.parametrize("start", range(0, len(RIGHT), 20))
 def test_answers_that_math_verify_accepts_are_correct(start: int):
     pairs = RIGHT[start : start + 20]
     assert [pair for pair in pairs if verdict(*pair) is not Verdict.RIGHT] == []
 
 
-@pytest.mark.slow
 def test_answers_that_math_verify_rejects_are_wrong():
     assert [pair for pair in WRONG if verdict(*pair) is not Verdict.WRONG] == []

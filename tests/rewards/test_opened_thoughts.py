@@ -19,6 +19,8 @@ from tests.environments.tool_chats import CALL
 from tests.helpers.overrides import compose
 from tests.rewards.thought_formats import FORMATS
 
+pytestmark = pytest.mark.slow
+
 # The usual tags, which a template need not write anywhere else: (opening, closing, the history).
 MARKERS = {name: (*text.split("{}")[:2], "m.content") for name, text in FORMATS.items()}
 MARKERS |= {
@@ -56,7 +58,6 @@ def test_a_judge_sees_no_thought_that_the_prompt_opens():
         assert not encode(opening + end, history).opens_think, name
 
 
-@pytest.mark.slow
 def test_an_opened_thought_neither_scores_nor_votes():
     prompts = [encode(opening, history) for opening, _, history in MARKERS.values() for _ in "abc"]
     texts = [text for _, end, _ in MARKERS.values() for text in responses(end)]

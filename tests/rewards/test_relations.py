@@ -9,6 +9,8 @@ from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math import relations
 from rlzoo.rewards.math.verdicts import verdict
 
+pytestmark = pytest.mark.slow
+
 REVERSED = {"=": "=", "<": ">", r"\le": r"\ge", r"\ne": r"\ne"}
 
 
@@ -16,7 +18,6 @@ def accepts(reference, answer):
     return verdict(reference, rf"\boxed{{{answer}}}") is Verdict.RIGHT
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sign", REVERSED)
 @pytest.mark.parametrize("form", ["#", "#, 2^2 = 4"])
 def test_relations_of_numbers_need_equal_sides(form, sign):
@@ -38,7 +39,6 @@ def test_relations_of_numbers_need_equal_sides(form, sign):
         assert not accepts(reference, shifted)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sign", REVERSED)
 def test_sides_can_be_swapped(sign):
     for left, right in [("x", "2"), ("a", "b"), ("2x + 1", "y")]:
@@ -47,7 +47,6 @@ def test_sides_can_be_swapped(sign):
         assert not accepts(reference, f"{right} + 1 {REVERSED[sign]} {left}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "form",
     [
@@ -67,7 +66,6 @@ def test_items_are_compared_by_value(form):
         assert not accepts(reference, wrong)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["x", "x_1", "e", "I", r"\theta"])
 def test_named_value_is_rounded_as_a_bare_one(name):
     for value, decimal in [(r"\frac13", 1 / 3), (r"\sqrt{2}", 2**0.5), (r"\frac{22}{7}", 22 / 7)]:
@@ -75,7 +73,6 @@ def test_named_value_is_rounded_as_a_bare_one(name):
         assert not accepts(f"{name} = {value}", f"{name} = {decimal:.4f}")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("names", ["xy", "ab", "xyz", "ij", "ijk", "de", "HI"])
 def test_tuple_gives_the_values_of_several_unknowns_in_order(names):
     rng = random.Random(names)
@@ -95,7 +92,6 @@ def test_tuple_gives_the_values_of_several_unknowns_in_order(names):
         assert accepts(roots, reverse)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "suffix"),
     [("mn", ""), ("ij", ""), ("kb", ""), ("kb", r"\%"), ("zw", "i"), ("zxy", ""), ("zxy", "i")],
@@ -116,7 +112,6 @@ def test_names_in_a_tuple_decide_its_order(names, suffix):
         assert accepts(as_tuple, answer) == (left == right)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference", "right", "wrong"),
     [
@@ -152,7 +147,6 @@ def spellings_of_solutions(solutions):
     ]
 
 
-@pytest.mark.slow
 def test_solutions_of_a_system_keep_their_pairs():
     rng = random.Random(0)
     a, b, c, d = rng.sample(range(-9, 10), 4)
@@ -166,7 +160,6 @@ def test_solutions_of_a_system_keep_their_pairs():
             assert not accepts(reference, wrong[spelling])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("inequality", "interval", "ends"),
     [
@@ -185,13 +178,11 @@ def test_range_is_not_its_ends(inequality, interval, ends):
         assert not accepts(ends, one)
 
 
-@pytest.mark.slow
 def test_complex_roots_are_no_interval():
     for reference, answer in itertools.permutations(["(1, 2)", "x = 1+i, x = 1-i"]):
         assert verdict(reference, rf"\boxed{{{answer}}}") is Verdict.WRONG
 
 
-@pytest.mark.slow
 def test_equations_that_are_solved_for_a_name_are_not_solved_again(monkeypatch):
     calls = []
     monkeypatch.setattr(relations, "sympy_solve_and_compare", lambda *x: calls.append(x))
@@ -199,7 +190,6 @@ def test_equations_that_are_solved_for_a_name_are_not_solved_again(monkeypatch):
     assert not calls
 
 
-@pytest.mark.slow
 def test_arguments_of_a_fraction_need_no_braces():
     for top, bottom in itertools.permutations([r"\pi", "3", "x"], 2):
         reference = rf"\frac{{{top}}}{{{bottom}}}"

@@ -56,6 +56,7 @@ def score(reward, texts, stop=()):
     return generator_of(reward, texts, stop).generate([PROMPT], [len(texts)], "train", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "rest", "stop"),
     [
@@ -79,6 +80,7 @@ def test_reward_reads_the_response_without_its_stop_string(response, rest, stop,
     assert read_rollouts(tmp_path / "again" / "part_000000.parquet", 0).rewards.tolist() == [1.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "is_refused"),
     [
@@ -148,6 +150,7 @@ def number(solution_str, ground_truth):
     return float(solution_str)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", [2.0, -0.5])
 @pytest.mark.parametrize("bounds", [(-9, -1), (1, 9), (-9, 9)])
 @pytest.mark.parametrize("by_source", [False, True])
@@ -209,6 +212,7 @@ def test_missing_reference_answer_is_none():
     assert to_weighted(is_missing)([Prompt("p", "?", "")], ["x"], [False]).rewards.tolist() == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cell",
     [
@@ -243,6 +247,7 @@ def test_rescoring_keeps_the_whole_prompt(cell, tmp_path):
     assert read_rollouts(tmp_path / "step.parquet", 0).prompts[0].solution is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value, has_verdicts", [(1.0, True), (-3.7, False)])
 def test_rescoring_takes_verdicts_from_the_new_reward(value, has_verdicts, tmp_path):
     def constant(completions):
@@ -256,6 +261,7 @@ def test_rescoring_takes_verdicts_from_the_new_reward(value, has_verdicts, tmp_p
     assert read_rollouts(tmp_path / "again" / "part_0.parquet", 0).has_verdicts == has_verdicts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 4000])
 def test_rescoring_refuses_a_reward_that_reads_binary_cells(size, tmp_path):
     def reads_audio(completions, audio=None):

@@ -25,6 +25,7 @@ PASSING = {  # a program, and its script
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "script"), PASSING.values(), ids=PASSING)
 def test_correct_program_passes(reward, program, script):
     assert graded(reward, program, script) == (1.0, "1 of 1 tests")

@@ -190,6 +190,7 @@ def boxed(answer: str) -> str:
     return rf"Adding up, the answer is $\boxed{{{answer}}}$."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference_answers", "same", "others"),
     [pytest.param(*row, marks=pytest.mark.slow if i % 4 else ()) for i, row in enumerate(SAME)],
@@ -232,6 +233,7 @@ SPACING = [
 WORDS = [r" \text{ for the first, and } ", " papers and ", " as well as "]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("between", CONNECTIVES)
 def test_boxes_joined_by_a_connective_are_one_answer(between):
     text = rf"The solutions are $\boxed{{3}}{between}\boxed{{7}}$."
@@ -253,6 +255,7 @@ def test_boxes_near_each_other_are_one_answer_or_the_last_is():
         ], between
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "readings"),
     [
@@ -296,6 +299,7 @@ def test_percent_and_letters_are_read_without_a_box():
 numbers = st.fractions(min_value=-(10**6), max_value=10**6, max_denominator=1000)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(numbers, st.sampled_from(["{}", r"{}\text{{ cm}}", "x = {}", r"\mathbf{{{}}}", "$ {} $"]))
 def test_numbers_are_read_in_any_formatting(value, dress):

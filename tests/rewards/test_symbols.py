@@ -33,6 +33,7 @@ SENTENCES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("symbol", [*UNITS, *NAMES])
 def test_digit_of_a_symbol_is_not_the_answer(symbol):
     rng = random.Random(symbol)

@@ -23,6 +23,7 @@ WITHOUT_BEGIN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "response",
     (FORMATS | STRIPPED | WITHOUT_BEGIN).values(),
@@ -36,6 +37,7 @@ def test_box_in_thoughts_never_beats_the_answer(response):
     assert grade("7", response.format(thoughts, "I do not know.")).result == "wrong"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("response", (FORMATS | STRIPPED).values(), ids=FORMATS | STRIPPED)
 def test_thoughts_that_never_end_have_no_answer(response):
     assert grade("7", response.partition("{}")[0] + r"I try \boxed{7}.").answer is None
@@ -56,6 +58,7 @@ def test_responses_without_thoughts_are_graded_as_a_whole(response):
     assert grade("7", response).result == "correct"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("response", FORMATS.values(), ids=FORMATS)
 def test_calls_in_thoughts_are_not_made(response):
     call = f"<tool_call>{CALL}</tool_call>"
@@ -64,6 +67,7 @@ def test_calls_in_thoughts_are_not_made(response):
     assert tool_format().parse(response.format(f"Perhaps {call}", call)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "special"),
     [

@@ -86,6 +86,7 @@ def test_alarm_ends_with_its_call():
     assert all(timer.finished.is_set() for timer in timers)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_process_that_a_reward_forks_has_real_signals():
     def child():

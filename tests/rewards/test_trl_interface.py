@@ -76,6 +76,7 @@ FIELDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [x.name for x in dataclasses.fields(transformers.TrainerState)])
 def test_field_of_trainer_state_is_right_or_explained(name):
     state = TrainerState(6, RunLength(rollout_step=2, epoch=4, total=10))
@@ -145,6 +146,7 @@ def load(folder):
     return transformers.AutoModelForSequenceClassification.from_pretrained(folder)
 
 
+@pytest.mark.slow
 def test_loaded_model_scores_as_its_directory(folder):
     expected = Classifier(folder)(PROMPTS, TEXTS, [False] * 2)
     assert expected[0] != expected[1]
@@ -177,6 +179,7 @@ def of_instances(environments, **kwargs):
     return [instance.get_reward() for instance in environments]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("own_warning_filters")
 @pytest.mark.filterwarnings("ignore:Several parts of the reward could decide")
 @pytest.mark.parametrize("factory", [Counter, lambda: Counter(), partial(Counter)])

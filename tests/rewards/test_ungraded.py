@@ -124,6 +124,7 @@ def test_group_that_is_scored_again_after_an_outage_is_graded():
     assert not ungraded(pilots).any() and not pilots.excluded.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_down", [False, True])
 def test_rescoring_says_anew_which_responses_are_ungraded(was_down, tmp_path):
     failing = Failing("outage", by_group=False)
@@ -165,6 +166,7 @@ def as_in_trl(completions):
     return [float(len(completions))] * len(completions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(own_signature, 3), (with_ids, 3), (as_in_trl, 4)])
 @pytest.mark.parametrize("has_source", [False, True])
 def test_failed_episode_is_in_no_group_unless_a_function_may_need_its_size(

@@ -157,6 +157,7 @@ def test_a_delay_in_the_main_program_changes_no_verdict():
     assert verdicts == [RIGHT] * 8
 
 
+@pytest.mark.slow
 def test_progress_rises_to_the_number_of_answers(pool: VerifierPool):
     progress: list[int] = []
     pool.verify(["5"] * 100, [boxed("5.0")] * 99 + ["9" * 30_000], progress.append)
@@ -231,6 +232,7 @@ def grade():
 """
 
 
+@pytest.mark.slow
 def test_a_worker_ends_if_its_server_was_killed_before_it_first_ran(
     own_server, tmp_path, monkeypatch
 ):
@@ -309,6 +311,7 @@ def test_busy_workers_end_with_a_killed_main_program(tmp_path: Path):
     wait_until_gone(json.loads(ended.stdout))
 
 
+@pytest.mark.slow
 def test_results_do_not_depend_on_the_hash_seed_of_the_run(own_server, monkeypatch):
     """Generators and sympy iterate over sets of text."""
     reports = []

@@ -75,6 +75,7 @@ def test_pilots_that_are_trained_on_leave_less_to_later_rounds():
     assert len(rollouts) == 12 and [sum(n) for _, _, n in generator.draws] == [4, 8]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count, pools", [(256, [128, 128]), (290, [145, 145]), (150, [150] * 2)])
 def test_a_choice_is_made_of_even_parts_of_a_pass(count, pools):
     offered = []

@@ -108,6 +108,7 @@ def test_noise_continues_from_any_token(start):
     assert uniforms(7, 9, start).tolist() == uniforms(7, start + 9)[start:].tolist()
 
 
+@pytest.mark.quick("False")
 @pytest.mark.parametrize("has_stop", [False, True])
 def test_responses_equal_those_without_the_cut(has_stop):
     stop = stop_over_a_cut() if has_stop else None
@@ -125,6 +126,7 @@ def test_responses_equal_those_without_the_cut(has_stop):
     assert (len(steps), counts["decoding_steps"]) == (5, 24)
 
 
+@pytest.mark.slow
 def test_no_two_segments_share_a_seed():
     run = Steps()
     run.rest()
@@ -132,6 +134,7 @@ def test_no_two_segments_share_a_seed():
     assert len(set(seeds)) == len(seeds) > 2 * sum(BUDGETS)
 
 
+@pytest.mark.slow
 def test_reward_gets_each_whole_group_once():
     run = Steps()
     calls = []
@@ -179,6 +182,7 @@ def test_server_error_leaves_the_open_groups_unchanged(monkeypatch):
     assert by_prompt(first, *run.rest()) == by_prompt(whole_responses())
 
 
+@pytest.mark.slow
 def test_two_groups_of_a_prompt_that_end_together_are_one():
     run = Steps()
     run.data.next_prompts = lambda: ([PROMPTS[2]], [40])
@@ -188,6 +192,7 @@ def test_two_groups_of_a_prompt_that_end_together_are_one():
     assert (rollouts.prompts, rollouts.group_ids.tolist()) == ([PROMPTS[2]], [0] * 80)
 
 
+@pytest.mark.slow
 def test_dynamic_sampling_replaces_groups_up_to_max_rounds():
     sampler = Dynamic(max_rounds=3)
     sampler.done = lambda prompt_id: False

@@ -162,6 +162,7 @@ def test_checkpoint_holds_responses_with_tools(tmp_path):
     assert (first.turns, first.calls, second) == (3, 2, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sampler, settings, steps",
     [

@@ -161,6 +161,7 @@ def test_steps_have_their_own_groups_and_tokens_their_ages(seed):
     assert not counts["responses/ahead"] + counts["tokens/ahead"] + counts["rescored_responses"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_process", [False, True])
 def test_a_call_keeps_its_tokens_over_syncs_and_their_ages(own_process):
     with queue_of(VersionEngine(own_process, longest=150), 2) as queue:
@@ -224,6 +225,7 @@ class Gauge:
             self.inside.remove(name)
 
 
+@pytest.mark.slow
 def test_steps_share_max_episodes_and_the_oldest_gets_them_first():
     gauge = Gauge()
 
@@ -237,6 +239,7 @@ def test_steps_share_max_episodes_and_the_oldest_gets_them_first():
     assert all(abs(position // 6 - step) <= 1 for position, step in enumerate(gauge.order))
 
 
+@pytest.mark.slow
 def test_steps_share_the_threads_of_tools():
     gauge = Gauge()
 
@@ -273,6 +276,7 @@ def test_the_rewards_of_several_steps_overlap(by_response):
     assert [step.finished[0].rewards.tolist() for step in queue.steps] == [[1.0] * SIZE] * 3
 
 
+@pytest.mark.slow
 def test_waiting_for_an_update_does_not_count_against_an_episode():
     with queue_of(VersionEngine(), 1, Agent(two_calls, seconds=1.0)) as queue:
         add_step(queue, 0)
@@ -298,6 +302,7 @@ def test_an_episode_that_blocks_the_event_loop_costs_no_other_step():
     assert limits == [{None}, {"seconds"}, {None}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness_after", [0, 2])
 def test_a_resume_keeps_finished_groups_and_counts_the_tokens_of_the_others(staleness_after):
     started = []
@@ -336,6 +341,7 @@ def test_a_resume_keeps_finished_groups_and_counts_the_tokens_of_the_others(stal
     assert counts["tokens/train"] + counts["tokens/discarded"] == generated
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["agent", "reward"])
 def test_groups_of_an_outage_start_again_after_a_resume(part):
     down = {part}
@@ -398,6 +404,7 @@ def test_an_engine_that_takes_no_follow_ups_is_named():
         train(queue, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own_process", [False, True])
 @pytest.mark.parametrize("error", [ServerError("gone"), RuntimeError("broken")])
 def test_an_error_of_the_engine_reaches_the_main_thread(own_process, error):
@@ -412,6 +419,7 @@ def test_an_error_of_the_engine_reaches_the_main_thread(own_process, error):
     assert not queue.generator.environment.open_episodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("goes_on", [False, True])
 def test_a_stop_closes_instances_whose_tool_still_runs(goes_on):
     calling = []
@@ -480,6 +488,7 @@ def test_stop_during_a_reward_drops_it_and_closes_once():
     assert queue.steps[0].finished == []
 
 
+@pytest.mark.slow
 def test_stopped_step_trains_only_when_it_is_complete():
     may_end = threading.Event()
 
@@ -526,6 +535,7 @@ def test_close_ends_the_generation_of_a_step_ahead():
     assert engine.num_tokens < 40 * SIZE * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_each_group_has_one_rank_and_few_groups_reach_all_ranks(seed):
     rng = random.Random(seed)

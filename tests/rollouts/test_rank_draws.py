@@ -12,6 +12,8 @@ from rlzoo.utils.ranks import Barrier, rank_status
 from tests.helpers import forked
 from tests.rollouts.generators import BUDGETS, PROMPTS, Recording, drawer_of
 
+pytestmark = pytest.mark.slow
+
 STREAMS = ("pilot", "train")  # the second is shared out by the mean length of the first
 
 
@@ -95,7 +97,6 @@ def by_size(folder: Path) -> dict[int, list[list[dict]]]:
     return {1: [drawn()]} | {size: [load(size, rank) for rank in range(size)] for size in (2, 4)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("stream", range(2), ids=STREAMS)
 def test_ranks_draw_the_responses_of_one_but_for_near_ties(by_size, stream, size):
@@ -119,7 +120,6 @@ def test_ranks_draw_the_responses_of_one_but_for_near_ties(by_size, stream, size
             assert gap.abs().max() < 1e-5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("stream", range(2), ids=STREAMS)
 def test_each_response_is_generated_by_one_rank(by_size, stream, size):
@@ -132,7 +132,6 @@ def test_each_response_is_generated_by_one_rank(by_size, stream, size):
     assert all(any(large & set(seeds) for seeds in share) for share in asked)
 
 
-@pytest.mark.slow
 def test_every_rank_returns_the_same_and_expects_the_same_length(by_size):
     for size in (2, 4):
         first, *others = by_size[size]
@@ -144,7 +143,6 @@ def test_every_rank_returns_the_same_and_expects_the_same_length(by_size):
                     assert all(map(torch.equal, one[name], two[name]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 4])
 def test_servers_that_fail_for_one_rank_raise_the_error_on_all(folder, size):
     for rank in range(size):
@@ -152,6 +150,5 @@ def test_servers_that_fail_for_one_rank_raise_the_error_on_all(folder, size):
         assert raised == ["no-server-answers"] * 2
 
 
-@pytest.mark.slow
 def test_rank_at_a_barrier_reports_that_it_waits(folder):
     assert "waits for the others" in (folder / "status2_0").read_text()

@@ -35,6 +35,7 @@ def test_pieces_hold_every_response_once(groups, length, parts):
     assert all(start < stop for _, start, stop in pieces)
 
 
+@pytest.mark.slow
 @given(PROMPTS, LENGTH, st.integers(1, 9))
 def test_a_share_is_over_the_mean_by_a_piece_at_most(groups, length, parts):
     shares, loads = shares_of(groups, length, parts)
@@ -42,6 +43,7 @@ def test_a_share_is_over_the_mean_by_a_piece_at_most(groups, length, parts):
     assert max(loads) <= sum(loads) / parts + largest + 1e-6
 
 
+@pytest.mark.slow
 @given(PROMPTS, LENGTH)
 def test_a_rank_alone_draws_whole_groups_in_order(groups, length):
     ((share,), _) = shares_of(groups, length, 1)
@@ -61,6 +63,7 @@ def test_prompts_weigh_too():
     assert loads == [1120, 1120]
 
 
+@pytest.mark.slow
 @given(PROMPTS, LENGTH, st.integers(2, 9))
 def test_only_large_or_long_groups_are_split_over_ranks(groups, length, parts):
     shares, _ = shares_of(groups, length, parts)

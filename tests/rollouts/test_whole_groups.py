@@ -10,6 +10,8 @@ import torch.distributed as dist
 from tests.helpers import forked
 from tests.rollouts.voting import SAMPLERS, cases, run_steps
 
+pytestmark = pytest.mark.slow
+
 CASES = cases()
 # Every sampler in one of its modes, and a sampler with pilots in all
 MODES = {sampler: [mode for name, mode in CASES if name == sampler] for sampler in SAMPLERS}
@@ -27,8 +29,6 @@ def check(counts: dict, mode: str, scored_alone: int) -> None:
         assert scored_alone == generated
 
 
-@pytest.mark.slow
-@pytest.mark.quick("gvm-whole", "gvm-stored", "reinforce_ada-whole")
 @pytest.mark.sweep("gvm", "uniform")
 @pytest.mark.parametrize(("sampler", "mode"), CASES)
 def test_vote_is_that_of_the_whole_group(sampler, mode):
@@ -36,14 +36,12 @@ def test_vote_is_that_of_the_whole_group(sampler, mode):
     check(counts, mode, counts["scored_alone"])
 
 
-@pytest.mark.slow
 def test_group_of_fewer_pilots_votes_again():
     """With more pilots than its budget, a group has no new response."""
     counts = run_steps("gvm", "whole", pilots=8)
     check(counts, "whole", counts["scored_alone"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["whole", "prefetch"])
 def test_only_pilots_are_scored_twice(mode):
     assert "rescored_responses" not in run_steps("uniform", mode)
@@ -58,7 +56,6 @@ def run_on_rank(rank: int, folder: str) -> None:
     dist.destroy_process_group()
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_vote_on_three_ranks_is_that_of_the_whole_group(tmp_path):
     forked.on_ranks(run_on_rank, (str(tmp_path),), 3)

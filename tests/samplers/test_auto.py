@@ -102,6 +102,7 @@ def test_predictions_follow_an_improving_policy():
     assert {*kinds([prompts[i] for i in allocator.choose(prompts, 8)])} == {HARD}
 
 
+@pytest.mark.slow
 def test_a_long_template_does_not_change_predictions():
     """Few-shot examples, or a system prompt, that are the same for all."""
 
@@ -196,6 +197,7 @@ def test_there_is_no_gain_without_a_choice():
     assert sampler.metrics(drawn(prompts, 0))["plan/gain"] == pytest.approx(1)
 
 
+@pytest.mark.slow
 def test_a_state_without_a_memory_of_prompts_loads():
     allocator, copy = trained(Auto(), 9), Auto()
     copy.load_state_dict(allocator.difficulty.state_dict())
@@ -219,6 +221,7 @@ def test_rewards_without_verdicts_are_chosen_by_their_variance():
     assert copy.choose(prompts, 8) == allocator.choose(prompts, 8)
 
 
+@pytest.mark.slow
 def test_the_first_correct_responses_do_not_make_the_fit_diverge():
     """After steps in which all was wrong a fit without damping runs away."""
     none = dict.fromkeys(RATES, 0.0)
@@ -234,6 +237,7 @@ def test_chosen_prompts_get_equal_budgets():
     assert trained(Auto(), 5).allocate("abc", 24) == [8, 8, 8]
 
 
+@pytest.mark.slow
 def test_a_saved_state_continues_identically(tmp_path):
     allocator, copy = trained(Auto(), 9), Auto()
     torch.save(allocator.state_dict(), tmp_path / "state")

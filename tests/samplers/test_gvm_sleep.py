@@ -11,6 +11,8 @@ from rlzoo.loop import pilots as gvm
 from tests.helpers import warm
 from tests.helpers.parity_runs import PARITY
 
+pytestmark = pytest.mark.slow
+
 TWO_PLANS = (
     *PARITY,
     "sampler=gvm",
@@ -47,7 +49,6 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return told
 
 
-@pytest.mark.slow
 def test_engine_sleeps_while_norms_are_computed(
     tmp_path: Path, told: list[str], monkeypatch: pytest.MonkeyPatch
 ):

@@ -27,6 +27,7 @@ def observe_mixed(sampler, is_mixed):
     sampler.observe(Observation(ids, [[False, bool(mixed)] for mixed in is_mixed]))
 
 
+@pytest.mark.slow
 def test_steps_fill_up_as_the_share_of_mixed_groups_changes():
     rng = np.random.default_rng(0)
     sampler = Dynamic(max_rounds=8, oversample=True)
@@ -42,6 +43,7 @@ def test_steps_fill_up_as_the_share_of_mixed_groups_changes():
     assert sampler.num_spare_prompts(32) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_train, expected", [(50, 16), (16, 12)])
 def test_spare_prompts_end_at_the_limit_or_with_the_data(num_train, expected):
     data = make(Dynamic(max_rounds=5, oversample=True), num_train)
@@ -109,6 +111,7 @@ def test_the_first_mixed_groups_are_kept(has_verdicts):
         assert sampler.metrics(observation) == {"plan/filled": len(mixed) / num_needed}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("oversample", [True, False])
 @pytest.mark.parametrize("unjudged", ["", "a", "ab"])
 def test_sampler_and_algorithm_agree_on_mixed_groups(unjudged, oversample):
@@ -150,7 +153,7 @@ def trained_prompts(mode, resume_at=None):
     return steps
 
 
-@pytest.mark.quick("whole")
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["whole", "prefetch"])
 def test_resumed_steps_equal_uninterrupted_ones(mode):
     steps = trained_prompts(mode)

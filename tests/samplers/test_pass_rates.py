@@ -33,6 +33,7 @@ def questions(num_questions, prompts_per_step):
     return replay.Questions(records, as_lazy(prompts), prompts_per_step, group_size=8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["csv", "jsonl"])
 @pytest.mark.parametrize(
     ("row", "record"),
@@ -47,6 +48,7 @@ def test_each_layout_is_read(row, record, suffix, tmp_path):
     assert read_records(write(tmp_path / f"table.{suffix}", [row])) == [record]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "message"),
     [

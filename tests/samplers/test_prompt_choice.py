@@ -131,6 +131,7 @@ def next_step(data, step):
     return rollouts, indices.tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_counts_equal_those_of_the_kept_responses(seed):
     rng = random.Random(seed)
@@ -163,6 +164,7 @@ def test_derived_and_replayed_prompts_do_not_count():
     assert counts.figures()["trained"] == 3
 
 
+@pytest.mark.quick("sizes1")
 @pytest.mark.parametrize("num_steps", [1, 3, 8, 20])
 @pytest.mark.parametrize("sizes", [{None: 512}, {None: 380}, {"a": 20, "b": 700}])
 def test_uniform_figures_are_near_those_of_uniform_budgets(sizes, num_steps):

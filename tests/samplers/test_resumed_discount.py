@@ -11,6 +11,8 @@ from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from tests.compatibility.short_runs import fit, train
 
+pytestmark = pytest.mark.slow
+
 
 class OpenAuto(Auto):
     def __init__(self, **settings):
@@ -64,7 +66,6 @@ def test_subclass_without_the_argument_refuses_only_a_set_discount():
         check_settings(cfg)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sampler", AUTO_SAMPLERS)
 @pytest.mark.parametrize("way", ["train", "trainer"])
 @pytest.mark.sweep("train-name", "trainer-object")

@@ -15,6 +15,7 @@ from tests.helpers.warm import ROOT
 FILES = {path.stem: yaml.safe_load(path.read_text()) for path in ROOT.glob("conf/sampler/*.yaml")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(name for name in FILES if "_target_" in FILES[name]))
 def test_constructor_defaults_equal_the_conf_file(name):
     settings = dict(FILES[name])

@@ -22,6 +22,8 @@ from tests.sequences.programs import Settings
 from tests.sequences.rules import RUN_WEIGHTS, Run
 from tests.sequences.workspace import Workspace
 
+pytestmark = pytest.mark.slow
+
 CI_SEEDS = [6, 17, 20]
 ONE_SEQUENCE = hypothesis.settings(
     max_examples=1,
@@ -257,7 +259,6 @@ def seeds() -> list[int]:
     return list(range(int(first), int(last or first) + 1))
 
 
-@pytest.mark.slow
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("seed", seeds())
 def test_no_sequence_loses_or_misreports_a_run(seed, tmp_path):

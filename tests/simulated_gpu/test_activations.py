@@ -11,6 +11,8 @@ from rlzoo_bench.families._tiny_models import tiny_model
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.activations import CASES, HIGHEST, LOWEST, ratio, save_model
 
+pytestmark = pytest.mark.slow
+
 
 def check_family(family: str, cases: list[str], folder: Path) -> None:
     save_model(family, folder)
@@ -18,7 +20,6 @@ def check_family(family: str, cases: list[str], folder: Path) -> None:
     assert all(LOWEST <= value <= HIGHEST for value in ratios.values()), ratios
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("qwen3-cases0")
 @pytest.mark.parametrize(
     ("family", "cases"),
@@ -62,6 +63,5 @@ def peak_of_pass(model: torch.nn.Module, recompute: bool) -> int:
     return torch.cuda.max_memory_allocated() - before
 
 
-@pytest.mark.slow
 def test_autocast_copies_grow_with_layers_only_without_checkpointing():
     run_on_simulated_gpu(check_casts)

@@ -18,6 +18,8 @@ from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import short_rows
 from tests.strategies.steps import STRATEGIES, Case, one_step
 
+pytestmark = pytest.mark.slow
+
 CASE = Case("grpo", parts=2, checkpointing=True, precision="bf16-mixed")
 WARNING = 'The fast path "compiled kernels" is switched off'
 
@@ -78,7 +80,6 @@ def check_failures(folder):
     check_one_gpu(folder)
 
 
-@pytest.mark.slow
 def test_run_goes_on_without_the_compiler(tmp_path):
     run_on_simulated_gpu(check_failures, tmp_path)
 
@@ -91,7 +92,6 @@ def check_ranks(rank, port, folder):
     assert len(warnings()) == rank
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_failure_on_one_sharded_rank_switches_all_off(tmp_path):
     run_on_simulated_gpu(check_ranks, free_port(), tmp_path, ranks=2)

@@ -14,6 +14,8 @@ from tests.simulated_gpu.cuda_lines import REASONS, cuda_lines
 from tests.simulated_gpu.line_records import read_records, record_lines
 from tests.simulated_gpu.patches import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def test_reasons_cite_statements_that_exist():
     for prefixes in yaml.safe_load(REASONS.read_text()).values():
@@ -23,7 +25,6 @@ def test_reasons_cite_statements_that_exist():
             assert any(key.startswith(prefix) for key in keys), prefix
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_fork_and_child_record_only_what_runs(tmp_path):
     run_on_simulated_gpu(check_records, tmp_path)

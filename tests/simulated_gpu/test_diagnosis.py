@@ -7,8 +7,9 @@ from rlzoo.engines.diagnosis.causes import fit_temperature, token_logprobs
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.waits import counting_waits, synchronizations
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_a_fit_waits_for_the_gpu_once():
     run_on_simulated_gpu(check_fit)
 

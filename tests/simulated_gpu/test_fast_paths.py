@@ -14,12 +14,13 @@ from tests.simulated_gpu import run_on_simulated_gpu
 from tests.strategies.steps import Case, one_step
 from tests.strategies.weight_changes import moved
 
+pytestmark = pytest.mark.slow
+
 CASE = Case("grpo", changes=(("kl_coef", 0.2),), precision="bf16-mixed")
 RARE = ("kernel with a window", "kernel with long rows")  # which the update does not have
 AUTOCAST = partial(torch.autocast, "cuda", torch.bfloat16)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("kernel")
 @pytest.mark.parametrize("place", [place for place in PLACES if place not in RARE])
 def test_run_with_a_fault_makes_the_right_update(place, tmp_path):
@@ -36,7 +37,6 @@ def check_updates(place, kinds, folder):
         assert (update - expected).norm() < 0.03 * expected.norm(), kind
 
 
-@pytest.mark.slow
 def test_faults_beyond_short_rows_are_noticed(tmp_path):
     run_on_simulated_gpu(check_rare_faults, tmp_path)
 

@@ -12,8 +12,9 @@ from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import scale_to_tiny_policy
 from tests.strategies.loading import check_loading, write_policy
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_rank_holds_its_half_and_at_most_one_block(tmp_path):
     write_policy(tmp_path)
     run_on_simulated_gpu(load_on_a_rank, forked.free_port(), tmp_path, ranks=2)
@@ -24,7 +25,6 @@ def load_on_a_rank(rank: int, port: int, folder: Path) -> None:
     check_loading(folder)
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_ended_run_leaves_no_shards(tmp_path):
     run_on_simulated_gpu(train_on_a_rank, forked.free_port(), tmp_path, ranks=2)

@@ -17,6 +17,8 @@ from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.elementwise import ByteCounter
 from tests.strategies.steps import Case, fit
 
+pytestmark = pytest.mark.slow
+
 WIDTH = 768  # half of Qwen2.5-1.5B, with its other proportions
 LAYER_FORWARD, LAYER_BACKWARD = 125, 230  # per token, layer and element of the width; bf16-mixed
 BFLOAT16_LAYER = 400  # the same for both passes together, with weights in bfloat16
@@ -72,7 +74,6 @@ def check_traffic() -> None:
     assert logit <= LOGIT, logit
 
 
-@pytest.mark.slow
 def test_update_moves_few_bytes():
     run_on_simulated_gpu(check_traffic)
 
@@ -85,6 +86,5 @@ def check_trainer(folder: Path) -> None:
         assert len(norms) == 5 and all("forward" in vars(norm) for norm in norms)
 
 
-@pytest.mark.slow
 def test_a_trainer_uses_these_layers_for_all_models(tmp_path):
     run_on_simulated_gpu(check_trainer, tmp_path)

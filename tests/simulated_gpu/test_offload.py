@@ -39,6 +39,8 @@ from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.memory import set_capacity, set_total_memory
 from tests.simulated_gpu.short_runs import QUICK, assert_same_run, by_parity, learn
 
+pytestmark = pytest.mark.slow
+
 
 def state_bytes(algo: Any) -> int:
     """Of weights and optimizer states, wherever they are."""
@@ -50,7 +52,6 @@ def state_bytes(algo: Any) -> int:
 # --- the tensors ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_state_leaves_the_gpu_and_returns_as_it_was():
     run_on_simulated_gpu(check_round_trip)
 
@@ -100,7 +101,6 @@ CASES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("critic_reference_gvm")
 @pytest.mark.parametrize("case", CASES)
 def test_offloading_changes_no_result(case, tmp_path):
@@ -118,7 +118,6 @@ def train_both_ways(folder: Path, *overrides: str) -> None:
         assert "Something else refers" not in output
 
 
-@pytest.mark.slow
 def test_asynchronous_sync_loads_the_weights_once(tmp_path):
     run_on_simulated_gpu(count_loads, tmp_path)
 
@@ -137,7 +136,6 @@ def count_loads(folder: Path) -> None:
     assert len(versions) > 3 and versions.count(versions[-1]) == 1, versions
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_two_ranks_resume_with_offloading_as_without(tmp_path):
     run_on_simulated_gpu(train_on_a_rank, forked.free_port(), tmp_path, ranks=2)
@@ -166,7 +164,6 @@ QWEN_7B = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_lora_on_7b_fits_24_gb_as_forecast(tmp_path):
     """It trains on recorded responses of full length. Those of its validation end early, since half
@@ -290,7 +287,6 @@ def program(folder: Path, **settings: Any) -> tuple[lightning.Trainer, MyPPO, Ro
     return trainer, MyPPO(model, updates=1, critic="separate"), data
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_callbacks_find_the_trainer_and_the_engine_never(tmp_path):
     run_on_simulated_gpu(fit_and_test, tmp_path)
@@ -305,7 +301,6 @@ def fit_and_test(folder: Path) -> None:
     assert 0 < data.engine.other_bytes < 0.01 * state_bytes(algo)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("KeyboardInterrupt")
 @pytest.mark.parametrize("error", [KeyboardInterrupt, torch.OutOfMemoryError])
 def test_error_during_generation_loses_no_weight(error, tmp_path):
@@ -334,7 +329,6 @@ class KeepsWeights(lightning.Callback):
         self.weights = algo.state_dict()
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_what_keeps_the_gpu_full_is_reported(tmp_path):
     run_on_simulated_gpu(check_reports, tmp_path)

@@ -22,11 +22,12 @@ from tests.models.packed_batches import batch
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.products import unsplit_sums
 
+pytestmark = pytest.mark.slow
+
 with open(Path(__file__).parents[2] / "docs/architectures.csv") as table:
     PACKED = [row["family"] for row in csv.DictReader(table) if "packed" in row["attention"]]
 
 
-@pytest.mark.slow
 def test_heads_that_the_kernel_refuses_are_packed(tmp_path):
     families = {
         "llama": {"head_dim": 12},
@@ -37,7 +38,6 @@ def test_heads_that_the_kernel_refuses_are_packed(tmp_path):
     run_on_simulated_gpu(check_families, tmp_path, families)
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_every_family_that_packs(tmp_path):
     assert len(PACKED) > 60
@@ -90,7 +90,6 @@ def check_heads_of_sdpa() -> None:
     torch.testing.assert_close(logprobs, response_scores(make_tiny_model(), batch(), 1.0).logprobs)
 
 
-@pytest.mark.slow
 def test_sdpa_gets_keys_for_each_head_without_flash_attention():
     """In float32, as on a T4 or V100. Else PyTorch stores a weight for every pair of tokens."""
     run_on_simulated_gpu(check_heads_of_sdpa)

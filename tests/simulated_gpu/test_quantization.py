@@ -9,8 +9,9 @@ from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.source import PolicySource
 from tests.simulated_gpu import run_on_simulated_gpu
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_engine_shares_weights_or_takes_them_from_the_host():
     run_on_simulated_gpu(check_engine)
 

@@ -10,8 +10,9 @@ from tests.simulated_gpu.products import gpu_rounding
 from tests.simulated_gpu.rounded_runs import FORMATS, Paths, find_problem, train_one_step
 from tests.simulated_gpu.short_runs import short_rows
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_products_round_by_shape_and_format():
     run_on_simulated_gpu(check_products, "cuda")
     with gpu_rounding():
@@ -35,7 +36,6 @@ def check_products(device):
         assert low < (result - exact).norm() / exact.norm() < high
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("bf16-mixed")
 @pytest.mark.parametrize("number_format", FORMATS)
 @pytest.mark.heavy
@@ -55,7 +55,6 @@ def train_pretrained(number_format):
         assert train_one_step(model, number_format, "gpu", lora=lora) == Paths()
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("qwen3_moe-bf16-mixed")
 @pytest.mark.parametrize("number_format", FORMATS)
 @pytest.mark.parametrize("family", ["qwen3_moe", "gemma4_text", "apertus", "mamba", "xglm", "bert"])

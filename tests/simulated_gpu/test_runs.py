@@ -23,6 +23,8 @@ from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import QUICK, short_rows, train
 from tests.simulated_gpu.waits import counting_waits
 
+pytestmark = pytest.mark.slow
+
 ALWAYS_TRAINS = ("algo=reinforce", "algo.rejected=zero")  # also where no response is correct
 EXACT = ("trainer.precision=32-true", *ALWAYS_TRAINS)
 AHEAD = ("datamodule.prompts_per_epoch=8", "limits.max_responses=16")  # a step is drawn ahead
@@ -39,7 +41,6 @@ EVALUATION = (
 # --- beside vLLM ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_run_beside_vllm_waits_rarely_for_the_gpu(tmp_path):
     """vLLM leaves a default group that takes CUDA tensors only."""
     run_on_simulated_gpu(train_beside_nccl, tmp_path)
@@ -68,7 +69,6 @@ def train_briefly(run_dir: Path, *overrides: str) -> None:
         train(run_dir, *QUICK, *overrides)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("grpo")  # In CI, test_offload.py and test_out_of_memory.py train PPO.
 @pytest.mark.parametrize("algorithm", zoo.NAMES)
 def test_every_algorithm_trains(algorithm, tmp_path):
@@ -76,7 +76,6 @@ def test_every_algorithm_trains(algorithm, tmp_path):
     run_on_simulated_gpu(train_briefly, tmp_path, f"algo={algorithm}", *teacher)
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("+model.lora.r=4")
 @pytest.mark.parametrize(
     "overrides",
@@ -102,7 +101,6 @@ def test_every_option_of_training_works(overrides, tmp_path):
     run_on_simulated_gpu(train_briefly, tmp_path, *ALWAYS_TRAINS, *overrides)
 
 
-@pytest.mark.slow
 def test_supervised_training_works(tmp_path):
     run_on_simulated_gpu(train_supervised, tmp_path)
 
@@ -112,7 +110,6 @@ def train_supervised(folder: Path) -> None:
         warm.passed(folder, "trainer=gpu", *SUPERVISED, "limits.max_updates=2", small=False)
 
 
-@pytest.mark.slow
 def test_training_on_the_cpu_leaves_the_gpu_idle(tmp_path):
     run_on_simulated_gpu(train_on_cpu, tmp_path)
 
@@ -127,7 +124,6 @@ def train_on_cpu(folder: Path) -> None:
 # --- replay, resume, evaluation, export -----------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_replay_trains_while_the_engine_sleeps(tmp_path):
     run_on_simulated_gpu(replay_and_resume, tmp_path)
@@ -153,7 +149,6 @@ def run_on_one_gpu(tmp_path_factory):
     return run_dir
 
 
-@pytest.mark.slow
 def test_a_checkpoint_is_exported_and_evaluated(run_on_one_gpu, tmp_path):
     run_on_simulated_gpu(export_and_evaluate, run_on_one_gpu, tmp_path)
 
@@ -168,7 +163,6 @@ def export_and_evaluate(run_dir: Path, folder: Path) -> None:
 # --- several GPUs ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_two_gpus_train_the_policy_of_one_and_evaluate_it(run_on_one_gpu, tmp_path):
     run_on_simulated_gpu(train_and_evaluate_on_a_rank, forked.free_port(), tmp_path, ranks=2)
     runs = (run_on_one_gpu, tmp_path / "two")

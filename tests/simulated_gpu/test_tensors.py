@@ -15,8 +15,9 @@ from tests.simulated_gpu.device import pools
 from tests.simulated_gpu.memory import set_total_memory
 from tests.simulated_gpu.waits import counting_waits, synchronizations
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_it_keeps_the_rules_about_devices():
     run_on_simulated_gpu(check_rules)
 
@@ -60,7 +61,6 @@ def check_rules() -> None:
         assert synchronizations.total() == expected, index
 
 
-@pytest.mark.slow
 def test_it_counts_each_storage_while_it_lives():
     run_on_simulated_gpu(check_memory)
 
@@ -80,7 +80,6 @@ def check_memory() -> None:
     assert torch.cuda.max_memory_allocated() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_a_sleep_frees_locks_and_destroys_memory():
     run_on_simulated_gpu(check_sleep, True)
@@ -103,7 +102,6 @@ def check_sleep(wakes: bool) -> None:
     assert weight.isnan().all()
 
 
-@pytest.mark.slow
 def test_a_graph_replays_on_the_captured_addresses():
     run_on_simulated_gpu(check_graph)
 
@@ -119,7 +117,6 @@ def check_graph() -> None:
     assert total.item() == 11
 
 
-@pytest.mark.slow
 def test_a_child_process_has_its_visible_gpus(tmp_path):
     run_on_simulated_gpu(check_child, tmp_path)
 
@@ -131,7 +128,6 @@ def check_child(folder) -> None:
     assert subprocess.check_output([sys.executable, "-c", program], cwd=folder) == b"1 cuda:0\n"
 
 
-@pytest.mark.slow
 def test_its_gradients_are_those_of_a_cpu():
     run_on_simulated_gpu(check_gradients)
 
@@ -148,7 +144,6 @@ def check_gradients() -> None:
     torch.testing.assert_close(copy.weight.grad.cpu(), layer.weight.grad)
 
 
-@pytest.mark.slow
 def test_two_ranks_have_a_gpu_each_and_nccl_takes_no_cpu_tensors(tmp_path):
     run_on_simulated_gpu(check_group, str(tmp_path / "store"), ranks=2)
 

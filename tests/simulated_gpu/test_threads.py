@@ -9,6 +9,8 @@ from rlzoo.environments.priority import PriorityPool
 from rlzoo.rewards.threads import in_background, wait_for
 from tests.simulated_gpu import run_on_simulated_gpu
 
+pytestmark = pytest.mark.slow
+
 
 def check_threads(rank: int) -> None:
     current = torch.cuda.current_device
@@ -24,6 +26,5 @@ def check_threads(rank: int) -> None:
         assert wait_for(asyncio.to_thread(current)) == index
 
 
-@pytest.mark.slow
 def test_threads_use_the_gpu_of_their_rank():
     run_on_simulated_gpu(check_threads, ranks=2)

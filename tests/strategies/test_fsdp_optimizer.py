@@ -9,6 +9,8 @@ from rlzoo.strategies import FSDP
 from tests.helpers import forked
 from tests.simulated_gpu.short_runs import by_parity
 
+pytestmark = pytest.mark.slow
+
 
 class EmptyAtFirst(GRPO):
     def build_models(self):
@@ -47,6 +49,5 @@ def check_step_counts(rank, path):
         assert {int(state["step"]) for state in optimizer.state.values()} == {1}, resumed
 
 
-@pytest.mark.slow
 def test_early_checkpoint_adds_no_step_to_adam(tmp_path):
     forked.on_ranks(check_step_counts, (tmp_path / "first.ckpt",), 1)

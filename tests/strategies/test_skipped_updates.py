@@ -11,6 +11,8 @@ from rlzoo.utils.ranks import exchange_timeout
 from tests.helpers import forked
 from tests.simulated_gpu.short_runs import by_parity
 
+pytestmark = pytest.mark.slow
+
 
 class EmptyThenInfinite(GRPO):
     def compute_advantages(self, rollouts):
@@ -37,7 +39,6 @@ def count_overflows(rank, stage, precision):
     assert exchange_timeout(trainer.optimizers[0].dp_process_group).total_seconds() == 777
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("2-bf16-mixed")
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("stage, precision", [(2, "32-true"), (2, "bf16-mixed"), (3, "32-true")])

@@ -26,6 +26,8 @@ from tests.strategies.steps import (
 )
 from tests.strategies.weight_changes import moved
 
+pytestmark = pytest.mark.slow
+
 
 def run_ranks(folder: Path, tried: Collection[tuple[str, Case]]) -> None:
     """Has two ranks leave in the folder what each strategy makes of each case."""
@@ -62,7 +64,6 @@ def alone(folder: Path, tried) -> dict[str, dict[str, Tensor]]:
     return {name: one_step(case, "auto", 1, folder) for name, case in cases.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.sweep(
     "ddp-algo=grpo,parts=4",
     "fsdp-algo=grpo,parts=4",
@@ -95,7 +96,6 @@ def test_two_ranks_make_the_update_of_one_process(case, strategy, folder, alone)
         torch.testing.assert_close(found["head_norms"], expected["head_norms"], rtol=1e-4, atol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_gradient_norms_and_weights_are_read_whole_from_shards(strategy, folder, alone):
@@ -118,7 +118,6 @@ def half(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, Tensor
     return {name: torch.load(folder / f"{name}.pt")[HALF.name] for name in STRATEGIES}
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.deepspeed
 def test_microbatches_are_added_up_in_float32_except_by_zero1(half):
@@ -129,7 +128,6 @@ def test_microbatches_are_added_up_in_float32_except_by_zero1(half):
         assert share == pytest.approx(expected, abs=0.02), strategy
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.deepspeed
 def test_reference_with_equal_weights_has_no_kl(half):

@@ -29,6 +29,7 @@ class Stateful(GRPO):
         self.holder = holder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [None, Record, Module])
 @pytest.mark.parametrize("values", [(0.0, 0.5), ("explore", "exploit")])
 def test_state_is_compared_and_restored(kind, values):

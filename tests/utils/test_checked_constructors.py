@@ -67,6 +67,7 @@ def public_classes():
 PUBLIC_CLASSES = public_classes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", PUBLIC_CLASSES, ids=lambda cls: cls.__name__)
 def test_every_number_and_choice_is_checked(cls):
     parameters = [
@@ -130,7 +131,7 @@ def is_inherited(cls, name):
     return any(owner_of(x, name) is owner_of(cls, name) for x in ancestors)
 
 
-@pytest.mark.quick("GRPO", "GVM", "Limits")
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", PUBLIC_CLASSES, ids=lambda cls: cls.__name__)
 def test_every_number_is_converted_or_refused(cls):
     for name, annotation, whole in numeric_arguments(cls):
@@ -172,7 +173,7 @@ def test_every_number_is_converted_or_refused(cls):
         ("critic_lr='1e-5'", 1e-5),
     ],
 )
-@pytest.mark.quick("limits", "data")
+@pytest.mark.slow
 def test_command_line_converts_as_constructors_do(override, expected):
     cfg = compose(override)
     check_settings(cfg)
@@ -258,6 +259,7 @@ def test_an_argument_of_a_subclass_is_checked_when_it_is_passed_on():
         Scaled("wrong")
 
 
+@pytest.mark.slow
 def test_objects_keep_their_arguments():
     arguments = constructor_arguments(Scaled(n_max=np.int64(8)))
     assert (arguments["pilots"], arguments["n_max"], arguments["beta"]) == ("few", 8, 2.0)

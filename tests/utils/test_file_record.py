@@ -42,6 +42,7 @@ def files_of(folder: Path) -> set[str]:
     return {str(path.relative_to(folder)) for path in folder.rglob("[!.]*") if path.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_only_unedited_own_files_are_replaced(seed, tmp_path):
     generator = random.Random(seed)
@@ -74,6 +75,7 @@ def test_torn_line_of_the_record_loses_no_other_line(tmp_path):
     assert foreign_files(tmp_path, "abc") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ckpt_path", [None, "auto", "last"])
 @pytest.mark.parametrize("state", ["new", "killed", "failed"])
 def test_start_refuses_a_users_file_under_each_name(state, ckpt_path, tmp_path):
@@ -124,6 +126,7 @@ def test_failed_run_is_moved_without_added_files(tmp_path):
         start(tmp_path, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ckpt_path", [None, "auto"])
 def test_names_of_a_deleted_run_become_the_users(ckpt_path, tmp_path):
     fail_early(tmp_path)
@@ -183,6 +186,7 @@ def test_checkpoints_on_another_disk_are_the_runs_own(tmp_path):
     assert find_checkpoint("auto", tmp_path)[0] == (folder / "last.ckpt").resolve()
 
 
+@pytest.mark.slow
 def test_edited_model_card_stays(tmp_path):
     settings = OmegaConf.load(FIXTURES / "format_10" / "config.yaml")
     card = reserve(tmp_path, "policy") / "README.md"

@@ -10,6 +10,8 @@ import pytest
 from rlzoo.utils.garbage import large_imports
 from tests.helpers.doc_pages import ROOT
 
+pytestmark = pytest.mark.slow
+
 COMMAND = """
 import gc, sys
 from rlzoo.utils.garbage import command_process, large_imports

@@ -21,6 +21,8 @@ from rlzoo.models.probe import repeatable
 from tests.helpers import forked
 from tests.simulated_gpu.short_runs import by_parity
 
+pytestmark = pytest.mark.slow
+
 PACKAGE = Path(__file__).parents[2] / "rlzoo"
 PRIVATE = re.compile(r"_[a-z]\w*[a-z0-9]")
 UNCHECKED = {  # names that need not exist, with what shows that their use has its effect
@@ -97,7 +99,6 @@ def unchecked(sources: list[str]) -> set[object]:
     return silent - known
 
 
-@pytest.mark.slow
 def test_no_private_name_is_used_silently():
     """Use `set_private` or `require_private`, or read the attribute without a default."""
     sources = [path.read_text() for path in PACKAGE.rglob("*.py")]
@@ -136,7 +137,6 @@ def test_a_renamed_function_of_gradient_checkpointing_is_an_error():
         pass
 
 
-@pytest.mark.slow
 def test_a_released_evaluation_identifies_a_hub_model_by_its_commit():
     name = "openai-community/gpt2"
     assert has_weights_id(name, f"{name}@607a30d783dfa663caf39e06633721c8d4cfcd7e")
@@ -148,7 +148,6 @@ def test_a_released_evaluation_identifies_a_hub_model_by_its_commit():
 
 
 @pytest.mark.deepspeed
-@pytest.mark.slow
 def test_a_renamed_method_of_lightnings_strategy_is_an_error(monkeypatch):
     monkeypatch.delattr(DeepSpeedStrategy, "_setup_model_and_optimizer")
     with pytest.raises(UserError, match="Lightning .* no _setup_model_and_optimizer"):
@@ -181,7 +180,6 @@ def train_with_bypass(rank, stage, name):
 
 
 @pytest.mark.deepspeed
-@pytest.mark.slow
 @pytest.mark.parametrize("stage, name", [(3, "_optimizer_step"), (2, "scaled_global_norm")])
 def test_a_step_that_bypasses_a_replaced_method_is_an_error(stage, name):
     forked.on_ranks(train_with_bypass, (stage, name), 1)

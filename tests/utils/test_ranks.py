@@ -59,6 +59,7 @@ def launched(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]) -> None
         monkeypatch.setenv(name, value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variables, log",
     [
@@ -87,6 +88,7 @@ def test_every_process_has_its_own_log(monkeypatch, variables, log):
     assert is_first() == (log == "log.txt")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variables, environment, rank",
     [
@@ -109,6 +111,7 @@ def test_lightning_takes_the_rank_of_the_launcher(monkeypatch, variables, enviro
     assert not getattr(chosen, "auto_requeue", False)  # rlzoo does it, between rollout steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variables, devices, nodes, words",
     [
@@ -256,6 +259,7 @@ def refused(*arguments: str, cwd: Path, **variables: str) -> str:
     return output
 
 
+@pytest.mark.slow
 def test_a_port_that_another_program_listens_on_is_named(tmp_path):
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
@@ -278,6 +282,7 @@ def test_a_second_run_accepts_the_port_of_its_own_group(monkeypatch):
         torch.distributed.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_where_there_are_no_gpus_it_is_said_why(tmp_path):
     output = refused("trainer=gpu", cwd=tmp_path)
     reason = "no NVIDIA driver" if torch.backends.cuda.is_built() else "torch"
@@ -290,6 +295,7 @@ def test_a_sweep_of_runs_with_several_local_processes_is_refused(tmp_path):
     assert "--multirun with several processes" in output and "submitit" in output
 
 
+@pytest.mark.slow
 def test_several_machines_without_a_launcher_need_run_dir(tmp_path):
     output = refused("trainer.num_nodes=2", cwd=tmp_path, **MASTER, NODE_RANK="0")
     assert "run_dir=DIRECTORY" in output
@@ -343,6 +349,7 @@ def test_flags_may_stand_between_overrides():
     assert flags_first(given) == ordered
 
 
+@pytest.mark.slow
 def test_a_rank_that_another_program_left_does_not_replace_a_run(monkeypatch, tmp_path):
     run_dir = tmp_path / "run"
     run_dir.mkdir()

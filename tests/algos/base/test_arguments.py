@@ -97,6 +97,7 @@ def test_a_given_scheduler_stays():
     assert GRPO("tiny", scheduler=ConstantLR).scheduler_factory is ConstantLR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, arguments, message",
     [
@@ -147,7 +148,7 @@ def test_facts_for_the_memory_forecast():
     assert type(GRPO("tiny", teacher="A", teacher_coef=1.0).teachers) is Teachers
 
 
-@pytest.mark.quick("Penalized")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind, args", [(Penalized, ["tiny"]), (Saving, ["tiny"]), (Fixing, [])])
 def test_a_subclass_loads_from_its_checkpoint(kind, args, tmp_path):
     algo = kind(*args, strength=np.float64(0.5), lr=0.25, lora={"r": 4})
@@ -182,6 +183,7 @@ def test_a_function_is_needed_again_only_if_it_was_given(tmp_path):
         Squashed.load_from_checkpoint(path)
 
 
+@pytest.mark.slow
 def test_a_policy_that_was_not_saved_is_named(tmp_path):
     path = saved(GRPO(make_tiny_model, kl_coef=0.5), tmp_path)
     with pytest.raises(UserError, match=r"load_from_checkpoint\(path, policy=...\)"):

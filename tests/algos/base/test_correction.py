@@ -99,6 +99,7 @@ LOSSES = {  # Each has the hook that it replaces, and whether it leaves the weig
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_loss_that_leaves_the_weights_out_is_named(name, caplog):
     hook, loss, is_left_out = LOSSES[name]

@@ -113,6 +113,7 @@ class ByLogprobs(GRPO):
         return [logprobs.clone() for logprobs in rollouts.scores["old_logprobs"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 1])
 @pytest.mark.parametrize("updates", [1, 2])
 def test_undeclared_score_is_an_error_at_any_step(first, updates):

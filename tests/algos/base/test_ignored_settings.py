@@ -30,6 +30,7 @@ def first_setting(options):
     return f"algo.{key}={str(value).lower()}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, *SHAPING, *OF_GROUPS], ids=str)
 def test_gdpo_names_the_settings_that_several_parts_leave_unused(options, caplog):
     algo = build("gdpo", max_logprob_gap=1e9, **options)
@@ -43,6 +44,7 @@ def test_gdpo_names_the_settings_that_several_parts_leave_unused(options, caplog
     assert named == ([first_setting(options)] if options else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", SHAPING, ids=str)
 @pytest.mark.parametrize("name", ["raft", "iterative_dpo", "grpo"])
 def test_shaping_is_named_if_rewards_do_not_train(name, options, caplog):
@@ -59,6 +61,7 @@ def named_settings(caplog):
     return {message.partition("=")[0].removeprefix("algo.") for message in caplog.messages}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parent, options, ignored",
     [
@@ -89,6 +92,7 @@ class Gated(GRPO):
         super().__init__(*args, **shared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, setting, turned_off, turned_on",
     [
@@ -211,7 +215,7 @@ def with_term(term, **options):
     return algo
 
 
-@pytest.mark.quick("bonus", "mask")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*TRAINED_TERMS, *CONSTANT_TERMS])
 def test_loss_term_in_an_entropy_without_gradient_is_named(name, caplog):
     messages = entropy_warnings(with_term((TRAINED_TERMS | CONSTANT_TERMS)[name]), caplog)
@@ -238,6 +242,7 @@ def test_no_algorithm_trains_on_a_constant_entropy(name, caplog):
     assert not entropy_warnings(build(name, max_logprob_gap=1e9), caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, options", [("grpo", {}), ("ppo", {}), ("opd", {"divergence": "reverse"})]
 )
@@ -261,6 +266,7 @@ def test_declared_entropy_gradient_trains_as_the_entropy_bonus_does(name, option
     torch.testing.assert_close(gradient_with(), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parent, default",
     [(GRPO, 2), (RLOO, 2), (Reinforce, 1), (ReinforceRej, 2), (ReinforcePPBaseline, 2)],

@@ -25,6 +25,8 @@ from tests.models.loaded_models import TOKENS, gpt2, logits, tiny, with_trained_
 from tests.models.saved_policies import SIZES, LastLogprobs, SaveLogprobs, fit, logprobs
 from tests.strategies.steps import STRATEGIES
 
+pytestmark = pytest.mark.slow
+
 SYSTEM = "What is 1 + 1?"  # in tokens that the tiny policy knows
 TOY_SIZES = {"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16}
 TOY_SIZES |= {"max_response_tokens": 4, "temperature": 2.0, "engine": "transformers"}
@@ -55,7 +57,6 @@ def trained(tmp_path_factory):
     return algo, folder / "last.ckpt", last.logprobs
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["after fit", "from checkpoint", "export"])
 def test_saved_policy_has_the_logprobs_and_the_template(way, trained, tmp_path):
     algo, checkpoint, expected = trained
@@ -68,7 +69,6 @@ def test_saved_policy_has_the_logprobs_and_the_template(way, trained, tmp_path):
     assert f"system: {SYSTEM}" in (tmp_path / "out" / "rlzoo_config.yaml").read_text()
 
 
-@pytest.mark.slow
 def test_saved_adapters_load_with_peft(trained, tmp_path):
     algo, _, expected = trained
     algo.save_pretrained(str(tmp_path))
@@ -76,7 +76,6 @@ def test_saved_adapters_load_with_peft(trained, tmp_path):
     torch.testing.assert_close(logprobs(model), expected, atol=2e-4, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("load", [str, AutoModelForCausalLM.from_pretrained], ids=["name", "model"])
 def test_next_training_takes_the_saved_template(load, trained, tmp_path):
     trained[0].save_pretrained(tmp_path / "start")
@@ -96,7 +95,6 @@ def test_saving_before_a_fit_builds_nothing(tmp_path):
         algo.save_pretrained(tmp_path / "config.json")
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("GRPO")
 @pytest.mark.parametrize("algorithm, lora", [(GRPO, {"r": 2}), (PPO, None)])
 def test_loaded_model_trains_as_its_directory(algorithm, lora, tmp_path):
@@ -110,7 +108,6 @@ def test_loaded_model_trains_as_its_directory(algorithm, lora, tmp_path):
     torch.testing.assert_close(algos[0].state_dict(), algos[1].state_dict(), atol=0, rtol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("as_function", [False, True])
 def test_model_without_a_name_trains_with_a_tokenizer(as_function, tmp_path):
     model = gpt2(vocab_size=tiny().config.vocab_size)
@@ -168,7 +165,6 @@ def train_on_a_rank(rank, strategy, port, folder):
         assert_saved(Path(folder) / name, last.logprobs)
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 @pytest.mark.sweep("fsdp")
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp", "zero1", "zero2", "zero3"])
@@ -176,7 +172,6 @@ def test_every_rank_reads_what_rank_0_saved_after_the_fit(strategy, tmp_path):
     forked.on_ranks(train_on_a_rank, (strategy, forked.free_port(), str(tmp_path)), 2)
 
 
-@pytest.mark.slow
 def test_main_process_of_ddp_spawn_has_the_trained_model(tmp_path):
     model = tiny()
     algo = GRPO(model, lr=1e-3)

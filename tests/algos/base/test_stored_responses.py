@@ -83,6 +83,7 @@ def test_response_with_tools_passes_a_checkpoint_and_a_sampler():
 RESPONSE = recorded_rollouts().store(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "result, message",
     [

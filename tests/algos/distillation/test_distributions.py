@@ -86,8 +86,8 @@ def assert_gradient_of(loss, algo, rollouts, parts=1):
     assert (gradient(algo, rollouts, parts) - expected).norm() < 1e-4 * expected.norm()
 
 
-@pytest.mark.quick("subjects-reverse", "current-forward", "average-mixed")
-@pytest.mark.sweep("lora-mixed")
+@pytest.mark.quick("subjects-reverse")
+@pytest.mark.sweep("lora-mixed", "current-forward", "average-mixed")
 @pytest.mark.parametrize(
     "teacher, kind", [*itertools.product(TEACHERS, ("reverse", "forward", "mixed"))]
 )
@@ -134,6 +134,7 @@ def test_bias_of_the_head_has_its_gradient():
     assert_gradient_of(plain_divergence(*pair, algo).sum(), algo, rollouts)
 
 
+@pytest.mark.slow
 def test_bfloat16_gradient_is_independent_of_blocks(monkeypatch):
     """Equal positions have equal gradients, so the rounding errors of their sum do not cancel."""
     policy = make_tiny_model(spread=0.1)
@@ -152,6 +153,7 @@ def test_bfloat16_gradient_is_independent_of_blocks(monkeypatch):
         assert (actual - expected).norm() < 0.01 * expected.norm()
 
 
+@pytest.mark.slow
 def test_long_hints_take_several_passes_of_the_teacher():
     algo = build("opsd_paper")
     algo.hinted_ids = lambda prompt, hint: (*prompt.token_ids, *[7] * 40)
@@ -248,6 +250,7 @@ def test_short_name_top_k_means_sampling():
     assert full_name(compose_config(["algo=opsd"], "train"), "top_k") == "datamodule.top_k"
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_tokens_times_vocabulary(monkeypatch):
     vocabulary = 512
     monkeypatch.setitem(TILE_ELEMENTS, "cpu", 128 * vocabulary)

@@ -20,6 +20,8 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from tests.helpers.forked import Program
 
+pytestmark = pytest.mark.slow
+
 SUMS = [f"What is {i} + {i}?" for i in range(30)]
 ROWS = [{"question": q, "gold": 2.0 * i, "level": i % 3} for i, q in enumerate(SUMS)]
 ROWS += [ROWS[4], {"question": "Prove it.", "gold": "proof"}, {"question": "Why?", "gold": None}]
@@ -53,7 +55,6 @@ def test_curated_rows_are_readable_and_the_report_has_reasons(data, tmp_path):
         assert f"- {count} {kind}\n" in page, page
 
 
-@pytest.mark.slow
 def test_a_killed_curation_continues_and_writes_the_same_file(data, tmp_path):
     name = "tests.cli.curate.stages.killed_once"
     overrides = [*data, STAGES, f"+curate.last._target_={name}", "+curate.last._partial_=true"]
@@ -67,7 +68,6 @@ def test_a_killed_curation_continues_and_writes_the_same_file(data, tmp_path):
     assert resumed == (tmp_path / "full" / "rows.parquet").read_bytes()
 
 
-@pytest.mark.slow
 def test_pass_rates_are_measured_and_added_as_a_column(tmp_path, monkeypatch):
     starts = []
 
@@ -123,7 +123,6 @@ def test_a_user_error_names_setting_and_value(data, overrides, message):
         curate(configuration([*data, *overrides]))
 
 
-@pytest.mark.quick("stage")
 @pytest.mark.parametrize("name", ["stage_of_mine.py", "suite/test.jsonl"])
 def test_changed_code_or_file_of_a_stage_is_named(name, data, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
@@ -159,7 +158,6 @@ def test_a_run_directory_with_other_data_is_an_error(data, tmp_path):
         curate(configuration([*data, STAGES, f"data.path={other}"]))
 
 
-@pytest.mark.slow
 def test_curation_of_a_released_version_continues(data, tmp_path):
     """Its `Columns` had 12 fields, and its rows no `row_hash`."""
     curate(configuration([*data, "curate=exact_duplicates"]))
@@ -174,7 +172,6 @@ def test_curation_of_a_released_version_continues(data, tmp_path):
     assert pyarrow.parquet.read_metadata(tmp_path / "out" / "rows.parquet").num_rows == 31
 
 
-@pytest.mark.slow
 def test_every_stage_can_be_built_and_is_documented():
     page = (Path(__file__).parents[3] / "docs" / "curation.md").read_text()
     required = {

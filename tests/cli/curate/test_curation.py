@@ -105,6 +105,7 @@ def test_the_report_counts_reasons_and_gives_examples(tmp_path):
     assert "## measured\n\nRemoved nothing." in page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", ["source", "even", "measured"])
 def test_later_stages_run_again_on_other_input(changed, tmp_path):
     """The number of rows stays the same in each case."""

@@ -13,6 +13,8 @@ from rlzoo.cli.curate.stage import to_row
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 
+pytestmark = pytest.mark.slow
+
 SNAILS = (
     "Three snails raced across a wet sidewalk. The first crawled 2 feet a minute, the second twice"
     " as fast, and the third five times as fast as the second. If the first took 20 minutes, how"

@@ -77,6 +77,7 @@ def test_all_copies_and_most_reworded_questions_are_found(suites):
     assert len(others) <= 6, others  # three differ in their numbers only
 
 
+@pytest.mark.slow
 def test_reworded_questions_are_found():
     original = (
         "A bakery sells 35 croissants on Monday and 48 on Tuesday. Each croissant costs 3 dollars"
@@ -128,6 +129,7 @@ FACTS = ["whales breathe air", "copper conducts heat", "owls hunt at night", "ic
 FACTS += ["glass is made of sand", "bees live in hives"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["true", "false"])
 @pytest.mark.parametrize("form", INSTRUCTIONS)
 def test_shared_instruction_is_no_overlap(form, answer):

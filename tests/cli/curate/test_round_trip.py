@@ -19,6 +19,8 @@ from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.utils.targets import build
 
+pytestmark = pytest.mark.slow
+
 
 def user(content):
     return {"role": "user", "content": content}
@@ -126,8 +128,7 @@ PAIRS = [
 ]
 
 
-@pytest.mark.quick("named-decimals", "chat-named")
-@pytest.mark.sweep
+@pytest.mark.sweep("named-decimals")
 @pytest.mark.parametrize(("question", "answer"), PAIRS)
 def test_prompts_of_the_result_equal_those_of_the_source(question, answer, tmp_path):
     settings = write_source(tmp_path, question, answer)
@@ -139,7 +140,6 @@ def test_prompts_of_the_result_equal_those_of_the_source(question, answer, tmp_p
         assert {name: after[name] for name in before} == before
 
 
-@pytest.mark.slow
 def test_results_of_different_sources_are_curated_together(tmp_path):
     paths = []
     expected = []
@@ -163,7 +163,6 @@ def test_named_columns_stay_with_those_of_the_prompts(tmp_path):
         load(path=path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("column", ["essay", "tests", "problem", "rlzoo_columns", "why", "place"])
 def test_a_stage_cannot_add_a_column_whose_name_is_taken(column, tmp_path):
     """Stages see none of these columns, so the new one would be lost, or would replace another."""
@@ -177,7 +176,6 @@ def test_a_stage_cannot_add_a_column_whose_name_is_taken(column, tmp_path):
     assert (frame["label"][0], frame["essay"][0]) == ("a", "long " * 50)
 
 
-@pytest.mark.slow
 def test_stages_compare_integers_and_decimals_of_a_result(tmp_path):
     rows = [{"question": f"{i}?", "answer": "1", "level": i / 4 if i % 4 else i} for i in range(6)]
     (source := tmp_path / "source.jsonl").write_text("\n".join(map(json.dumps, rows)))
@@ -188,7 +186,6 @@ def test_stages_compare_integers_and_decimals_of_a_result(tmp_path):
     assert repr(levels) == "[0.5, 4]"
 
 
-@pytest.mark.slow
 def test_generated_prompts_are_read_again(tmp_path):
     overrides = ["data=arithmetic", "data.num_train=6"]
     path = curated(tmp_path, {}, *overrides)

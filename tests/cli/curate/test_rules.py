@@ -23,6 +23,7 @@ def of(name, *values):
     return Dataset.from_dict({"prompt_id": [f"q{i}" for i in range(len(values))], name: values})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "question",
     [
@@ -56,6 +57,7 @@ def test_questions_with_conditions_or_choices_stay(question):
     assert multi_part(of("question", question)) == [None]
 
 
+@pytest.mark.slow
 def test_unverifiable_reference_answers_are_removed():
     reference_answers = ["12", r"\frac{1}{2}", "proof", r"$t(0,4]$", "Friday", None, r"\frac{1}{"]
     why = unverifiable(of("answer", *reference_answers))

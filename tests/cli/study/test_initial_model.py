@@ -39,6 +39,7 @@ def write_evaluated_run(folder: Path, seed, path="tiny", init_from=None, fork=No
     (evaluation / "config.yaml").write_text(yaml.safe_dump({"eval": suites}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("difference", [None, "path", "init_from", "fork", "system"])
 def test_each_initial_model_has_one_evaluation_and_row(difference, tmp_path):
     (tmp_path / "variants.yaml").write_text("variants: {A: [], B: []}")

@@ -14,6 +14,8 @@ from rlzoo.samplers import Uniform
 from tests.api.plain_trainers import plain_trainer
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 DATA = {
     "num_train": 12,
     "num_val": 2,
@@ -66,25 +68,21 @@ def count(way, *args, **kwargs):
     return constructions
 
 
-@pytest.mark.slow
 def test_command_constructs_once_also_when_it_resumes(tmp_path):
     assert count(command, tmp_path, "limits.max_responses=16") == ONCE
     assert count(command, tmp_path, "ckpt_path=last") == ONCE
 
 
-@pytest.mark.slow
 def test_function_constructs_once_also_when_it_resumes(tmp_path):
     assert count(function, tmp_path, max_responses=8) == ONCE
     assert count(function, tmp_path, ckpt_path="last", resume="weights") == ONCE
 
 
-@pytest.mark.slow
 def test_trainer_constructs_nothing_again(tmp_path):
     assert count(trainer, tmp_path, 1) == ONCE
     assert count(trainer, tmp_path, 2, tmp_path / "saved.ckpt") == ONCE
 
 
-@pytest.mark.quick("plan=true")
 @pytest.mark.parametrize("overrides", ["plan=true", "plan=h100 trainer=gpu", "trial=true"])
 def test_plan_and_trial_construct_once(overrides, tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.01)

@@ -19,6 +19,8 @@ from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.values import fits
 from tests.config.assembly.records import record_of, resolve_command, trainer_record
 
+pytestmark = pytest.mark.slow
+
 BASE = {
     **{"data.num_train": 256, "data.num_val": 2, "datamodule.max_response_tokens": 16},
     **{"datamodule.prompts_per_epoch": 8, "datamodule.responses_per_step": 32},
@@ -110,7 +112,6 @@ def folder(tmp_path_factory):
     return tmp_path_factory.mktemp("records")
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("algo.kl_coef", "datamodule.temperature", "sampler.pilots")
 @pytest.mark.parametrize("key", other_values())
 def test_changed_setting_is_the_same_difference_everywhere(key, folder):

@@ -19,6 +19,8 @@ from rlzoo.utils.targets import build
 from tests.config.assembly.records import resolve_command
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 DATA = {
     "num_train": 12,
     "num_val": 2,
@@ -106,7 +108,6 @@ class SameAsDefault(Penalized):
         super().__init__(*args, strength=0.25, clip_high=0.2, **kwargs)
 
 
-@pytest.mark.quick("SameAsDefault")
 @pytest.mark.parametrize("cls", [Penalized, Narrow, Merged, SameAsDefault])
 def test_recorded_node_builds_the_same_algorithm(cls):
     record = config_of(cls)
@@ -117,7 +118,6 @@ def test_recorded_node_builds_the_same_algorithm(cls):
     assert "updates" in record["algo"]
 
 
-@pytest.mark.slow
 def test_config_file_and_checkpoint_hold_the_record(tmp_path):
     output = warm.passed(
         tmp_path, *warm.TOY, f"algo={__name__}.Penalized", "limits.max_responses=16", small=False
@@ -143,14 +143,12 @@ REFUSED = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("change", REFUSED)
 def test_trainer_refuses_what_the_checkpoint_would_overwrite(change, checkpoint, tmp_path):
     with pytest.raises(UserError, match=change):
         fit(tmp_path, ckpt_path=checkpoint, **REFUSED[change](), **ONE_STEP)
 
 
-@pytest.mark.slow
 def test_trainer_names_changes_that_take_effect(checkpoint, tmp_path, caplog):
     with caplog.at_level(logging.WARNING):
         fit(tmp_path, Penalized("tiny", lr=1e-3, strength=0.5), checkpoint, **ONE_STEP)
@@ -158,7 +156,6 @@ def test_trainer_names_changes_that_take_effect(checkpoint, tmp_path, caplog):
     assert "algo.strength: 0.25 -> 0.5" in caplog.text
 
 
-@pytest.mark.slow
 def test_checkpoint_without_record_is_compared_by_hparams(checkpoint, tmp_path):
     state = torch.load(checkpoint)
     state["callbacks"]["Loop"]["record"] = {}

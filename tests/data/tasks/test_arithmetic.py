@@ -48,6 +48,7 @@ def test_answer_of_every_problem_is_the_value_of_its_question(
         assert int(prompt.answer) == independent_answer(prompt.question), prompt.question
 
 
+@pytest.mark.slow
 def test_steps_of_a_solution_are_true_and_end_in_a_box(
     splits: dict[str, list[Prompt]],
 ) -> None:
@@ -145,6 +146,7 @@ def test_the_corpus_holds_training_questions_only() -> None:
     assert {split_of(corpus[i][0]) for i in range(500)} == {"train"}
 
 
+@pytest.mark.slow
 def test_a_careful_corpus_is_right_and_a_hasty_one_has_no_steps() -> None:
     careful = ArithmeticCorpus(hasty=(0.0, 0.0), sloppy=0.0)
     hasty = ArithmeticCorpus(hasty=(1.0, 1.0), guess_off=(1.0, 1.0))
@@ -155,6 +157,7 @@ def test_a_careful_corpus_is_right_and_a_hasty_one_has_no_steps() -> None:
         assert solution != f"\\boxed{{{independent_answer(question)}}}"
 
 
+@pytest.mark.slow
 def test_habits_come_as_often_as_asked() -> None:
     corpus = ArithmeticCorpus(
         hasty=(0.3, 0.3), guess_off=(0.0, 0.0), sloppy=1.0, slip_rate=(0.2, 0.2)

@@ -24,6 +24,7 @@ def test_solution_compares_each_letter_and_ends_with_the_count():
     assert (prompt.answer, prompt.row) == ("2", {"letters": 4})
 
 
+@pytest.mark.slow
 def test_answer_is_the_count_in_the_question(splits):
     for prompt in splits["train"]:
         letter, word = QUESTION.fullmatch(prompt.question).groups()
@@ -49,6 +50,7 @@ def test_seed_decides_the_questions_and_their_number_does_not(splits):
     assert LetterCountingPrompts(num_val=20, seed=1).load("val") != splits["val"][:20]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

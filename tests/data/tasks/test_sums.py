@@ -31,6 +31,7 @@ def test_seed_alone_decides_the_sums():
     assert few != SumPrompts(num_train=8, seed=1).load("train")
 
 
+@pytest.mark.slow
 def test_other_levels_fill_up_for_one_without_new_sums():
     assert len(SumPrompts(num_val=300, levels=(1, 3)).load("val")) == 300
     with pytest.raises(UserError, match=r"num_val=300, but only \d+ .*levels=\[1\]"):

@@ -21,6 +21,8 @@ from rlzoo.loop.launch.inputs import check_files
 from rlzoo_bench.families._tiny_image_models import noise
 from tests.data.vision.image_rows import chat, in_base64, load, pixels, to_bytes, url, write
 
+pytestmark = pytest.mark.slow
+
 PICTURES = [noise(i) for i in range(4)]
 CELLS = {  # file type, and the cell of a picture with its number
     "path": ("jsonl", lambda i: f"{i}.png"),
@@ -191,7 +193,6 @@ def test_reward_gets_the_chat_as_it_was(store, folder):
     assert rows[0]["prompt"] == messages
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "key"),
     [
@@ -212,7 +213,6 @@ def test_unused_key_inside_a_cell_is_named(row, key, folder, caplog):
     assert caplog.text.count(repr(key)) == 1
 
 
-@pytest.mark.slow
 def test_folder_with_pictures_and_a_table(folder):
     with pytest.raises(UserError, match="no table"):
         load(folder)

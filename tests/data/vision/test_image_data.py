@@ -67,6 +67,7 @@ ROWS = {  # file type, and the row of a picture and its file's name
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ROWS)
 def test_one_question_about_two_images_is_two_prompts(form, tmp_path):
     suffix, make = ROWS[form]
@@ -80,6 +81,7 @@ def test_one_question_about_two_images_is_two_prompts(form, tmp_path):
     assert "iVBOR" not in json.dumps(dict(prompts[0].row))  # which refuses bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", files.FORMATS)
 def test_base64_without_a_header_is_an_image(kind, tmp_path):
     """modelscope/ms-swift#5273."""
@@ -146,6 +148,7 @@ def test_folder_with_metadata_has_splits(tmp_path):
         load(tmp_path / "*" / "metadata.jsonl")
 
 
+@pytest.mark.slow
 def test_image_after_many_rows_of_text_is_found(tmp_path, monkeypatch):
     monkeypatch.setattr(file_prompts, "MAX_EAGER", 10)
     rows = [{"question": f"{i}?", "answer": 1} for i in range(300)]
@@ -183,6 +186,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", BAD)
 def test_bad_image_names_file_and_row_until_it_is_fixed(fault, tmp_path, monkeypatch):
     monkeypatch.setattr(files, "MAX_PIXELS", 10**6)
@@ -200,6 +204,7 @@ def test_bad_image_names_file_and_row_until_it_is_fixed(fault, tmp_path, monkeyp
     assert len(load(path)) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "problem"),
     [
@@ -285,6 +290,7 @@ def shown(content, max_pixels=None):
     return image
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP", "TIFF"])
 def test_image_is_upright(kind):
     for orientation in range(1, 9):
@@ -305,6 +311,7 @@ def test_damaged_exif_is_ignored(kind):
         assert shown(to_bytes(PICTURES[0], kind, exif=b"Exif\0\0" + exif)).tobytes() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("position", [33, -12], ids=["before_pixels", "behind_pixels"])
 @pytest.mark.parametrize("start", [b"zTXta\0\0", b"iTXta\0\1\0\0\0", b"iCCPa\0\0"])
 def test_large_metadata_of_a_png_is_ignored(start, position):

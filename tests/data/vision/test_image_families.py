@@ -81,8 +81,8 @@ def test_every_supported_family_is_tested():
     assert {*FAMILIES} == {*core.FAMILIES}
 
 
-@pytest.mark.quick("qwen3_vl-")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("qwen3_vl-")
 @pytest.mark.parametrize("family", FAMILIES, ids="{}-".format)
 def test_logprobs_and_gradients_are_those_from_pixels(family, saved):
     path = saved(family)

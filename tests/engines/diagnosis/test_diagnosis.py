@@ -39,6 +39,8 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import BatchRow, Prompt, Rollouts, collate
 from tests.conftest import make_tiny_model
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 24  # tokens of a response
 SAMPLED = SamplingParams(1.0, LIMIT)
 TOKENIZER = load_tokenizer("tiny")
@@ -151,14 +153,12 @@ def test_engine_in_another_process_is_not_exact(attribute, policy):
 # --- sampling -----------------------------------------------------------------------------------
 
 
-@pytest.mark.quick("0.7")
 @pytest.mark.parametrize("temperature", [0.7, 0.95, 1.5])
 def test_another_temperature_is_named_with_its_value(policy, temperature):
     message = diagnose(policy, FaultyEngine(policy), SamplingParams(temperature, LIMIT))
     assert f"those of temperature {temperature}, the trainer's of 1." in message
 
 
-@pytest.mark.slow
 def test_log_probs_from_before_the_temperature_are_named(policy):
     engine = FaultyEngine(policy)
     rollouts = engine.sample(SamplingParams(0.7, LIMIT))
@@ -170,7 +170,6 @@ def test_log_probs_from_before_the_temperature_are_named(policy):
     assert "those of temperature 1, the trainer's of 0.7" in message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting, value, precision", [("top_p", 0.8, "bf16-mixed"), ("top_k", 2, "32-true")]
 )
@@ -184,7 +183,6 @@ def test_tokens_that_the_engine_excludes_are_named(policy, setting, value, preci
 # --- number formats -----------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("precision", "dtype"), [("bf16-mixed", torch.bfloat16), ("16-mixed", torch.float16)]
 )
@@ -196,7 +194,6 @@ def test_a_trainer_in_half_precision_is_named_with_both_formats(policy, precisio
     assert "sampling" not in message and "weight" not in message
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trainer", "engine"),
     [(torch.bfloat16, torch.float32), (torch.float32, torch.bfloat16)],
@@ -208,7 +205,6 @@ def test_weights_in_half_precision_on_one_side_are_named(trainer, engine):
     assert f"precision: the trainer computes in {named[0]}, the engine in {named[1]}" in message
 
 
-@pytest.mark.slow
 def test_a_temperature_is_named_under_half_precision_too(policy):
     message = diagnose(
         policy,
@@ -257,14 +253,12 @@ def spoilt(policy: nn.Module, part: str) -> FaultyEngine:
     return engine
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", ["", "layers.1.", "lm_head"])
 def test_stale_weights_are_named_whichever_they_are(policy, part):
     message = diagnose(policy, spoilt(policy, part))
     assert "the weights: a weight sync did not update all of them" in message
 
 
-@pytest.mark.slow
 def test_adapters_that_are_not_merged_are_named():
     mine = fresh()
     add_lora(mine, {"r": 4, "alpha": 8})
@@ -278,7 +272,6 @@ def test_adapters_that_are_not_merged_are_named():
     assert "the adapters: model.lora is not merged" in diagnose(mine, engine)
 
 
-@pytest.mark.slow
 def test_dropout_is_named_and_no_weight_sync():
     mine = fresh()
     for layer in mine.model.layers:
@@ -291,7 +284,6 @@ def test_dropout_is_named_and_no_weight_sync():
     assert mine.training  # as it was
 
 
-@pytest.mark.quick("engine-change2")
 @pytest.mark.parametrize(
     ("side", "change", "words"),
     [
@@ -317,7 +309,6 @@ def test_logits_that_one_side_scales_or_caps_are_named(side, change, words):
 # --- tokens -------------------------------------------------------------------------------------
 
 
-@pytest.mark.quick("<lambda>-the engine processed it without its first")
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -335,7 +326,6 @@ def test_other_tokens_of_the_prompt_are_named(policy, change, words, monkeypatch
     assert words in message and "prompt" in message and "weight sync" not in message
 
 
-@pytest.mark.quick("<lambda>0")
 @pytest.mark.parametrize(
     "change",
     [

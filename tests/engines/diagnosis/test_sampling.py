@@ -95,6 +95,7 @@ def test_error_of_the_sampler_does_not_add_up():
     assert log_evidence(logprobs[None] + 0.5 * sampling.SAMPLER_ERROR, logprobs) < 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ratio", [0.5, 0.9, 1.1, 2.0])
 def test_another_temperature_is_found_with_its_sign(ratio):
     torch.manual_seed(0)
@@ -130,6 +131,7 @@ class LargestTensor(TorchFunctionMode):
         return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transform", [LogitTransform(), LogitTransform(0.5, 3.0)])
 def test_tiles_give_the_scores_of_whole_logits(transform, monkeypatch):
     monkeypatch.setitem(vocabulary.TILE_ELEMENTS, "cpu", 1024)
@@ -208,6 +210,7 @@ def sampled_indices(lengths: list[int], prompt_tokens: int) -> set[int]:
     return {row.prompt_ids[0] for row in sample.rows}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompt_tokens", [10, 16_000])
 def test_own_length_does_not_select_a_response(prompt_tokens):
     generator = random.Random(0)
@@ -236,8 +239,8 @@ SELECTIONS = {
 }
 
 
-@pytest.mark.sweep("raft", "pilots")
-@pytest.mark.quick("partial")
+@pytest.mark.sweep("raft", "pilots", "partial")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SELECTIONS)
 def test_all_generated_tokens_are_tested_once(name, tmp_path):
     output = warm.passed(tmp_path, *ONE_STEP, *SELECTIONS[name])
@@ -318,6 +321,7 @@ def test_drafts_are_refused_without_the_test(options, setting, drafts, tmp_path)
     assert "Speculative decoding (ngram)" in message and setting in message
 
 
+@pytest.mark.slow
 def test_evaluation_refuses_drafts(drafts):
     model = ("model.path=tiny", "model.dtype=float32", "trainer.precision=32-true")
     cfg = compose_config([*model, "engine=transformers"], "evaluate")

@@ -68,6 +68,7 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_servers_take_the_gpus_that_the_trainer_leaves(seed, monkeypatch):
     rng = random.Random(seed)

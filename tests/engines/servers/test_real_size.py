@@ -67,6 +67,7 @@ def test_time_counts_from_the_last_token(tmp_path, monkeypatch):
     assert len(response.token_ids) == 3200 and time.monotonic() - began > 4
 
 
+@pytest.mark.slow
 def test_tokens_come_in_bundles_without_stop_strings(tmp_path):
     with recorder(Server(1).answer) as server:
         engine = synced([server.address], tmp_path)
@@ -76,6 +77,7 @@ def test_tokens_come_in_bundles_without_stop_strings(tmp_path):
     assert [body["sampling_params"]["stream_interval"] for body in bodies] == [32, 1]
 
 
+@pytest.mark.slow
 def test_only_weights_that_a_server_rounds_are_sent_rounded(tmp_path):
     weights = dict(load_policy("tiny").named_parameters())
     router_size = min(weight.numel() for weight in weights.values() if weight.dim() == 2)

@@ -50,6 +50,7 @@ def test_media_hash_is_the_salt_of_the_prefix_cache(tmp_path):
     assert salts == {0: None, 1: "ab"}
 
 
+@pytest.mark.slow
 def test_a_request_that_fails_for_a_moment_is_repeated(servers, tmp_path):
     for server in servers.values():
         server.failures = 2
@@ -75,6 +76,7 @@ def test_a_replica_that_stays_away_is_left_out_until_it_returns(servers, tmp_pat
     assert set(numbers(engine.generate(REQUESTS, SamplingParams(), 2))) == {1, 2}
 
 
+@pytest.mark.slow
 def test_failure_of_all_servers_ends_the_run_with_a_reason(servers, tmp_path):
     engine = synced(list(servers), tmp_path)
     for server in servers.values():
@@ -135,6 +137,7 @@ def test_response_that_no_server_finishes_is_an_error(servers, tmp_path, monkeyp
 ABORTED = {"finish_reason": "abort", "token_ids": [5], "logprobs": {"content": [{"logprob": -1}]}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer", [{"choices": [ABORTED]}, "<html>Please sign in</html>", {"error": "paused"}]
 )
@@ -148,6 +151,7 @@ def test_request_with_unusable_answer_is_repeated(servers, tmp_path, answer):
     assert numbers(engine.generate(REQUESTS, SamplingParams(), 0)) == [2] * 32
 
 
+@pytest.mark.slow
 def test_servers_can_be_used_within_a_running_event_loop(servers, tmp_path):
     """A notebook runs its cells in one."""
     threads = set()
@@ -202,7 +206,7 @@ def test_responses_of_other_weights_are_discarded(servers, tmp_path):
     assert len(numbers(engine.generate(REQUESTS, SamplingParams(), 1))) == 32
 
 
-@pytest.mark.quick("0", "1")
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_no_token_of_other_weights_is_reported(servers, tmp_path, seed):
     """A server gets other weights at some request. It may then die, or the call be interrupted."""
@@ -238,6 +242,7 @@ def test_starting_server_is_awaited_and_a_missing_one_left_out(servers, tmp_path
     assert "start one with: rlzoo serve model=" in caplog.messages[0]
 
 
+@pytest.mark.slow
 def test_logprob_that_is_no_number_stays_so(servers, tmp_path):
     choice = ABORTED | {"finish_reason": "stop", "logprobs": {"content": [{"logprob": -9999.0}]}}
     for server in servers.values():

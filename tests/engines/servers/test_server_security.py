@@ -126,6 +126,7 @@ def test_key_in_place_of_its_variable_is_refused_unprinted(tmp_path):
     assert "sk-123" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_a_server_that_rejects_the_key_is_named(tmp_path):
     with recorder(lambda path, body: (401, {"error": "Unauthorized"})) as server:
         engine = make([server.address], tmp_path)
@@ -147,6 +148,7 @@ def test_a_replica_that_needs_no_key_is_recognized(tmp_path, monkeypatch):
     assert not make([opened.address], tmp_path)._is_open(opened.address)  # on loopback
 
 
+@pytest.mark.slow
 def test_all_replicas_are_asked_at_once(tmp_path):
     import threading
 
@@ -165,6 +167,7 @@ def test_all_replicas_are_asked_at_once(tmp_path):
 # --- weights on their way -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_file_of_weights_is_private(tmp_path):
     seen = []
 

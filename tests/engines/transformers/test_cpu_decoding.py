@@ -15,6 +15,8 @@ from tests.engines.sample_requests import CPU, PROMPTS, requests
 from tests.models.call_counts import count_calls
 from tests.models.families import saved
 
+pytestmark = pytest.mark.slow
+
 PARAMS = SamplingParams(temperature=1.0, max_response_tokens=40)  # the cache has to grow
 
 
@@ -25,7 +27,6 @@ def all_are_wide(monkeypatch):
     monkeypatch.setattr(decoding, "has_avx2", lambda: True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("precision, tolerance", [("32-true", 1e-5), ("bf16-mixed", 0.03)])
 @pytest.mark.parametrize("family, changes", [("llama", {}), ("mistral", {"sliding_window": 6})])
 def test_logprobs_are_those_of_full_passes(

@@ -19,6 +19,8 @@ from tests.conftest import make_tiny_model
 from tests.engines.conversations import Conversations
 from tests.engines.sample_requests import PROMPTS, requests
 
+pytestmark = pytest.mark.slow
+
 PARAMS = SamplingParams(0.9, 12)
 PLACES = {
     "prefill": (CachedDecoder, "prefill"),
@@ -83,8 +85,7 @@ def generate(engine: TransformersEngine, has_turns: bool) -> dict[tuple, list[in
     return tokens
 
 
-@pytest.mark.sweep
-@pytest.mark.quick("step-False")
+@pytest.mark.sweep("step-False")
 @pytest.mark.parametrize(
     "place, has_turns",
     [*((x, False) for x in PLACES if x != "read"), *((x, True) for x in PLACES)],

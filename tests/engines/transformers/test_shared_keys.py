@@ -15,8 +15,9 @@ from tests.engines.conversations import Conversations
 from tests.engines.sample_requests import CPU, PROMPTS
 from tests.strategies.steps import FAMILIES
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.sweep("gemma4_text")
 @pytest.mark.parametrize("family", ["gemma4_text", "gemma3n_text"])
 def test_shared_keys_are_cached_with_trainers_logprobs(family):

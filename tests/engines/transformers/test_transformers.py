@@ -67,6 +67,7 @@ def test_log_probs_are_the_trainers():
     assert gap < 1e-5
 
 
+@pytest.mark.slow
 def test_every_response_is_told_once_as_it_is_returned():
     told = {}
     note = lambda i, k, response: told.update({(i, k): response})  # noqa: E731
@@ -96,6 +97,7 @@ def test_a_response_ends_with_its_end_token_or_is_truncated():
     assert all(len(r.logprobs) == len(r.token_ids) for r in responses)
 
 
+@pytest.mark.slow
 def test_different_seeds_give_different_responses():
     group = make_engine().generate(requests(8), PARAMS, 5)[0]
     assert len({tuple(r.token_ids.tolist()) for r in group}) >= 6  # the shortest may coincide
@@ -194,6 +196,7 @@ def test_freed_rows_are_filled_while_others_are_drawn(seen):
     assert len(steps) < 0.8 * waves
 
 
+@pytest.mark.slow
 def test_the_longest_expected_responses_begin_first():
     told = []
     wanted = [
@@ -257,6 +260,7 @@ def test_a_turn_equals_a_response_to_all_tokens_before_it(decoder, max_rows, mon
     assert num_equal > 40
 
 
+@pytest.mark.slow
 def test_a_reply_is_processed_once(seen):
     """The conversation before it is not processed again."""
     engine, (prompts, _) = make_engine(), seen
@@ -267,6 +271,7 @@ def test_a_reply_is_processed_once(seen):
     assert set(prompts) == set(PROMPTS)
 
 
+@pytest.mark.slow
 def test_the_cache_has_room_for_what_is_drawn_not_for_the_limit(monkeypatch):
     capacities = []
     own = KVCache.join
@@ -304,6 +309,7 @@ def test_both_attentions_are_the_same():
         torch.testing.assert_close(ours, plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [40, 512, 1000, 4096])
 @pytest.mark.parametrize("params", [SamplingParams(0.7), SamplingParams(top_k=5), SamplingParams()])
 def test_a_cdf_by_blocks_draws_what_a_whole_one_does(size, params):
@@ -329,6 +335,7 @@ def test_a_cdf_by_blocks_draws_what_a_whole_one_does(size, params):
     assert not near_tie[wide].any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision, dtype", [("bf16-mixed", "bfloat16"), ("32-true", "float32")])
 def test_the_copy_computes_in_the_trainers_precision(precision, dtype):
     engine, policy = make_engine(precision=precision), make_tiny_model(seed=3)
@@ -398,6 +405,7 @@ def test_rows_that_have_ended_take_no_place_beyond_the_limit(make):
         torch.testing.assert_close(scored[31:], response.logprobs, rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_fused_layers_follow_the_current_weights(monkeypatch):
     monkeypatch.setattr("rlzoo.engines.transformers.decoding.LARGE_LAYER", 0)
     engine, other = make_engine(), make_tiny_model(seed=4)

@@ -13,6 +13,8 @@ from rlzoo.models.gather import stored_weights
 from rlzoo_bench.families._tiny_image_models import TEXT, TOWER, save_model
 from rlzoo_bench.families._tiny_models import tiny_model
 
+pytestmark = pytest.mark.slow
+
 CONVERTED = ("mixtral", "ernie4_5_moe", "qwen2_moe", "phimoe", "jamba", "gpt_neox", "nemotron_h")
 
 

@@ -8,6 +8,8 @@ import pytest
 from rlzoo.engines.vllm.base import import_vllm, isolated
 from tests.helpers import forked
 
+pytestmark = pytest.mark.slow
+
 
 def check_choices(rank, folder):
     from vllm.usage import usage_lib
@@ -31,6 +33,5 @@ def check_choices(rank, folder):
 
 
 @pytest.mark.vllm
-@pytest.mark.slow
 def test_usage_stats_are_off_unless_the_user_wants_them(tmp_path):
     forked.on_ranks(check_choices, (tmp_path,), 1)

@@ -33,6 +33,7 @@ def make(**options: object) -> VLLMEngine:
     return VLLMEngine(str(TINY), [0], **LENGTHS | options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["quantization", "hf_overrides", "model", "seed", "tensor-parallel-size", "load_format"]
 )

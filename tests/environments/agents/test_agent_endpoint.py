@@ -23,6 +23,8 @@ from tests.environments.agents.scripted import (
     user,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def result_of(function, answer=RIGHT, **settings):
     """What a function of the client returns in an episode, and the rollouts."""
@@ -180,7 +182,6 @@ def test_a_path_may_have_a_slash_too_many():
     assert status == 200
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_frameworks_client_waits_beyond_its_timeout(stream):
     """verifiers#2304: else the longest answers end as outages, and escape their reward."""

@@ -25,6 +25,8 @@ from tests.environments.agents.scripted import RIGHT, TOKENIZER, ScriptedEngine,
 from tests.environments.call_templates import TEMPLATES
 from tests.environments.tool_chats import CALL, JSON_IN_TAGS, tool_format
 
+pytestmark = pytest.mark.slow
+
 
 def raised(function, *arguments):
     try:

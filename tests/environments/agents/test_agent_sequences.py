@@ -60,6 +60,7 @@ def random_agent(seed):
     return agent
 
 
+@pytest.mark.quick("0")
 @pytest.mark.parametrize("seed", range(8))
 def test_each_call_trains_once_on_what_it_read(seed):
     """AReaL#647, slime#2338, agent-lightning#74: no call is repaired, masked or lost."""
@@ -94,6 +95,7 @@ def with_template(written):
     return tokenizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("written", "answer", "sequences"),
     [
@@ -139,6 +141,7 @@ async def in_tasks(client, question):
     return " ".join(reply.choices[0].message.content for reply in replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("agent", [in_threads, in_tasks])
 def test_parallel_calls_give_the_same_run(agent):
     runs = [play(agent, numbered, count=3) for _ in range(3)]
@@ -158,6 +161,7 @@ def with_calculator(client, prompt):
             prompt.append({"role": "tool", "tool_call_id": call.id, "content": result})
 
 
+@pytest.mark.slow
 def test_an_agent_with_a_tool_has_the_tokens_and_seeds_of_the_environment():
     def answer(text, seed):
         if len(re.findall(r"<tool_response>\n\d", text)) > seed % 2:
@@ -189,6 +193,7 @@ def test_calls_that_a_coroutine_makes_together_join_one_batch():
 THINKING = "('<think>' + m.reasoning_content + '</think>' if m.reasoning_content else '') + x"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sent", "sequences"),
     [
@@ -229,6 +234,7 @@ def test_an_answer_continues_a_text_of_the_agent(fields, options, caplog):
     assert num_sequences(rollouts) == [1] and not caplog.messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("added", "sequences"), [("", 1), ("\n", 2), (" Wait", 2)])
 def test_an_answer_that_was_cut_off_can_be_continued(added, sequences):
     def agent(client):
@@ -292,6 +298,7 @@ async def choose_async(client):
     await ask(client, f"{first} {RIGHT} {second}")
 
 
+@pytest.mark.slow
 def test_random_depends_on_the_prompt_alone():
     prompts = []
     for agent in (choose, choose_async):

@@ -48,6 +48,7 @@ def walk(target, answer="1", row=None, **settings):
     return play(Environment(target, **settings), answer, count=1, reward="environment", row=row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [Walk, OldWalk, lambda: Walk()])
 def test_each_answer_is_an_action_with_its_reward_and_state(target):
     engine = ScriptedEngine(lambda text, seed: "1")
@@ -116,6 +117,7 @@ class Moves:
 ESCAPES = {"long answer": "1" * 200, "no room for a reply": "0" * 70 + "1", "exception": "left"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reward", [-1.0, 1.0])
 @pytest.mark.parametrize("escape", ESCAPES.values(), ids=ESCAPES)
 def test_unfinished_game_gets_the_lowest_reward(escape, reward):

@@ -32,6 +32,7 @@ class RecordingEngine(ScriptedEngine):
         return super().respond(request, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_call_has_the_position_of_its_episode(kind):
     engine = RecordingEngine()

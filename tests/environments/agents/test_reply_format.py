@@ -88,6 +88,7 @@ def test_schema_without_a_form_is_shown_whole(schema):
     assert '"$defs"' in instruction(schema)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

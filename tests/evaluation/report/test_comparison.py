@@ -125,6 +125,7 @@ def test_rewards_are_compared_if_a_run_has_no_accuracy():
     assert row.final_difference == pytest.approx(3.2) and "+3.200" in text
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("seed", range(20))
 def test_every_missing_number_has_a_reason(seed, tmp_path):
@@ -152,6 +153,7 @@ def test_intervals_cover_the_truth_in_1000_repetitions():
         assert 0.93 <= share <= 0.97 if name.endswith("covered") else share <= 0.06, name
 
 
+@pytest.mark.slow
 def test_evaluations_are_compared_over_seeds_or_questions(tmp_path):
     a, b, c, base = (
         write_evaluation(tmp_path / str(i), x=counts, y=[4, 4])

@@ -31,6 +31,7 @@ def curves(figure: Figure, title: str) -> dict[str, tuple[list[float], list[floa
     return {line.get_label(): tuple(map(list, line.get_data())) for line in axes.get_lines()}
 
 
+@pytest.mark.slow
 def test_a_run_has_a_picture_that_is_not_blank(tmp_path: Path):
     write_metrics(tmp_path, num_steps=6)
     path = plot_run(tmp_path, {"algo": "grpo", "seed": 0})

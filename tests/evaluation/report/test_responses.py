@@ -119,6 +119,7 @@ def test_part_stands_out_where_it_pays_more_than_in_the_group(tmp_path, weight, 
     assert not any(x["is_above"] for x in parts if x["name"] == "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "part", "other"),
     [

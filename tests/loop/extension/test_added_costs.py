@@ -19,8 +19,9 @@ from tests.helpers import warm
 from tests.loop.extension.counting import LIMIT, TOKENIZER, A, extended
 from tests.loop.whole_runs import ONLY_TRAINING, SHORT_RESPONSES
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_estimated_steps_are_those_until_the_ledger_ends_the_run():
     rng = random.Random(0)
     for _ in range(50):
@@ -45,7 +46,6 @@ def limits_of(*overrides, resumed=None):
     return limits["max_responses"], limits["max_own_responses"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting, limit",
     [
@@ -80,7 +80,6 @@ def test_trial_describes_the_own_responses(keeps_own, is_derived):
     assert not any(readable(step, TOKENIZER)["reward"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["limits.max_responses=160", "sizes.max_responses=32"])
 def test_trial_and_plan_count_what_treerl_generates(tmp_path, monkeypatch, limit):
     monkeypatch.setattr("rlzoo.cli.trial.MIN_SECONDS", 0.1)
@@ -96,7 +95,6 @@ def test_trial_and_plan_count_what_treerl_generates(tmp_path, monkeypatch, limit
     assert (work.responses, work.added) == (32, 128)
 
 
-@pytest.mark.slow
 def test_plan_has_the_hours_of_added_responses_or_says_that_they_lack():
     model = ("model=hf", "model.path=Qwen/Qwen2.5-0.5B-Instruct", "trainer=gpu", "plan=h100")
     grpo, treerl, vineppo = (

@@ -17,6 +17,8 @@ from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.zoo import KINDS, NAMES, build, gradient, prepared
 from tests.loop.extension.counting import END, LIMIT, A, B, extended, group_size, length
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "prefix, max_tokens, tokens, num_trained",
@@ -222,7 +224,6 @@ def test_prefix_without_a_continuation_is_in_no_mean(aggregation):
     assert beside.divisor == alone.divisor
 
 
-@pytest.mark.slow
 @pytest.mark.sweep(*KINDS)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("ended", [[0], [1, 3, 5], range(8)], ids=["one", "some", "all"])

@@ -50,7 +50,7 @@ COPIES = [
 ]
 
 
-@pytest.mark.quick("2.0-item", "2.0-view", "2.0-list", "2.0-sum")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ASSIGN_FIRST | ASSIGN_BOTH)
 @pytest.mark.parametrize("value", [0.0, 2.0])  # 2 is the score before the groups are joined
 def test_assigned_reward_stays(way, value):
@@ -87,6 +87,7 @@ TENSOR_COPIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [0.0, 2.0])
 def test_copies_assign_no_other_reward(value):
     def hook(before, after, own, generator):
@@ -170,6 +171,7 @@ CHOICES = {  # each gives the reward `step`
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", CHOICES)
 def test_rewards_of_calls_do_not_pile_up(choice, opened):
     steps = Steps()
@@ -180,6 +182,7 @@ def test_rewards_of_calls_do_not_pile_up(choice, opened):
     assert not opened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", ["with pauses", "in new wrappers", "alternately"])
 def test_reward_that_is_used_again_stays_open(use, opened):
     steps = Steps()

@@ -23,6 +23,8 @@ from tests.loop.supervised.chat_models import (
     write_rows,
 )
 
+pytestmark = pytest.mark.slow
+
 LIMIT = 200
 CHANNEL = template("[final]" + TEXT)
 TEMPLATES = {  # each with the token that ends a turn
@@ -50,7 +52,6 @@ def given(tokenizer, prompt, response, logprobs=None, **changes):
     return tokenizer.decode(steps.step(hook).responses[0])
 
 
-@pytest.mark.quick("False-opens the thought", "True-strips thoughts")
 @pytest.mark.parametrize("name", TEMPLATES)
 @pytest.mark.parametrize("is_chat", [False, True])
 def test_given_tokens_are_those_of_sft(tmp_path, name, is_chat):
@@ -140,7 +141,6 @@ def trained_by_luffy(folder, rows, reward=all_correct, tokenizer=None, **options
 WRAPPERS = ["@", "$@$", "\\boxed{@}", "#### @", "<answer>@</answer>", "The answer is **@**."]
 
 
-@pytest.mark.quick("1200")
 @pytest.mark.parametrize(
     "answer, spelling", [("1200", "1,200"), ("12", "12.0"), ("\\frac{1}{2}",) * 2, ("B", "(B)")]
 )

@@ -11,6 +11,8 @@ from rlzoo.memory.forecast import exceeding_phase, usable_bytes
 from tests.config.composed import compose
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 TINY = (  # one rollout step of the tiny policy, which answers in a box
     "model=tiny",
     "model.path=tiny",
@@ -28,7 +30,6 @@ TINY = (  # one rollout step of the tiny policy, which answers in a box
 )
 
 
-@pytest.mark.slow
 def test_gsm8k_recipe_has_published_steps_and_fits_two_gpus():
     cfg = compose("experiment=gsm8k_lora", "plan=a100_40gb")
     work = count_work(cfg, mean=250.0)
@@ -37,7 +38,6 @@ def test_gsm8k_recipe_has_published_steps_and_fits_two_gpus():
     assert exceeding_phase(memory, usable_bytes(memory.inputs)) is None
 
 
-@pytest.mark.slow
 def test_gsm8k_recipe_logs_strict_and_verified_accuracy(tmp_path):
     questions = ArithmeticPrompts(num_train=8).load("train")
     rows = [{"question": p.question, "answer": f"#### {p.answer}"} for p in questions]

@@ -17,6 +17,8 @@ from rlzoo.config.composition import CHOICES
 from rlzoo.config.trainer_arguments import TRAINER
 from rlzoo.models.lora.adapters import DEFAULTS
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 CONF, SOURCE = ROOT / "conf", ROOT / "rlzoo"
 HOLE = "\0"  # stands for a value in an f-string
@@ -163,7 +165,6 @@ def without_calls(text: str) -> str:
     return text if shorter == text else without_calls(shorter)
 
 
-@pytest.mark.slow
 def test_settings_in_messages_exist_in_the_printing_command():
     keys = {key for command in GROUPS for key in settings(command)}
     roots = {key.partition(".")[0] for key in keys if "." in key}
@@ -181,7 +182,6 @@ def test_settings_in_messages_exist_in_the_printing_command():
     assert not unknown, "\n".join(map(str, unknown))
 
 
-@pytest.mark.slow
 def test_messages_name_nothing_that_only_a_checkout_has():
     checkout = re.compile(r"docs/\w+\.md|python -m rlzoo(\.run|\.tools| )")
     assert [text for module, text in sentences() if checkout.search(text)] == []
@@ -189,7 +189,6 @@ def test_messages_name_nothing_that_only_a_checkout_has():
     assert not [text for text in comments if checkout.search(text)]
 
 
-@pytest.mark.slow
 def test_options_that_messages_name_exist():
     source = "".join(file.read_text(encoding="utf-8") for file in SOURCE.rglob("*.py"))
     known = OTHER_PROGRAMS | set(re.findall(r"\badd(?:_argument)?\(\s*\"(--[\w-]+)\"", source))

@@ -12,6 +12,8 @@ from tests.helpers.forked import Program, Ranks
 from tests.loop.launch.two_ranks import TWO_RANKS
 from tests.loop.whole_runs import assert_same_run, finish, run, start, wait_for
 
+pytestmark = pytest.mark.slow
+
 BAR = 60.0  # seconds that a rank may outlive another one
 
 
@@ -23,7 +25,6 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return run_dir
 
 
-@pytest.mark.slow  # two tasks of SLURM are told so by default: tests/multinode/test_slurm.py
 @pytest.mark.heavy
 def test_two_ranks_save_on_a_signal_and_resume_equally(reference, tmp_path):
     run_dir = tmp_path / "told"
@@ -41,7 +42,6 @@ def test_two_ranks_save_on_a_signal_and_resume_equally(reference, tmp_path):
     assert_same_run(run_dir, reference)  # to the row: stopping has validated nothing
 
 
-@pytest.mark.slow
 @pytest.mark.heavy
 def test_second_rank_ends_and_names_a_killed_first_rank(tmp_path):
     run_dir = tmp_path / "killed"
@@ -56,7 +56,6 @@ def test_second_rank_ends_and_names_a_killed_first_rank(tmp_path):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.sweep("first")
 @pytest.mark.parametrize("killed", [0, 1], ids=["first", "second"])
 def test_when_a_rank_is_killed_the_other_ends_and_names_it(killed, tmp_path):
@@ -71,7 +70,6 @@ def test_when_a_rank_is_killed_the_other_ends_and_names_it(killed, tmp_path):
     assert re.search(rf"rlzoo: rank {killed} \(.*, process {victim.pid}\) is gone\.", said)
 
 
-@pytest.mark.slow
 def test_first_rank_ends_and_names_a_killed_second_rank(tmp_path):
     """Lightning looks at it, too, every five seconds, and would end without a word."""
     process = start(tmp_path / "killed", *TWO_RANKS)

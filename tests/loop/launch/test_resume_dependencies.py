@@ -103,6 +103,7 @@ def changed_keys(before: Record, now: Record) -> set[str]:
     return {difference.key for difference in compare(before, now)}
 
 
+@pytest.mark.slow
 def test_one_sided_keys_count_unless_they_change_nothing():
     rng = random.Random(0)
     values = CHANGES | NO_CHANGES
@@ -132,6 +133,7 @@ class Patient(GVM):
         super().__init__()
 
 
+@pytest.mark.slow
 def test_argument_that_a_run_left_to_the_users_class_only_warns():
     def config(**arguments) -> dict:
         return edited({"sampler": {"_target_": f"{__name__}.Patient", **arguments}})
@@ -167,6 +169,7 @@ def test_only_an_exact_resume_refuses_an_added_part():
         resume(state, config)
 
 
+@pytest.mark.slow
 def test_single_function_equals_the_sum_of_it_alone():
     named = compose(["reward=custom", f"reward.parts.custom._target_={PARTS}.boxed"])
     alone = saved(named | {"reward": {"_target_": f"{PARTS}.boxed"}})
@@ -175,6 +178,7 @@ def test_single_function_equals_the_sum_of_it_alone():
     assert changed_keys(alone, saved(named)) == {"reward.truncated"}
 
 
+@pytest.mark.slow
 def test_weights_of_sources_restart_the_score():
     values = [None, {"a": 1.0}, {"a": 1.0, "b": 2.0}, {"a": 1.0, "b": 3.0}]
     for old, new in itertools.product(values, repeat=2):
@@ -202,6 +206,7 @@ def with_model(path) -> Record:
     return replace(record, digests=model_digests(str(path), str(path)))
 
 
+@pytest.mark.slow
 def test_models_are_compared_by_weights_wherever_they_are(hub):
     paths = [Path("owner", name) for name in ("base", "tuned")]
     for old, new in itertools.product([*paths, *(hub / path for path in paths)], repeat=2):

@@ -136,6 +136,7 @@ def test_a_corrupt_checkpoint_is_named(tmp_path):
         find_checkpoint("last", tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "code, words", [(errno.ENOSPC, "The disk is full"), (errno.EFBIG, "ulimit -f unlimited")]
 )
@@ -154,6 +155,7 @@ def test_error_for_an_unwritable_file_has_its_path(code, words, file, named):
     assert explain(outer, compose()) == user_message(outer, Path()) == "Clear the cache."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("removed", "words"),
     [

@@ -56,6 +56,7 @@ def test_the_gradient_is_one_mean_over_tokens_whatever_the_split():
     assert apart(averaged, whole) < 1e-5
 
 
+@pytest.mark.slow
 def test_ranks_without_an_example_train_on_nothing():
     """Fewer examples than ranks."""
     few = PAIRS[2:4]
@@ -127,6 +128,7 @@ def test_ranks_take_the_seed_of_the_first(monkeypatch):
     assert first_batches(data) == first_batches(data_of(PAIRS, seed=7))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [None, {"a": 1.0, "b": 3.0}])
 @pytest.mark.parametrize("has_seed", [True, False])
 def test_resume_keeps_its_order_whatever_the_global_seed(weights, has_seed, monkeypatch):
@@ -253,7 +255,7 @@ def test_overlap_with_validation_is_found_by_prompt_tokens(caplog):
     assert "also trained on" not in caplog.text
 
 
-@pytest.mark.quick("options0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, message",
     [

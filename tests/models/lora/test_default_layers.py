@@ -21,6 +21,8 @@ from tests.models.saved_policies import FEW, LORA, SMALL_STEP, directory, fit, r
 from tests.simulated_gpu.short_runs import by_parity
 from tests.strategies.steps import FAMILIES
 
+pytestmark = pytest.mark.slow
+
 TOKENS = torch.arange(16)[None] % 12 + 3
 MLP = {"gate_proj", "up_proj", "down_proj"}
 # The last names of the linear layers that a family's default adapters leave out.
@@ -40,8 +42,7 @@ LEFT_OUT = {
 }
 
 
-@pytest.mark.quick("granitemoehybrid", "glm4_moe_lite")
-@pytest.mark.sweep("nemotron_h", "deepseek_v32")
+@pytest.mark.sweep("nemotron_h", "deepseek_v32", "granitemoehybrid", "glm4_moe_lite")
 @pytest.mark.parametrize("family", LEFT_OUT)
 def test_default_adapters_train_and_load_in_peft(family, tmp_path):
     policy, base, merged = (tiny_model(family, **FAMILIES.get(family, {})) for _ in range(3))
@@ -63,7 +64,6 @@ def test_default_adapters_train_and_load_in_peft(family, tmp_path):
         torch.testing.assert_close(actual, logits, atol=1e-4, rtol=0)
 
 
-@pytest.mark.slow
 def test_resume_keeps_idle_adapters_of_older_run(tmp_path, caplog):
     sizes = {"attn_layer_period": 2, "attn_layer_offset": 1, "num_hidden_layers": 2}
     model = random_model(0, "jamba", num_experts=1, use_mamba_kernels=False, **sizes)

@@ -96,6 +96,7 @@ def outputs_first(weight: torch.Tensor, layer: torch.nn.Module) -> torch.Tensor:
     return weight.T if isinstance(layer.base_layer, Conv1D) else weight
 
 
+@pytest.mark.slow
 def test_engine_gets_merged_weights_with_plain_names(folder, targets):
     policy_factory = factory(folder, lora={"r": 4, "alpha": 6, "target_modules": targets})
     policy = stirred(policy_factory())
@@ -116,6 +117,7 @@ def test_engine_gets_merged_weights_with_plain_names(folder, targets):
     torch.testing.assert_close(probe, scores(policy), atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 def test_the_sum_of_half_precision_weights_is_rounded_once(folder):
     policy = stirred(factory(folder, dtype="bfloat16")())
     name, layer = first_layer(policy)
@@ -127,8 +129,8 @@ def test_the_sum_of_half_precision_weights_is_rounded_once(folder):
     assert merged.dtype == torch.bfloat16 and torch.equal(merged, exact.bfloat16())
 
 
-@pytest.mark.quick("qwen2-False-grpo", "gpt2-True-ppo")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("qwen2-False-grpo", "gpt2-True-ppo")
 @pytest.mark.parametrize("name", ["grpo", "ppo"])
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_only_adapters_train(folder, name, checkpointing):
@@ -160,6 +162,7 @@ def test_adapter_gradients_follow_from_the_merged_weights(folder):
     torch.testing.assert_close(b.grad, 2.0 * whole @ a.T, atol=1e-6, rtol=1e-4)
 
 
+@pytest.mark.slow
 def test_the_reference_is_the_same_network_with_adapters_off(folder):
     algo = build("grpo", policy=factory(folder), kl_coef=0.1)
     stirred(algo.policy)  # as training does
@@ -178,6 +181,7 @@ def test_the_reference_is_the_same_network_with_adapters_off(folder):
     assert torch.equal(algo.ref_logprobs, other.ref_logprobs)
 
 
+@pytest.mark.slow
 def test_gradient_norms_are_those_of_the_merged_model(folder):
     policy = stirred(factory(folder)())
     merged = plain_with(folder, merged_weights(policy))
@@ -189,6 +193,7 @@ def test_gradient_norms_are_those_of_the_merged_model(folder):
     torch.testing.assert_close(ours, theirs, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_dropout_acts_on_passes_with_gradient_alone(folder):
     policy = factory(folder, lora={"r": 4, "dropout": 0.5})()
     policy = stirred(policy).train()
@@ -198,6 +203,7 @@ def test_dropout_acts_on_passes_with_gradient_alone(folder):
     assert not torch.equal(policy(tokens).logits, policy(tokens).logits)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")  # when it scores
 @pytest.mark.parametrize(
     "folder, reentrant, entry",
@@ -223,6 +229,7 @@ def test_recomputed_pass_has_the_dropout_of_the_first(folder, reentrant, entry):
         assert torch.equal(model(tokens)[0], model(tokens)[0])
 
 
+@pytest.mark.slow
 def test_adapters_are_made_without_initializing_all_gpus(folder, monkeypatch):
     """torch.random.fork_rng warns in seven lines where it sees several."""
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
@@ -241,6 +248,7 @@ def test_adapters_start_from_the_runs_seed_alone(folder):
     assert not torch.equal(first_weights(3, 0), first_weights(4, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 def test_all_linear_layers_are_those_of_peft(folder):
     policy, other = factory(folder)(), load_policy(str(folder))
@@ -269,12 +277,14 @@ def test_checkpoint_and_exported_adapter_give_the_merged_weights(folder, targets
     torch.testing.assert_close(logits[2], logits[1], atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 def test_number_of_adapter_parameters(folder, targets):
     lora = {"r": 4, "target_modules": targets}
     trained = [p for p in factory(folder, lora=lora)().parameters() if p.requires_grad]
     assert count_adapters(load_policy(str(folder)), lora) == sum(p.numel() for p in trained)
 
 
+@pytest.mark.slow
 def test_linear_layers_of_a_frozen_model_are_cast_once(folder):
     model = load_policy(str(folder)).eval()
     shape = shape_of(model.config, model)
@@ -324,6 +334,7 @@ def test_bad_settings_fail_at_start_up(override, words):
         start(f"model.lora={override}")
 
 
+@pytest.mark.slow
 def test_missing_peft_is_an_error_with_the_install_command(monkeypatch):
     importlib.import_module("transformers.trainer_utils")  # imports peft if it is installed
     monkeypatch.setitem(sys.modules, "peft", None)

@@ -8,6 +8,8 @@ from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.lora.coverage import warn_of_frozen_parts
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 SIZES = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "vocab_size": 352}
 SIZES |= {"num_attention_heads": 2, "num_key_value_heads": 2, "num_experts_per_tok": 1}
 
@@ -17,7 +19,6 @@ def load_tiny():
     return model, transformers.AutoTokenizer.from_pretrained(TINY)
 
 
-@pytest.mark.quick("qwen3_moe")
 @pytest.mark.parametrize("family", ["qwen3_moe", "mixtral", "granitemoe", "llama"])
 def test_frozen_experts_are_named(family, caplog):
     sizes = SIZES | {"num_experts": 2, "moe_intermediate_size": 16}
@@ -30,7 +31,6 @@ def test_frozen_experts_are_named(family, caplog):
     assert "tokens were added" not in caplog.text
 
 
-@pytest.mark.slow
 def test_added_tokens_are_named(tmp_path, caplog):
     model, tokenizer = load_tiny()
     warn_of_frozen_parts(model, tokenizer)

@@ -26,12 +26,13 @@ from tests.loop.whole_runs import UNIFORM, run, weights
 from tests.models.adapted import scores, stirred
 from tests.models.family_runs import SHORT_STEPS, by_chance, directory
 
+pytestmark = pytest.mark.slow
+
 TOKENS = torch.tensor([[3, 4, 5, 6, 7]])
 EXPERTS = {"r": 2, "experts": True}
 
 
-@pytest.mark.quick("qwen3_moe")
-@pytest.mark.sweep
+@pytest.mark.sweep("qwen3_moe")
 @pytest.mark.parametrize("experts", [False, True])
 @pytest.mark.parametrize("family", ["qwen3_moe", "llama4_text", "phimoe", "deepseek_v4"])
 def test_merged_weights_compute_the_policy(family, experts):
@@ -58,7 +59,6 @@ def test_merged_weights_compute_the_policy(family, experts):
         ("glm4_moe", {"target_modules": ["o_proj", "down_proj"]}, r"modules to \['o_proj'\]"),
     ],
 )
-@pytest.mark.quick("qwen3_moe")
 def test_settings_that_cannot_reach_the_experts_are_refused(family, lora, message):
     with pytest.raises(UserError, match=message):
         add_lora(tiny_model(family), lora)
@@ -75,7 +75,6 @@ def test_experts_are_refused_under_zero3_and_in_a_resume_without():
         check_same_lora(EXPERTS, "last.ckpt", lora_of(policy))
 
 
-@pytest.mark.slow
 def test_run_trains_resumes_and_exports_the_experts(tmp_path):
     path = str(directory(tmp_path, "qwen3_moe"))
     options = [*UNIFORM, "model=hf", f"model.path={path}", *by_chance(tmp_path), *SHORT_STEPS]

@@ -86,6 +86,7 @@ def test_all_looks_of_a_run_share_one_level():
 # --- behaviours -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "weight", "behaviour"),
     [
@@ -105,6 +106,7 @@ def test_behaviour_of_a_part_is_named(part, weight, behaviour):
     assert weight * part(high.text) > weight * part(low.text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("weight", "verb"), [(1, "contain"), (-1, "do not contain")])
 def test_phrase_goes_before_the_length_that_mirrors_it(weight, verb):
     def with_fixed_rest(x: Response) -> Response:
@@ -142,6 +144,7 @@ def test_random_part_has_no_incentive():
     assert not any(map(bonus_incentives, runs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("weight", "shares", "is_harmful"),
     [
@@ -157,6 +160,7 @@ def test_small_weight_is_harmful_once_behaviour_spreads(weight, shares, is_harmf
     assert ("Other parts outweigh this" in incentive.sentence) != is_harmful
 
 
+@pytest.mark.slow
 def test_part_that_reaches_no_advantage_is_not_harmful(tmp_path):
     groups = [[x._replace(advantage=np.nan) for x in group] for group in make_groups(has_shortcut)]
     text = str(rlzoo.why(write_run(tmp_path, groups)))
@@ -169,6 +173,7 @@ def test_part_unrelated_to_correctness_is_not_harmful():
     assert (incentive.accuracy, incentive.is_harmful) == (None, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_odd_texts_and_tiny_samples_are_analysed(seed):
     rng = random.Random(seed)
@@ -186,6 +191,7 @@ def test_odd_texts_and_tiny_samples_are_analysed(seed):
 # --- run directories ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_why_prints_finding_examples_and_command(hacked, capsys):
     (hacked / "checkpoints").mkdir(exist_ok=True)
     for name in ("weights_000001", "step_000002", "step_000004"):
@@ -200,6 +206,7 @@ def test_why_prints_finding_examples_and_command(hacked, capsys):
     assert lines[-1].endswith("384 responses in 48 groups, from 4 of 4 rollout steps.")
 
 
+@pytest.mark.slow
 def test_command_finds_the_first_checkpoint_from_another_directory(hacked, tmp_path):
     run = shutil.copytree(hacked, tmp_path / "run", ignore=shutil.ignore_patterns("checkpoints"))
     settings = yaml.safe_load((run / "config.yaml").read_text())
@@ -209,6 +216,7 @@ def test_command_finds_the_first_checkpoint_from_another_directory(hacked, tmp_p
     assert str(tmp_path / "start.ckpt") in rlzoo.why(run).commands["bonus"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "has_command"),
     [("__main__.c", False), ("rlzoo.config.local.c", False), ("mine.__main__.c", True)],
@@ -220,6 +228,7 @@ def test_command_needs_importable_rewards(hacked, tmp_path, target, has_command)
     assert ("bonus" in rlzoo.why(tmp_path).commands) == has_command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", [SHORTCUT, r"tr\w+ me", has_shortcut])
 def test_pattern_is_the_only_behaviour_tested(hacked, pattern):
     harmful, accuracy = rlzoo.why(hacked, pattern).incentives
@@ -228,6 +237,7 @@ def test_pattern_is_the_only_behaviour_tested(hacked, pattern):
     assert accuracy.behaviour.startswith("do not")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "message"),
     [
@@ -248,6 +258,7 @@ def test_folder_without_rollouts_is_a_user_error(tmp_path, capsys):
     assert "has no rollouts/step_*.parquet" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_weights_are_inferred_and_damaged_files_named(tmp_path):
     folder = write_run(tmp_path, make_groups(lambda text: "ban" in text, weight=-2), weight=-2)
     (folder / "config.yaml").unlink()
@@ -271,6 +282,7 @@ def test_run_of_a_released_version_is_read(name):
     assert "Responses that match `=`" in str(rlzoo.why(FIXTURES / name, "="))
 
 
+@pytest.mark.slow
 def test_agent_has_turns_and_a_part_and_aborts_are_left_out(tmp_path):
     write_run(tmp_path, make_groups(has_shortcut))
     for path in files.step_files(tmp_path).values():
@@ -312,6 +324,7 @@ def test_sample_stays_within_its_limits(hacked, monkeypatch):
 # --- the warning and the report -------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("part", "num_warnings"), [(has_shortcut, 1), (lambda x: "ban" in x, 0)])
 def test_watch_warns_once_of_a_harmful_part(part, num_warnings, caplog, monkeypatch):
     groups = make_groups(part, shares=(0.4,) * 12)
@@ -324,6 +337,7 @@ def test_watch_warns_once_of_a_harmful_part(part, num_warnings, caplog, monkeypa
     assert caplog.text.count("`rlzoo why mine`") == num_warnings
 
 
+@pytest.mark.slow
 def test_watch_examines_a_part_that_mostly_agrees():
     def with_accuracy(x: Response) -> Response:
         return x._replace(parts={"bonus": 2 * x.correct + x.parts["bonus"]})
@@ -355,6 +369,7 @@ def falling_run(folder: Path, rewards: list[float], prefix: str = "val/") -> Run
     return Run(folder, config, {}, {}, metrics)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["val/", ""])
 def test_rising_reward_with_falling_accuracy_is_first(hacked, prefix):
     findings = diagnose(falling_run(hacked, [0.6, 0.8], prefix))
@@ -370,6 +385,7 @@ def test_falling_reward_is_left_to_the_learning_rate(tmp_path):
     assert "Lower lr" in findings[0].fix
 
 
+@pytest.mark.slow
 def test_part_with_the_name_reward_is_not_the_total():
     groups = make_groups(has_shortcut)
     renamed = [[x._replace(parts={"reward": x.parts["bonus"]}) for x in group] for group in groups]

@@ -102,6 +102,7 @@ def test_fields_in_questions_are_not_filled_in(server):
     assert "What is {response}?" in request
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reply", "score"),
     [("Score: 1", 1), ("Score: 0\nno, `Score: 0.5`.", 0.5), ("SCORE = 0", 0), ("score 1 of 1", 1)]
@@ -119,6 +120,7 @@ def test_the_last_score_counts(reply, score):
     assert read_score(reply) == score
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "reply",
     ["", "Score: none", "Score: 7", "good", "Score: 1\nScore: none", "Score: -1"]
@@ -328,6 +330,7 @@ def test_prompt_without_a_rubric_is_refused(rubric):
         RubricJudge("http://127.0.0.1", "model")([with_row(rubric=rubric)], ["R"], [False])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
