@@ -63,8 +63,14 @@ ANSWERS = {
 }
 
 
-@pytest.mark.quick("learning_rat", "sync_ref", "critic.optim", "actor_rollout_ref.rollout.n=")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep(
+    "learning_rate=1e",
+    "learning_rat=1e",
+    "critic.optim.lr=1e",
+    "actor_rollout_ref.rollout.n=8",
+    "sync_ref_model=true",
+)
 @pytest.mark.parametrize(("override", "words"), ANSWERS.items())
 def test_setting_of_trl_or_verl_is_translated(override, words):
     with pytest.raises(UnknownKeys) as raised, hydra_config([override]):
@@ -82,12 +88,14 @@ def test_epsilon_sets_both_bounds_in_a_program():
     assert "clip_low" in advice and "clip_high" in advice
 
 
+@pytest.mark.slow
 def test_setting_that_is_added_with_a_plus_is_translated():
     with pytest.raises(UserError, match="data.template.max_image_pixels=VALUE"):
         with hydra_config(["+data.max_pixels=4096"]) as cfg:
             check_settings(cfg)
 
 
+@pytest.mark.slow
 def test_keyword_of_a_program_may_have_a_plus():
     settings = {"+algo.optimizer.eps": 1e-6, "++kl_coef": 0.5, "+sampler": "uniform"}
     with configured_by([], settings) as cfg:
@@ -109,6 +117,7 @@ def test_sections_that_notes_name_exist():
         assert f"# {title}\n" in (ROOT / "docs" / page).read_text()
 
 
+@pytest.mark.slow
 def test_settings_of_the_tables_exist():
     keys = {"algo", "reward", "sampler", "engine", "environment", "strategy", "logger", "model"}
     keys |= {"engine.addresses", "data", "agent", "environment.max_episodes"}

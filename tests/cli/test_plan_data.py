@@ -20,7 +20,7 @@ def test_presets_on_the_hub_have_sizes():
     assert unknown == {"numina_dpo", "numina_ppo"}
 
 
-@pytest.mark.quick("data=gsm8k-")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "train", "val"),
     [
@@ -66,6 +66,7 @@ def test_benchmark_with_its_own_interval_adds_validations():
     assert work.validations == work.steps + 1 > 2
 
 
+@pytest.mark.slow
 def test_validation_is_counted_as_the_callback_is_set():
     cfg = compose("callbacks.validation.every=1", "eval=gsm8k", "eval.gsm8k.split=val")
     work = count_work(cfg, 10)

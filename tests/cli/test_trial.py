@@ -111,6 +111,7 @@ def test_start_of_the_verifier_counts_once(tmp_path, monkeypatch):
     assert sum(result.seconds.values()) < 3600 < result.start_seconds
 
 
+@pytest.mark.slow
 def test_a_run_that_samples_nothing_has_no_trial(tmp_path):
     assert "trial=true generates responses" in warm.refused(
         tmp_path, "trial=true", "algo=sft", "limits.max_updates=1", small=False
@@ -284,6 +285,7 @@ def measured(**changes):
     return result
 
 
+@pytest.mark.slow
 def test_time_follows_validation_and_each_limit():
     cfg = compose(*warm.SMALL, "limits.max_responses=160")
     short, long = (measured(val_lengths=[n], num_validated=8) for n in (10, 50))
@@ -321,6 +323,7 @@ def test_time_is_a_lower_bound_if_the_trial_truncates(tmp_path, monkeypatch):
     assert "This is a lower bound: 100% of the responses" in output
 
 
+@pytest.mark.slow
 def test_valid_run_gives_a_valid_trial():
     cfg = compose(
         "algo.scheduler._target_=transformers.get_cosine_schedule_with_warmup",

@@ -33,6 +33,7 @@ def test_released_defaults_stay_unless_overridden(resumed, overrides, expected):
         assert (cfg.limits.max_responses, cfg.callbacks.validation.every) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ADDED_SETTINGS)
 def test_run_without_a_setting_resumes_as_it_began(name):
     cfg = compose_in_program(["algo=sft", "data=file", "environment=agent"], "train")
@@ -48,6 +49,7 @@ def test_run_without_a_setting_resumes_as_it_began(name):
         assert cfg[group][name] == released
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 def test_run_keeps_its_parser(version):
     cfg = compose_in_program(["data=file"], "train")

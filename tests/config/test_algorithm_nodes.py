@@ -41,6 +41,7 @@ def test_nodes_have_the_arguments_and_defaults_of_the_imported_classes():
                 assert node[name] == parameters[name].default, (path, name)
 
 
+@pytest.mark.slow
 def test_every_key_has_an_explanation():
     for path in class_files():
         explained = {key for _, texts in algorithm_comments(path) for key in texts if texts[key]}
@@ -88,7 +89,7 @@ def compose_file(folder, text, *overrides):
     return compose_config(["algo=mine", search, "run_dir=unused", *overrides], "train")
 
 
-@pytest.mark.quick("grpo")
+@pytest.mark.slow
 @pytest.mark.parametrize("included", ["shared", "clipped", "grpo"])
 def test_class_in_a_users_file_gets_only_what_is_set(included, tmp_path):
     text = f"defaults: [{included}, _self_]\n_target_: {__name__}.Wider\nclip_high: 0.2\n"
@@ -99,6 +100,7 @@ def test_class_in_a_users_file_gets_only_what_is_set(included, tmp_path):
     assert arguments == {"clip_high": 0.2, "kl_coef": 0.5}
 
 
+@pytest.mark.slow
 def test_override_reaches_the_class_although_it_is_the_default():
     with configured_by(["kl_coef=0.0"], algorithm_choice(Wider) | {"passes": 1}) as cfg:
         check_settings(cfg)
@@ -115,6 +117,7 @@ class TakesNoClip(GRPO):
         super().__init__(policy, clip_low=0.125)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [SetsClip, TakesNoClip])
 def test_file_may_repeat_a_default_that_the_class_does_not_name(cls, tmp_path):
     text = f"defaults: [grpo, _self_]\n_target_: {__name__}.{cls.__name__}\nclip_low: 0.2\n"
@@ -123,6 +126,7 @@ def test_file_may_repeat_a_default_that_the_class_does_not_name(cls, tmp_path):
     assert build_algorithm(cfg).clip_low == 0.125
 
 
+@pytest.mark.slow
 def test_plus_sets_a_key_that_has_a_default():
     cfg = compose_config(["algo=reinforce_rej", "+algo.scale_by_std=true"], "train")
     assert cfg.algo.scale_by_std is True

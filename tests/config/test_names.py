@@ -22,6 +22,7 @@ def nodes(value):
             yield from nodes(child)
 
 
+@pytest.mark.slow
 def test_no_argument_of_a_target_counts_as_misspelt():
     refused = set()
     files = [yaml.load(x.read_text(), yaml.CSafeLoader) for x in conf_dir().rglob("*.yaml")]
@@ -56,6 +57,7 @@ def test_keywords_take_paths_lists_and_mappings_of_any_depth():
         assert cfg.limits.max_responses and cfg.datamodule.responses_per_step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("choices", "expected"),
     [

@@ -36,6 +36,7 @@ def test_every_spelling_sets_only_its_key(overrides, keywords):
     assert names == ["kl_coef"]
 
 
+@pytest.mark.slow
 def test_choice_of_a_file_sets_none_of_its_keys():
     cfg = compose_config(["algo=dapo", "template=raw", "seed=1"], "train")
     assert is_set_by_user(cfg, "algo") and is_set_by_user(cfg, "data.template")
@@ -70,6 +71,7 @@ def test_old_key_counts_under_its_present_name():
     assert is_set_by_user(cfg, "sampler.n_max")
 
 
+@pytest.mark.slow
 def test_settings_of_a_mixture_count_for_its_data_sets():
     overrides = ["data=[a.jsonl,b.jsonl]", "min_val_prompts=8", "data.sources.a.skip_totals=true"]
     cfg = compose_config(overrides, "train")
@@ -96,6 +98,7 @@ def test_evaluation_refuses_a_derived_key_by_its_short_name():
         evaluation("model=tiny", "eval=arithmetic", "init_from=last.ckpt")
 
 
+@pytest.mark.slow
 def test_settings_of_one_suite_win_by_their_short_names():
     template = "data/template@eval.aime24.data.template=raw"
     both = ("model=tiny", "eval=[math500,aime24]", "k=16", "template=number")

@@ -19,7 +19,7 @@ FOLDER = conf_dir() / "experiment"
 RECIPES = sorted(str(x.relative_to(FOLDER).with_suffix("")) for x in FOLDER.rglob("*.yaml"))
 
 
-@pytest.mark.quick("open_rs/exp3 trainer=gpu8")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
@@ -116,6 +116,7 @@ def test_saved_run_replaces_no_choice_in_silence(caplog):
     assert "comes with sampler=dynamic" in caplog.text
 
 
+@pytest.mark.slow
 def test_setting_of_a_suite_wins_in_any_spelling():
     own = ["++eval.gsm8k.k=3", "eval.gsm8k={top_k:5}"]
     suite = configuration(["eval=gsm8k", *own, "k=8", "top_k=9", "top_p=0.5"]).eval.gsm8k

@@ -75,6 +75,7 @@ def test_a_subclass_of_the_supervised_data_module_is_supervised(caplog):
     assert "val_every=4 has no effect" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_subclass_of_a_strategy_saves_as_its_base_does():
     assert (
         strategy_kind(compose("strategy=fsdp", f"strategy._target_={__name__}.OwnStrategy"))
@@ -123,6 +124,7 @@ def test_a_class_for_another_setting_is_told_apart(key, name, advice):
         check_settings(cfg)
 
 
+@pytest.mark.slow
 def test_classes_are_taken_by_their_own_setting():
     own = {
         "algo": "OwnAlgorithm",
@@ -160,6 +162,7 @@ class Passing(GRPO):
         super().__init__(policy, optimizer, group_size=group_size, **shared)
 
 
+@pytest.mark.slow
 def test_forwarded_argument_has_the_bounds_of_the_base_class():
     with pytest.raises(UserError, match="algo.group_size must be a whole number, at least 2"):
         check_settings(compose(f"algo._target_={__name__}.Passing", "algo.group_size=1"))
@@ -200,7 +203,7 @@ FAILURE = "A = 1\nA[0]\n", r"TypeError: 'int' object is not subscriptable \(FILE
 IMPORT = "import nowhere\n", r"ModuleNotFoundError: No module named 'nowhere' \(FILE, line 1\)"
 
 
-@pytest.mark.quick("reward")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting, key, source, reason",
     [
@@ -226,6 +229,7 @@ def test_a_file_that_cannot_be_imported_is_named_with_line_and_error(
         make_environment(cfg.environment, (), None, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algo, added",
     [

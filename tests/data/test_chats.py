@@ -31,6 +31,7 @@ def load(
     return list(source.load("train"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "chat",
     [
@@ -120,6 +121,7 @@ TOOL_TURNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", TOOL_TURNS)
 @pytest.mark.parametrize("write", [list, json.dumps])
 def test_tool_calls_of_any_layout_give_the_same_chat(tmp_path: Path, layout: str, write) -> None:
@@ -162,6 +164,7 @@ def test_fix_of_a_chat_with_its_answer_works(tmp_path: Path) -> None:
     assert prompt.turns == (ADD, ASK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [1, 250])  # among the rows by which columns are detected, or not
 def test_chat_without_an_answer_is_no_example(tmp_path: Path, place: int) -> None:
     rows = [
@@ -188,6 +191,7 @@ def test_template_may_rewrite_a_turn_but_not_cut_it(role: str) -> None:
     assert missing(lambda text: text[:18]) == missing(lambda text: text[-18:]) == f"the {role} turn"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [json.dumps, str])
 @pytest.mark.parametrize(
     ("question", "answer"),

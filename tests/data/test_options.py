@@ -103,6 +103,7 @@ def load(folder: Path, rows: list[dict[str, Any]], **options: Any) -> list[tuple
     return [(prompt.question, prompt.answer) for prompt in source.load("train")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_options_are_below_the_question_with_letters(tmp_path: Path, layout: str) -> None:
     assert load(tmp_path, [LAYOUTS[layout]]) == [(ASKED, "C")]
@@ -137,6 +138,7 @@ WITH_EMPTY: dict[str, dict[str, Any]] = {  # option B is empty, and C is correct
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", WITH_EMPTY)
 def test_empty_option_leaves_the_letters_of_others(tmp_path: Path, layout: str) -> None:
     row = {"question": Q} | WITH_EMPTY[layout]
@@ -171,6 +173,7 @@ def test_columns_called_answer_may_be_counted_from_1(tmp_path: Path) -> None:
     assert load(tmp_path, [row]) == [("1+1", "2")]
 
 
+@pytest.mark.slow
 def test_the_correct_answer_takes_any_place_among_the_wrong_ones(tmp_path: Path) -> None:
     rows = [
         {"Question": f"{i} + {i}?", "Correct Answer": str(2 * i)}
@@ -194,6 +197,7 @@ def test_the_correct_answer_takes_any_place_among_the_wrong_ones(tmp_path: Path)
     assert f"\n{letter}. D" in question
 
 
+@pytest.mark.slow
 def test_an_option_that_is_always_marked_first_takes_any_place(tmp_path: Path) -> None:
     """As the correct one of TruthfulQA."""
     rows = [
@@ -263,6 +267,7 @@ def test_initials_of_names_are_no_letters_of_options() -> None:
     assert row_options(row, ("choices",)).texts == names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", [-1, "-1", -1.0])
 @pytest.mark.parametrize("names", [("opa", "opb"), ("A", "B"), ("option_1", "option_2")])
 def test_options_without_labels_are_refused(tmp_path, names, label):
@@ -275,6 +280,7 @@ def test_options_without_labels_are_refused(tmp_path, names, label):
     assert load(tmp_path, rows, options_column=None)[0] == ("0?", "-1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ["D", 3, "3.0", "z"])
 @pytest.mark.parametrize("names", [[*"ABCD"], ["first", "second", "third", "fourth"]])
 def test_names_of_listed_columns_change_no_option(

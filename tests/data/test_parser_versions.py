@@ -23,6 +23,7 @@ def test_sentence_is_read_from_the_last_answer_is(tmp_path, options):
     assert load(tmp_path, rows, parser_version=1, **options)[0].answer == "not 3. The answer is 4"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cell", "expected"),
     [
@@ -45,6 +46,7 @@ def test_comma_that_cannot_group_thousands_is_decimal(tmp_path, cell, expected):
     assert answers(parser_version=1) == [cell.strip(), "1,209"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["prompt", "instruction"])
 def test_constant_column_is_not_taken_for_the_question(tmp_path, column):
     rows = [{column: "Solve", "question": f"Solve {i}", "answer": "1"} for i in range(3)]
@@ -58,6 +60,7 @@ THOUGHTS = ["Add.", "The answer is 5.\nNo.", r"Maybe \boxed{5}.", "#### 5", "<an
 ENDINGS = ["{}", r"So \boxed{{{}}}.", "The answer is {}.", "So.\n#### {}"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_thoughts_are_never_the_answer(tmp_path, ending, options):
@@ -85,6 +88,7 @@ def test_earlier_parser_reads_the_thoughts(tmp_path):
         assert (prompt.answer, prompt.solution) == (answer, cell)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"id_column": "question"}], ids=["columns", "rows"])
 @pytest.mark.parametrize(
     ("cell", "answer", "earlier"),
@@ -101,6 +105,7 @@ def test_answer_keeps_its_value(tmp_path, options, cell, answer, earlier):
     assert load(tmp_path, rows, parser_version=3, **options)[0].answer == earlier
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cell", "answer"),
     [
@@ -121,6 +126,7 @@ def test_words_around_the_answer_are_left_out(tmp_path, cell, answer):
     assert load(tmp_path, [{"question": "Which?", "answer": cell}])[0].answer == answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", [list, json.dumps, str])
 @pytest.mark.parametrize(
     "option",
@@ -150,6 +156,7 @@ def test_empty_answer_has_no_format(tmp_path, empty):
     assert [x.answer for x in load(tmp_path, rows, answer_column="optional")] == ["4", ""]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("usual", "rare", "options"),
     [
@@ -184,6 +191,7 @@ def test_chat_as_text_stays_a_chat_beside_a_context(tmp_path):
     assert load(tmp_path, rows)[0].turns == (*chat,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "now", "earlier"),
     [
@@ -247,6 +255,7 @@ def test_order_of_files_and_splits_changes_no_answer(tmp_path):
     assert source.load("val")[0].answer == "1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame", ["<think>a</think>CELL", "<answer>CELL</answer>"])
 @pytest.mark.parametrize(
     ("cell", "current", "earlier"),

@@ -56,6 +56,7 @@ def test_grade_accepts_any_answer_of_a_list(capsys):
     assert capsys.readouterr().out.startswith("correct\nreference answer: -4")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [(0, 1, 2), (1, 2, 0), (2, 0, 1)])
 def test_each_file_has_its_own_answer_format(tmp_path, order):
     files = [["Add.\n#### 1"] * 3, ["2"] * 300, [r"So \boxed{3}."] * 3]

@@ -247,6 +247,7 @@ def test_template_with_a_date_gets_a_fixed_date(
         rendered(tokenizer, date="31.1.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["", "\n", "  {% if true %}x{% endif %}", " a", "{{- 'a' }}"])
 @pytest.mark.parametrize("form", ["%d %B %Y", "%Y-%m-%d, %H:%M", "%A, %-d %b %y"])
 def test_a_fixed_date_changes_nothing_else(tokenizer, start, form):
@@ -319,6 +320,7 @@ def test_a_chat_is_rendered_as_it_is_and_says_what_is_not_added(
     assert "data.template.system, user_prefix and user_suffix are not added" in caplog.text
 
 
+@pytest.mark.slow
 def test_prompts_are_tokenised_together_as_they_are_alone(
     tokenizer: PreTrainedTokenizerFast,
 ) -> None:
@@ -333,6 +335,7 @@ def test_prompts_are_tokenised_together_as_they_are_alone(
     assert len(together) == 1500
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gsm8k", "jsonl", "parquet", "numina_math"])
 def test_file_sources_carry_the_papers_template(name: str) -> None:
     source = instantiate(compose(f"data={name}", "data.path=train.jsonl").data)
@@ -356,6 +359,7 @@ def test_placeholder_in_a_text_of_the_template_is_named(setting, tokenizer, capl
     assert named == ["question", "topic"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", ['{"city": "Tromsø"}', "{}", ""])
 @pytest.mark.parametrize(
     "rule",
@@ -387,6 +391,7 @@ def test_tools_are_described_in_a_chat_without_a_user():
     assert template.messages(prompt) == [{"role": "system", "content": "Tools. Add."}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["answer", "observation"])
 def test_text_that_only_a_late_row_gets_counts_for_the_limit(tokenizer, cause):
     rows = [Prompt(f"p{i}", f"Say {i}.", "") for i in range(150)]

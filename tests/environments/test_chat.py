@@ -45,6 +45,7 @@ def test_a_template_without_tools_gets_them_in_the_first_message():
     assert text == "<|user|><tool_response>\n3\n</tool_response><|assistant|>"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "template, answer, continuation",
     [
@@ -84,6 +85,7 @@ def test_an_invalid_call_says_why(text, error):
 ALONE = CALL.replace("arguments", "parameters")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "calls"),
     [

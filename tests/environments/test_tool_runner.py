@@ -207,6 +207,7 @@ def fetching(*results, **settings):
     return TOKENIZER.decode(rollouts.responses[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "result", ["\ud83d", 10**5000, "x " * 900], ids=["half a character", "huge number", "long"]
 )

@@ -59,6 +59,7 @@ def test_an_evaluation_that_was_killed_ends_with_the_same_files(whole, tmp_path,
         assert (tmp_path / name).read_bytes() == (whole / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_the_figures_are_those_of_the_responses(whole):
     figures = json.loads((whole / "figures.json").read_text())["arithmetic"]
     rates = pass_rates(whole / "responses" / "suite=arithmetic")
@@ -80,6 +81,7 @@ def test_two_ranks_find_what_one_does(whole, tmp_path):
     assert one == two
 
 
+@pytest.mark.slow
 def test_what_was_drawn_is_judged_anew_beside_the_old_verdicts(whole, tmp_path):
     before = responses(whole)
     passed(f"rescore={whole}", f"run_dir={tmp_path / 'same'}")
@@ -156,6 +158,7 @@ def test_comparison_names_questions_with_other_content(column, whole, tmp_path):
     assert f"reference answer of 1 of their questions, such as {rows['prompt_id'][0]}" in output
 
 
+@pytest.mark.slow
 def test_comparison_prints_latex_with_the_names_of_the_methods(whole, tmp_path):
     other = shutil.copytree(whole, tmp_path / "other")
     methods = f"compare={{First_one:{whole},Second:{other}}}"
@@ -191,6 +194,7 @@ def test_evaluation_refuses_other_weights_in_its_folder(whole, tmp_path, caplog)
     assert "model.path has other weights" in refused(*asked, f"run_dir={whole}")
 
 
+@pytest.mark.slow
 def test_files_are_suites():
     one = configuration(["eval=held-out.jsonl", "eval.file.k=3"]).eval
     assert (one.file.data.test_path, one.file.k) == ("held-out.jsonl", 3)

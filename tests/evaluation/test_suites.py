@@ -28,8 +28,8 @@ QUESTIONS = {
 }
 
 
-@pytest.mark.quick("aime24", "arithmetic", "file")
-@pytest.mark.sweep
+@pytest.mark.slow
+@pytest.mark.sweep("aime24", "arithmetic", "file")
 @pytest.mark.parametrize("name", NAMES)
 def test_every_suite_finds_its_questions(name):
     """Of local copies, where this machine has them."""
@@ -44,6 +44,7 @@ def test_every_suite_finds_its_questions(name):
             assert instantiate(node).data.load  # the others' are on the hub
 
 
+@pytest.mark.slow
 def test_settings_of_one_suite_override_those_of_all():
     arguments = [
         "eval=[gvm,arithmetic]",
@@ -73,6 +74,7 @@ def test_greedy_sampling_generates_one_response_to_each_question(caplog, greedy,
     assert (f"not k=4: with {greedy} all responses" in caplog.text) == warns
 
 
+@pytest.mark.slow
 def test_a_template_is_every_suites_but_where_one_has_its_own():
     own = "data/template@eval.amc23.data.template=user_boxed"
     found = configuration(["eval=[aime24,amc23]", "template=plain", own]).eval
@@ -82,6 +84,7 @@ def test_a_template_is_every_suites_but_where_one_has_its_own():
         configuration(["eval=aime24", "template=qwen_boxd"])
 
 
+@pytest.mark.slow
 def test_a_question_that_leaves_no_room_for_a_response_is_named():
     tokenizer = load_tokenizer("tiny")
     tokenizer.token_limits = tokenizer.token_limits._replace(longest=4)
@@ -117,6 +120,7 @@ def test_a_copy_behind_links_is_found_once(tmp_path):
     assert find_copy("math500", str(copies), ["math500"]) == str(copies / "a" / "math500.jsonl")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "expected"), [(None, "any"), ("any", "any"), ("auto", "auto")])
 def test_suite_reads_answers_for_the_reward_unless_run_began_otherwise(before, expected):
     cfg = configuration(["eval=mine.jsonl", "reward=tests.helpers.number_run.share_of_digits"])

@@ -81,6 +81,7 @@ def test_a_schedule_continues_where_it_was():
     assert shares(cosine, 5, start=3) == shares(cosine, 8)[3:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings, message",
     [
@@ -141,6 +142,7 @@ def test_muon_is_refused_only_for_whole_models():
     assert not build_trial(composed([*muon, f"algo._target_={__name__}.OwnParameters"]))[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings, warned",
     [

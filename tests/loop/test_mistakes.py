@@ -36,6 +36,7 @@ def method(self, *arguments):
     """Has no body that could use a name."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, hook",
     [
@@ -77,6 +78,7 @@ def test_hooks_of_the_manual_are_known():
     assert "select" in names and names <= {*HOOKS} <= {*dir(GRPO)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hook, function",
     [
@@ -99,6 +101,7 @@ def test_wrong_shape_is_an_error_with_the_hooks_name(hook, function):
         gradient(algo, step())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "selection, warns",
     [([0, 3], True), ([4, 3, 2, 1, 0], True), ([True, True], True), ([1, 0, 1, 1, 0], False)],
@@ -108,6 +111,7 @@ def test_selection_that_is_no_mask_trains_with_a_warning(selection, warns, caplo
     assert ("Mine.select returned" in caplog.text) == warns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, advice",
     [
@@ -130,6 +134,7 @@ def penalize_in(hook):
     return type(hook, (GRPO,), {hook: penalize})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("excludes_one", [False, True])
 @pytest.mark.parametrize(
     "base",

@@ -103,6 +103,7 @@ def test_microbatch_is_as_large_as_fits(large):
         forecasts.check_memory(longest)
 
 
+@pytest.mark.slow
 def test_the_sequences_of_an_agent_fill_a_microbatch_whatever_the_data_has(large):
     sizes = ("datamodule.responses_per_step=4", "algo.tokens_per_microbatch=9000")
     limits = ("datamodule.max_prompt_tokens=900", "datamodule.max_response_tokens=100")
@@ -128,6 +129,7 @@ def test_the_engine_gets_what_the_trainer_leaves(large):
     forecasts.check_memory(awake)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_resumed_run_keeps_its_microbatches_if_they_fit(checkpointing, large):
     options = ("trainer=gpu", f"model.gradient_checkpointing={checkpointing}")
@@ -139,6 +141,7 @@ def test_resumed_run_keeps_its_microbatches_if_they_fit(checkpointing, large):
         assert resumed.inputs.tokens is None
 
 
+@pytest.mark.slow
 def test_same_devices_keep_memory_settings_with_any_estimate(large):
     for total in (48e9, 80e9):
         first = foreseen(large["1.5B"], "trainer=gpu", total=total)
@@ -165,6 +168,7 @@ def test_resumed_run_keeps_gradient_checkpointing(large):
         assert resumed.inputs.setting.recompute == recorded
 
 
+@pytest.mark.slow
 def test_vllm_caches_states_in_place_of_keys_in_recurrent_layers():
     config = Qwen3_5TextConfig()  # 9B: 24 recurrent layers of 32 x 128 x 128, 8 of attention
     shape = shape_of(config, empty_model(config))
@@ -190,6 +194,7 @@ def test_the_reference_and_the_critic_count(large):
     assert ppo.training["optimizer"] == 2 * plain.training["optimizer"]
 
 
+@pytest.mark.slow
 def test_a_teacher_has_its_own_size(large, tmp_path):
     opd = ("trainer=gpu", "algo=opd", "trainer.precision=bf16-true", "model.dtype=bfloat16")
     known = foreseen(large["1.5B"], *opd, "algo.teacher=tiny")
@@ -349,6 +354,7 @@ def test_following_any_advice_makes_the_run_fit(size, total, run, large):
         assert forecasts.exceeding_phase(advised) is None, fix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feature", "refused"),
     [
@@ -373,6 +379,7 @@ def test_auto_microbatches_leave_room_for_an_engine_that_stays_awake(large):
             assert forecasts.exceeding_phase(forecast) is None, (total, tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "part", "bytes_per_parameter"),
     [
@@ -424,6 +431,7 @@ def test_an_engine_larger_than_a_gpu_is_offered_several_gpus(large):
     assert "engine.tensor_parallel=8 engine.gpu_memory_share=auto" in message
 
 
+@pytest.mark.slow
 def test_microbatch_has_room_for_the_longest_sequence(large):
     small = ("trainer=gpu", "algo.tokens_per_microbatch=1024")
     longer, as_long = (
@@ -436,11 +444,13 @@ def test_microbatch_has_room_for_the_longest_sequence(large):
     assert pairs.largest == 2 * 4096
 
 
+@pytest.mark.slow
 def test_on_a_cpu_a_quarter_of_the_memory_is_left_free(large):
     forecast = foreseen(large["1.5B"], total=100e9)
     assert 0.7 * 100e9 < max(forecast.phases.values()) <= 0.75 * 100e9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "engine",
     [
@@ -467,6 +477,7 @@ class Unknown(torch.optim.AdamW):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "moments"),
     [
@@ -488,6 +499,7 @@ def test_optimizer_in_8_bits_has_no_temporaries(large):
     assert "step" not in foreseen(large["1.5B"], *gpu, optimizer).training
 
 
+@pytest.mark.slow
 def test_frozen_weights_have_no_gradients_or_optimizer_states(tmp_path):
     model = load_policy("tiny")
     model.model.layers[0].requires_grad_(False)
@@ -576,6 +588,7 @@ def test_activations_are_recomputed_where_they_do_not_fit(large, size, overrides
     assert foreseen(large[size], "trainer=gpu", *overrides).inputs.setting.recompute
 
 
+@pytest.mark.slow
 def test_evaluation_leaves_memory_to_the_reward_model(large, monkeypatch):
     """vLLM starts after it, and wants its whole share to be free."""
     monkeypatch.setattr(fitting, "empty_model", lambda *_: large["7B"])
@@ -590,6 +603,7 @@ def test_evaluation_leaves_memory_to_the_reward_model(large, monkeypatch):
     assert shares[0] == inputs.MAX_ENGINE_SHARE and 0.75 * GPU < shares[1] * GPU <= GPU - 17e9
 
 
+@pytest.mark.slow
 def test_vllm_cache_is_no_larger_than_all_responses():
     """vLLM keeps an object for each block of 16 tokens, and visits all of them at every sync."""
     cfg = compose("model=tiny", "trainer=gpu", "engine=vllm")
@@ -609,6 +623,7 @@ def test_a_cpu_tells_its_largest_phase_alone(large):
     assert "sampling 5.0 (" in content and "training" not in content and "budgets" not in content
 
 
+@pytest.mark.slow
 def test_a_cpu_refuses_what_is_far_over_alone(large):
     rows = "engine.transformers.max_rows=1"
     near = foreseen(large["1.5B"], rows, total=40e9)
@@ -637,6 +652,7 @@ ON_GPUS = [line for line in commands("docs/scale.md") if " model=" in line]
 assert ON_GPUS, "the page has no command with a model"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ON_GPUS, ids=range(len(ON_GPUS)))
 def test_every_command_of_the_pages_fits_gpus_of_80_gb(line, large):
     overrides = overrides_of(line)
@@ -664,6 +680,7 @@ def test_run_logs_forecast_and_measured_memory(tmp_path: Path):
     assert content["on_paper"].keys() == {"training", "sampling", "syncing"}
 
 
+@pytest.mark.slow
 def test_only_what_says_auto_is_settled():
     cfg = compose("algo.tokens_per_microbatch=2048", "engine.transformers.max_rows=64")
     with contextlib.suppress(UserError):

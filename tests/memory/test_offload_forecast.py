@@ -22,6 +22,8 @@ from rlzoo.models.gpu_specs import GPUS, Gpu
 from tests.config.composed import compose
 from tests.memory.forecasts import LARGE, foreseen
 
+pytestmark = pytest.mark.slow
+
 CARD = GPUS["rtx4090"].memory
 LORA = (
     *("trainer=gpu", "model.lora={r: 16}", "model.dtype=bfloat16"),
@@ -36,7 +38,6 @@ def model():
     return empty_model(LARGE["7B"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [2048, 3072])
 def test_plan_fits_lora_of_7b_on_24_gb(tokens):
     options = (*LORA, f"datamodule.max_response_tokens={tokens}", "plan=rtx4090")
@@ -44,7 +45,6 @@ def test_plan_fits_lora_of_7b_on_24_gb(tokens):
     assert "It fits." in text and "While the engine generates, 15.7 GB of the trainer move" in text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["vllm", "transformers"])
 def test_auto_offloads_only_a_run_that_needs_it(engine, model):
     options = (*LORA, f"engine={engine}")
@@ -57,7 +57,6 @@ def test_auto_offloads_only_a_run_that_needs_it(engine, model):
     assert forecasts.exceeding_phase(never) is not None and not never.offloaded
 
 
-@pytest.mark.slow
 def test_gpu_in_host_memory_keeps_a_quarter_free_and_never_offloads():
     options = ("model=qwen25_math_7b", *LORA, "datamodule.max_response_tokens=3072", "plan=gb10")
     with mock.patch.object(memory, "forecast_memory", wraps=memory.forecast_memory) as spy:
@@ -74,7 +73,6 @@ def timed(model, *options, gpu=GPUS["a6000"], host_bytes=math.inf):
     return with_speed(inputs, configured_hardware(compose(*LORA, *options)), gpu, host_bytes)
 
 
-@pytest.mark.slow
 def test_auto_offloads_exactly_for_a_clear_gain(model):
     base = timed(model)
     choices = set()
@@ -94,7 +92,6 @@ def test_auto_offloads_exactly_for_a_clear_gain(model):
     assert choices == {False, True}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "machine", "offloads"),
     [
@@ -113,7 +110,6 @@ def test_offloading_for_speed_refuses_no_run(options, machine, offloads, model):
     assert (forecast.offloaded > 0) == offloads and forecasts.exceeding_phase(forecast) is None
 
 
-@pytest.mark.slow
 def test_plan_shows_the_choice_and_its_times():
     def plan_text(gpu):
         return "\n".join(plan.plan_lines(compose("model=qwen25_math_7b", *LORA, f"plan={gpu}")))
@@ -136,7 +132,6 @@ def test_buckets_of_ddp_stay_on_the_gpu(model):
     assert forecast.sampling["trainer"] == 4 * forecast.inputs.setting.adapters
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "moved", "staying"),  # bytes per parameter on each of 8 GPUs, with a reference
     [
@@ -157,7 +152,6 @@ def test_sharded_trainer_moves_only_its_optimizer(strategy, moved, staying, mode
     assert forecasts.offloading_seconds(offloaded) == pytest.approx(seconds)
 
 
-@pytest.mark.slow
 def test_auto_offloads_shards_if_the_engine_needs_the_room(model):
     options = ("trainer=gpu8", "strategy=fsdp", "engine=vllm", "engine.kv_cache_gb=45")
     needed = foreseen(model, *options)
@@ -166,7 +160,6 @@ def test_auto_offloads_shards_if_the_engine_needs_the_room(model):
     assert not foreseen(model, *options, "engine.kv_cache_gb=40").offloaded
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "reason"),
     [

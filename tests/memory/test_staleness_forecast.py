@@ -11,6 +11,8 @@ from rlzoo.memory.inputs import memory_inputs
 from tests.config.composed import compose
 from tests.memory.forecasts import GPU, LARGE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def model():
@@ -49,7 +51,6 @@ def planned(max_staleness):
     return compose("model=qwen25_math_15b", "trainer=gpu8", "plan=h100", *options)
 
 
-@pytest.mark.slow
 def test_plan_counts_overlap_and_host_memory():
     on_policy, stale = (plan.plan_run(planned(k)) for k in (0, 7))
     assert stale.hours[0]["generation"] < on_policy.hours[0]["generation"]

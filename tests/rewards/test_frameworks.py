@@ -24,6 +24,8 @@ from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt
 from tests.evaluation import evaluations
 
+pytestmark = pytest.mark.slow
+
 QUESTIONS = ("2 + 2?", "a function that returns a sum")
 ROWS = ({"ground_truth": "4", "task": "math"}, {"ground_truth": "5", "task": "code"})
 PROMPTS = [
@@ -526,7 +528,6 @@ def has_task(completions, task):
     return [x is not None for x in task]
 
 
-@pytest.mark.slow
 def test_evaluation_and_rescoring_pass_a_column_that_few_rows_have(tmp_path):
     rows = [f'{{"question": "{i} + 7?", "answer": "1"}}' for i in range(15)]
     file = tmp_path / "test.jsonl"

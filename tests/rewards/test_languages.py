@@ -153,6 +153,7 @@ def test_long_chinese_reference_is_unverifiable():
     assert verdict(reference, r"\boxed{拼成平行四边形}") is Verdict.UNVERIFIABLE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "unit", ["1万", "或", "答：", "1 ", "1{,}", "1, ", " or", "x for all ", "1以"]
 )

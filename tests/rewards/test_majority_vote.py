@@ -13,6 +13,8 @@ from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.types import Prompt
 from tests.helpers import warm
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def vote():
@@ -32,7 +34,6 @@ def score(vote, groups, references, is_training=True):
     return vote(prompts, texts, [False] * len(texts), is_training=is_training)
 
 
-@pytest.mark.slow
 def test_most_frequent_answer_wins(vote):
     winners = {
         ("3", "4", "4"): [0, 1, 1],
@@ -52,7 +53,6 @@ def test_most_frequent_answer_wins(vote):
     assert not scores.parts
 
 
-@pytest.mark.slow
 def test_reference_answers_grade_validations_only(vote, caplog):
     groups = [("3", "4", "4")] * 2
     trained = score(vote, groups, ["3", ""])
@@ -65,7 +65,6 @@ def test_reference_answers_grade_validations_only(vote, caplog):
     assert "agreement with the majority" in caplog.text
 
 
-@pytest.mark.slow
 def test_run_with_pilots_trains_without_answers_and_validates_with_them(tmp_path):
     prompts = ArithmeticPrompts(num_train=12).load("train")
     rows = {

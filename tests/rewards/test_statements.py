@@ -55,6 +55,7 @@ def chosen(response: str, options: dict[str, str] = ANIMALS, stem: str = "Which 
     return "".join(x for x in "ABCD" if verdict(x, response, question=question) is Verdict.RIGHT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remark", REMARKS)
 def test_remark_on_an_option_changes_no_choice(remark):
     rng = random.Random(remark)
@@ -68,6 +69,7 @@ def test_remark_on_an_option_changes_no_choice(remark):
             assert chosen(response, options) == good[0], response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [ANIMALS, {}])
 @pytest.mark.parametrize(
     ("response", "letter"),
@@ -135,6 +137,7 @@ def test_field_of_an_object_is_the_answer(answer):
         assert verdict("7", text) is Verdict.WRONG
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "value", "fragments"),
     [
@@ -154,6 +157,7 @@ def test_value_with_spaces_is_read_whole(text, value, fragments):
         assert correct == [value], response
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "is_correct"),
     [

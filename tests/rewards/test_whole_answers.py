@@ -42,7 +42,7 @@ def accepts_box(reference, answer, question="", **options):
     return accepts(reference, rf"\boxed{{{answer}}}", question, **options)
 
 
-@pytest.mark.quick("percentages")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FORMS)
 def test_laws_hold_on_generated_answers(kind):
     rng = random.Random(kind)
@@ -247,6 +247,7 @@ def test_rounding_reaches_the_workers_but_not_the_vote(capsys):
     assert capsys.readouterr().out.startswith("correct")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference", "answer"),
     [
@@ -284,6 +285,7 @@ def test_name_or_unit_does_not_change_a_number(form):
         assert accepts(form.replace("#", value), rf"\boxed{{{form.replace('#', spelling)}}}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 @pytest.mark.parametrize(
     ("response", "right", "wrong"),
@@ -318,6 +320,7 @@ def test_whole_final_answer_is_read(response, right, wrong, newline):
     assert not accepts(wrong, response)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "right", "wrong"),
     [
@@ -337,6 +340,7 @@ def test_normalized_answer_keeps_its_meaning(answer, right, wrong):
     assert not accepts_box(wrong, answer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reference", "response"),
     [
@@ -401,6 +405,7 @@ def test_votes_are_whole_answers_to_their_question():
         reward.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "right", "wrong"),
     [
@@ -455,6 +460,7 @@ def test_equal_expression_is_told_from_a_similar_one(answer, right, wrong):
     assert not accepts_box(wrong, answer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [r"\boxed{5}", r"\(\boxed{5}\)", "The answer is 5"])
 def test_second_guess_counts_in_any_markup(first):
     links = [" or #.", ", maybe #.", " (or perhaps #)", ", but possibly #", ". Maybe #?"]
@@ -464,6 +470,7 @@ def test_second_guess_counts_in_any_markup(first):
     assert accepts("5", f"{first}. Maybe 6 was a misprint.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "right", "wrong"),
     [

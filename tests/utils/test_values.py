@@ -118,15 +118,7 @@ NO_VALUES = {
 }
 
 
-@pytest.mark.quick(
-    "datamodule.temperature=nan",
-    "seed=abc",
-    "algo.u",
-    "engine=vllm engine.kv_cache_gb=0",
-    "model.dtype",
-    "strategy=ddp",
-    "sampler=gvm sampler.n_min",
-)
+@pytest.mark.slow
 @pytest.mark.parametrize(("overrides", "words"), NO_VALUES.items(), ids=NO_VALUES)
 def test_a_value_that_is_none_is_refused_with_key_value_and_fix(overrides, words):
     assert words in refusal(*split(overrides))
@@ -172,7 +164,7 @@ MISFITS = {
 }
 
 
-@pytest.mark.quick("+foo", "+sed", "~val", "model=hf", "algo.optimizer=")
+@pytest.mark.slow
 @pytest.mark.parametrize(("override", "words"), MISFITS.items(), ids=MISFITS)
 def test_a_setting_that_nothing_takes_is_refused_with_its_key(override, words):
     assert words in refusal(override)
@@ -201,6 +193,7 @@ class Mine:
         self.anything = anything
 
 
+@pytest.mark.slow
 def test_a_run_tells_all_problems_at_once_and_touches_nothing(tmp_path: Path):
     wrong = ("seed=abc", "debug=maybe", "+foo=1", "~trainer.accelerator", "trainer.devices=null")
     message = warm.refused(tmp_path / "run", *wrong)

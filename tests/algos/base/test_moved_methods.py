@@ -94,6 +94,7 @@ def algorithm_with(name: str, member, place: str, is_used: bool) -> GRPO:
     return algo
 
 
+@pytest.mark.quick("score")
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_an_override_is_called_and_warns(name):
     signatures = (PARAMETERS[name], renamed_parameters(name), "*args, **kwargs")
@@ -104,6 +105,7 @@ def test_an_override_is_called_and_warns(name):
             assert FUNCTIONS[name](algo, *PARAMETERS[name].split(", ")) == "own"
 
 
+@pytest.mark.quick("score")
 @pytest.mark.parametrize("name", FUNCTIONS)
 @pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
 def test_own_member_is_not_taken_for_an_override(name):
@@ -118,6 +120,7 @@ def test_own_member_is_not_taken_for_an_override(name):
         assert built_in(algo, *PARAMETERS[name].split(", ")) == "built in", (member, place)
 
 
+@pytest.mark.quick("score")
 @pytest.mark.parametrize("name", [*FUNCTIONS, *MOVED])
 @pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
 def test_own_submodule_is_not_hidden_by_a_former_member(name):
@@ -162,6 +165,7 @@ def built():
     return algo
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MOVED)
 def test_moved_member_is_found_and_warns(name, built):
     with pytest.warns(OldNameWarning, match=f"PolicyAlgorithm.{name} is now"):

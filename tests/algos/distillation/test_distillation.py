@@ -101,6 +101,7 @@ def test_divergences_on_three_tokens():
     assert top.item() == pytest.approx(0.143841, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_a_teacher_equal_to_the_policy_is_the_reason_for_no_signal():
     rollouts = recorded_rollouts((3, 2))
     rollouts.rewards[:] = 1.0
@@ -162,6 +163,7 @@ def advantages_with_hints(name, rewards):
     return rollouts.advantages.abs() > 1e-6, algo.hints(rollouts)
 
 
+@pytest.mark.slow
 def test_self_distillation_trains_on_responses_with_a_hint():
     trains, hints = advantages_with_hints("sdpo", [1.0, 1.0, 0.0, 0.0, 0.0])
     assert trains.tolist() == [True, True, True, False, False]
@@ -174,6 +176,7 @@ def test_self_distillation_trains_on_responses_with_a_hint():
     assert trains.tolist() == [False, False, False, True, True]
 
 
+@pytest.mark.slow
 def test_a_prompt_with_its_solution_is_encoded_once():
     algo, calls = build("opsd"), []
     encode = algo.hinted_ids
@@ -191,6 +194,7 @@ def test_each_response_gets_its_own_hint_unless_it_is_blank(container):
     assert [x.hinted for x in prompts.values()] == [(ord(x),) for x in "01234567"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("divergence", ["sampled", "reverse"])
 def test_teacher_without_weight_costs_nothing(divergence):
     algo = build("hdpo", divergence=divergence, teacher_coef=0.0)
@@ -279,6 +283,7 @@ def losses(algo, rollouts):
     ]
 
 
+@pytest.mark.slow
 def test_loss_is_equal_for_local_served_and_recorded_teachers(tmp_path):
     tokenizer, rollouts = load_tokenizer(TINY), recorded_rollouts((3, 2))
     rollouts.generated = [torch.arange(len(r)) != 1 for r in rollouts.responses]  # else of a tool
@@ -327,6 +332,7 @@ def test_a_recorded_response_without_a_teacher_is_an_error():
         prepared(algo, rollouts)
 
 
+@pytest.mark.slow
 def test_each_prompt_has_the_teacher_of_its_column():
     rollouts = recorded_rollouts((3, 2))
     for prompt, subject in zip(rollouts.prompts, ("math", "code"), strict=True):

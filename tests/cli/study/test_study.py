@@ -206,6 +206,7 @@ def test_ctrl_c_in_a_study_waits_for_runs_with_a_message(tmp_path, monkeypatch, 
     assert "Stopping when the current runs have saved" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_runs_share_the_gpus_that_the_study_may_use(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     one, two = jobs_of(tmp_path, one=["algo=grpo"], two=["trainer=gpu", "trainer.devices=2"])
@@ -219,7 +220,7 @@ def test_runs_share_the_gpus_that_the_study_may_use(tmp_path, monkeypatch):
     assert [study.slot_gpus(slot, 1, 1) for slot in (0, 3)] == ["4", "7"]
 
 
-@pytest.mark.quick("overrides0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "gpus", "processes"),
     [
@@ -284,6 +285,7 @@ def test_limits_of_slurm_and_docker(membership, folder, limits, tmp_path, monkey
     assert machine.available_cores() == 8
 
 
+@pytest.mark.slow
 def test_every_study_of_the_repository_can_be_read():
     folders = [path.parent for path in Path("experiments").glob("*/variants.yaml")]
     assert len(folders) >= 7
@@ -384,6 +386,7 @@ def test_impossible_metric_is_refused_before_training(metric, overrides, message
         study_main(arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "kept"), [([], ["b"]), (["--keep"], ["a", "b"])])
 def test_only_keeps_deleted_runs_of_other_variants(flags, kept, tmp_path, monkeypatch):
     # Plots take most of the time.

@@ -29,12 +29,14 @@ def chosen(folder, *overrides, width=576, dtype="bfloat16"):
     return cfg.trainer.precision
 
 
+@pytest.mark.slow
 def test_wide_model_takes_bfloat16_and_says_so(tmp_path, caplog):
     caplog.set_level("INFO")
     assert chosen(tmp_path) == "bf16-mixed"
     assert "trainer.precision=bf16-mixed, because this processor" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "override",
     ["trainer.precision=32-true", "model.dtype=float16", "strategy=fsdp", "trainer.num_nodes=2"],

@@ -48,6 +48,7 @@ def sizes(*overrides: str) -> tuple:
     )
 
 
+@pytest.mark.slow
 def test_each_model_brings_its_sizes():
     assert sizes() == (64, 256, 96, "error", 7168, "auto", 1, False)
     assert sizes(*HF) == (1024, 1024, 3072, "drop", None, "auto", None, "auto")
@@ -69,6 +70,7 @@ def test_what_a_user_sets_wins_over_what_a_model_brings():
     assert sizes(*HF, *(f"{key}={value}" for key, value in OWN.items())) == tuple(OWN.values())
 
 
+@pytest.mark.slow
 def test_what_an_experiment_sets_wins_over_what_a_model_brings(tmp_path: Path):
     (tmp_path / "experiment").mkdir()
     lines = ["# @package _global_", "defaults: [{override /model: hf}]", "model: {path: there}"]
@@ -207,6 +209,7 @@ def test_validation_of_a_short_run_is_no_larger_than_the_run():
     assert val_prompts("data=jsonl", "limits.max_responses=512", "data.val_prompts=null") is None
 
 
+@pytest.mark.slow
 def test_resolved_configuration_is_read_only():
     cfg = compose("engine=transformers")
     resolve(cfg)
@@ -229,6 +232,7 @@ def test_a_raised_limit_does_not_change_the_validation_prompts(caplog):
         assert chosen.data.num_val == 128  # which an exact resume then refuses
 
 
+@pytest.mark.slow
 def test_validation_prompts_are_a_seeded_choice(tmp_path: Path):
     file = tmp_path / "rows.jsonl"
     file.write_text("".join(f'{{"question": "{i}?", "answer": "{i}"}}\n' for i in range(400)))
@@ -324,6 +328,7 @@ def test_steps_of_the_tiny_policy_fit_small_data(prompts, epoch, step):
     assert (data.prompts_per_epoch, data.responses_per_step) == (epoch, step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumed", [None, {"limits": {"max_responses": 7}}])
 def test_passes_in_limits_apply_beside_another_limit(resumed):
     cfg = compose("limits.max_responses=${passes:5}", "limits.max_seconds=86400")

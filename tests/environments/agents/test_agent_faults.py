@@ -40,6 +40,7 @@ def by_response(prompts, texts, truncated):
 by_response.by_response = True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reward", [is_right, by_response])
 @pytest.mark.parametrize(
     ("returned", "turn_reward", "wanted", "is_correct"),
@@ -100,6 +101,7 @@ FAULTS = {  # an agent, and what its episode says; None: it does not train
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reward", [is_right, by_response])
 @pytest.mark.parametrize("name", FAULTS)
 def test_a_fault_is_no_way_out_of_a_low_reward_and_harms_no_other_episode(name, reward):
@@ -214,6 +216,7 @@ def test_an_agent_beside_an_environment_is_refused():
         tool_choice((), "calculator", loop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, BaseException])
 def test_a_task_that_exits_harms_no_other_episode(error):
     async def run_code():

@@ -53,6 +53,7 @@ def findings(folder, end, num_early, has_file=True):
     return diagnose(Run(folder, {}, {}, {}, {name: [x] for name, x in metrics.items()}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_early", [5, 8])
 @pytest.mark.parametrize("end", ENDS)
 def test_most_episodes_without_result_are_the_only_finding(end, num_early, tmp_path):

@@ -464,6 +464,7 @@ def test_page_is_valid_json_with_infinite_settings(tmp_path, monkeypatch):
     assert page_data(tmp_path / "page.html")["compare"]["differences"]["clip"] == ["Infinity", 1]
 
 
+@pytest.mark.slow
 def test_panels_follow_the_flags(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name in ("a", "b", "c"):

@@ -59,6 +59,7 @@ READERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", READERS)
 def test_added_responses_change_no_score(reader, tmp_path):
     rng = random.Random(reader)
@@ -78,6 +79,7 @@ def test_generated_responses_count_by_the_own_accuracy(tmp_path):
     assert [row["origin"] for row in rollout_data(run)["rows"]] == [row[1] for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "answers", "num_missing"),
     [
@@ -114,6 +116,7 @@ def test_luffy_that_solves_nothing_is_reported_so(tmp_path):
     assert measure_drift(run.path)["along"]["0"]["entropy"] == pytest.approx(-logprobs.mean(), 1e-4)
 
 
+@pytest.mark.slow
 def test_long_run_on_one_prompt_shows_some_of_its_groups(tmp_path, monkeypatch):
     monkeypatch.setattr("rlzoo.evaluation.report.responses.MAX_RESPONSES", 16)
     run = stored(make_step([(0, "own", True), (0, "own", False)]), tmp_path)

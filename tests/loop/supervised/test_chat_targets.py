@@ -65,6 +65,7 @@ def template_ids(tokenizer, row: dict) -> list[int]:
     return tokenizer.apply_chat_template(row["messages"], **options)["input_ids"]
 
 
+@pytest.mark.quick("settings0-appends")
 @pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.parametrize("settings", [{}, {"assistant_turns": "all"}])
 def test_tokens_are_those_of_the_template(tmp_path, habit, settings):
@@ -82,6 +83,7 @@ def test_tokens_are_those_of_the_template(tmp_path, habit, settings):
         assert len(sequences) == (len(answers) if is_rewritten else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["list", "frame", "completion", "csv"])
 def test_messages_stay_whole_in_every_form_of_data(tmp_path, form):
     tokenizer = tokenizer_with(tmp_path, template())
@@ -115,6 +117,7 @@ CALLING = assistant("I add.", tool_calls=[call({}), call({})])
 PLAIN = template(TEXT, first="")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "messages", "row", "message"),
     [
@@ -141,6 +144,7 @@ TAGGED = assistant("<think>\nHm.</think>7")
 OPENAI = assistant("", tool_calls=[call('{"a": 1}')])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "answer", "target", "warning"),
     [
@@ -194,6 +198,7 @@ def test_solution_ends_with_eos_token_if_asked(tmp_path):
         data.load_state_dict(one_chat(tmp_path, source, assistant("7")).state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "last", "warning"),
     [
@@ -210,6 +215,7 @@ def test_key_of_a_message_is_used_or_named(tmp_path, caplog, first, last, warnin
     assert caplog.text.count(warning) == 1 if warning else "essages" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [{"weight": 0}, {"loss": False}, {"step_loss_mask": 0}])
 def test_turn_of_weight_0_is_not_trained(tmp_path, key):
     turns = [assistant("5"), ASK, assistant("6", **key), ASK, assistant("7")]
@@ -227,6 +233,7 @@ def test_token_that_spans_prompt_and_solution_is_trained(tmp_path, monkeypatch, 
     assert trained(data) == [(template_ids(tokenizer, row), "~7<|end|>")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prompt", "completion", "target"),
     [
