@@ -8,7 +8,7 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from rlzoo.data.cell_text import parse_text
+from rlzoo.data.cell_text import is_filled, parse_text
 from rlzoo.data.messages import Message
 
 ROLES = {
@@ -38,7 +38,8 @@ def role_of(message: Any) -> str | None:
 def standard_chat(chat: Sequence[Any]) -> list[Any]:
     """Returns a chat with its calls in `tool_calls`, and their results in messages of `tool`.
 
-    Calls join the assistant's message before them. All other messages stay as they are.
+    Calls join the assistant's message before them, and reasoning the one after it. All other
+    messages stay as they are.
     """
     messages: list[Any] = []
     has_called = False
@@ -48,11 +49,43 @@ def standard_chat(chat: Sequence[Any]) -> list[Any]:
             has_called = True
             turn = messages.pop() if messages and role_of(messages[-1]) == "assistant" else {}
             messages.append(with_calls(turn, message))
+        elif role == "reasoning" and message.get("type") == role:
+            if text := reasoning_text(message):
+                messages.append({"role": "assistant", "reasoning_content": text})
+        elif role == "assistant" and messages and is_only_reasoning(messages[-1]):
+            messages += split_blocks(message | messages.pop())
         elif role in RESULTS and has_called:
             messages.append(tool_result(content_of(message), message.get("call_id")))
         else:
             messages += split_blocks(message)
     return messages
+
+
+def request_chat(request: Message) -> list[Any]:
+    """Returns the chat of a request to OpenAI's Responses API, whose `input` may be a text."""
+    chat = request.get("input")
+    if not isinstance(chat, list):
+        chat = [{"role": "user", "content": chat}]
+    if is_filled(request.get("instructions")):
+        chat = [{"role": "system", "content": request["instructions"]}, *chat]
+    # Few chat templates know the role `developer`, which is this API's name for `system`.
+    return [x | {"role": "system"} if role_of(x) == "developer" else x for x in chat]
+
+
+def standard_schema(tool: Message) -> Message:
+    """Wraps a tool's schema as chat templates expect, if it has the function's fields itself."""
+    if "function" in tool or "name" not in tool:
+        return tool
+    return {"type": "function", "function": {k: x for k, x in tool.items() if k != "type"}}
+
+
+def reasoning_text(item: Message) -> str:
+    parts = item.get("content") or item.get("summary") or ()
+    return "\n\n".join(str(x["text"]) for x in parts if isinstance(x, dict) and x.get("text"))
+
+
+def is_only_reasoning(message: Any) -> bool:
+    return isinstance(message, dict) and message.keys() == {"role", "reasoning_content"}
 
 
 def content_of(message: Message) -> Any:

@@ -16,8 +16,9 @@ Turns = tuple[dict[str, Any], ...]
 # The usual names of a column that holds chats.
 CHATS = ("messages", "conversations")
 # NeMo Gym stores each prompt as a request to OpenAI's API, with the chat and its tool schemas.
-REQUEST_CHAT = "responses_create_params.input"
-REQUEST_TOOLS = "responses_create_params.tools"
+REQUEST = "responses_create_params"
+REQUEST_CHAT = f"{REQUEST}.input"
+REQUEST_TOOLS = f"{REQUEST}.tools"
 KNOWN_ROLES = ("system", "user", "assistant", "tool")
 # Matches the start of a list of messages that is serialized as a string.
 _CHAT = re.compile(
@@ -177,13 +178,19 @@ def is_answer(message: Any) -> bool:
     return role_of(message) in ("assistant", *CALLS)
 
 
+def has_request(row: Row) -> bool:
+    """Returns whether a row has a request of NeMo Gym, with a message of the user."""
+    chat = get_cell(row, REQUEST_CHAT)
+    return "user" in map(role_of, chat) if isinstance(chat, list) else is_filled(chat)
+
+
 def detect_chat(rows: Sequence[Row]) -> tuple[str, str | None] | None:
     """Detects the chat column, and returns (column name, dotted path to the worked solution).
 
     The solution is the last message if the chats end with the assistant, and otherwise None.
     Without a chat column, the result is None.
     """
-    for name in filled_columns([*CHATS, REQUEST_CHAT], rows):
+    for name in filled_columns(CHATS, rows):
         last = [turn for row in rows if isinstance(turn := get_cell(row, f"{name}.-1"), dict)]
         if last:
             return name, f"{name}.-1" if any(map(is_answer, last)) else None

@@ -33,6 +33,7 @@ from rlzoo.data.chats import (
     REQUEST_CHAT,
     REQUEST_TOOLS,
     detect_chat,
+    has_request,
     is_chat,
     read_objects,
     read_question,
@@ -478,6 +479,9 @@ def resolve_question(settings: Columns, rows: Sequence[Row], name: str) -> Colum
     """
     if settings.question != (AUTO,):
         return settings
+    # A request is the whole prompt, while a question beside it may be only a part.
+    if not settings.is_raw and any(map(has_request, rows)):
+        return settings._replace(question=(REQUEST_CHAT,))
     chat = None if filled_columns(QUESTIONS, rows) else detect_chat(rows)
     if chat is not None:
         column, last_message = chat
@@ -690,9 +694,10 @@ def detect_system(columns: Columns, rows: Sequence[Row]) -> str | None:
 
 def detect_tools(columns: Columns, rows: Sequence[Row]) -> str | None:
     """Detects the column with tool schemas, unless the chats already contain the schemas."""
-    if not any(is_chat(get_cell(row, columns.chat)) for row in rows):
+    is_request = columns.chat == REQUEST_CHAT
+    if not is_request and not any(is_chat(get_cell(row, columns.chat)) for row in rows):
         return None
-    names = [TOOLS, REQUEST_TOOLS] if columns.chat == REQUEST_CHAT else [TOOLS]
+    names = [REQUEST_TOOLS, TOOLS] if is_request else [TOOLS]
     for name in filled_columns(names, rows):
         for row in rows:
             with suppress(InvalidRow):

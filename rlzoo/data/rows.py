@@ -22,8 +22,10 @@ from rlzoo.data.answers import (
     hashes,
 )
 from rlzoo.data.cell_text import is_filled, join_lines, parse_text, to_list, to_number, to_text
-from rlzoo.data.chat_layouts import standard_chat
+from rlzoo.data.chat_layouts import request_chat, standard_chat, standard_schema
 from rlzoo.data.chats import (
+    REQUEST,
+    REQUEST_CHAT,
     Turns,
     first_role,
     has_image_parts,
@@ -196,8 +198,10 @@ class RowReader:
 
 
 def with_standard_chat(row: Row, columns: Columns) -> Row:
-    """Converts a chat that ends with its solution, so that its last message is the whole turn."""
+    """Converts a request to a chat, or a chat so that its last message is the whole solution."""
     name = columns.chat
+    if name == REQUEST_CHAT and isinstance(request := row.get(REQUEST), dict):
+        return row | {REQUEST: request | {"input": request_chat(request)}}
     if columns.solution == f"{name}.-1" and name in row:
         # Reading the question or the solution raises the error again, with the column's name.
         with suppress(InvalidRow):
@@ -264,7 +268,7 @@ def read_template_arguments(row: Row, columns: Columns) -> dict[str, Any]:
         arguments = convert_cell(row, name, "template_arguments_column", read_arguments)
     if (name := columns.tools) and is_filled(get_cell(row, name)):
         if tools := convert_cell(row, name, "tools_column", partial(read_objects, name="tools")):
-            arguments["tools"] = tools
+            arguments["tools"] = [*map(standard_schema, tools)]
     return arguments
 
 

@@ -147,12 +147,27 @@ def test_tool_result_may_be_data(tmp_path: Path, result: Any, text: str) -> None
     assert prompt.turns == (ASK, {"role": "tool", "content": text})
 
 
-def test_request_of_nemo_gym_is_a_chat_with_tools(tmp_path: Path) -> None:
-    tools = [{"type": "function", "name": "multiply"}]
-    row = {"responses_create_params": {"input": [ASK], "tools": tools}, "expected_answer": "B"}
+@pytest.mark.parametrize("others", [{}, {"question": "1"}])
+@pytest.mark.parametrize(
+    "chat",
+    [{"input": [ADD | {"role": "developer"}, ASK]}, {"instructions": "Add.", "input": "1+1"}],
+)
+def test_request_of_nemo_gym_is_a_chat_with_tools(tmp_path: Path, chat, others) -> None:
+    request = chat | {"tools": [{"type": "function", "name": "multiply"}]}
+    row = {"responses_create_params": request, "expected_answer": "B"} | others
     (prompt,) = load(tmp_path, [row | {"options": [{"A": "1"}, {"B": "2"}]}])
-    assert (prompt.turns, prompt.answer) == ((ASK,), "B")
-    assert prompt.template_arguments == {"tools": tools}
+    assert (prompt.turns, prompt.answer) == ((ADD, ASK), "B")
+    schema = {"type": "function", "function": {"name": "multiply"}}
+    assert prompt.template_arguments == {"tools": [schema]}
+
+
+@pytest.mark.parametrize("layout", TOOL_TURNS)
+def test_reasoning_item_joins_the_next_turn(tmp_path: Path, layout: str) -> None:
+    calls, results = TOOL_TURNS[layout]
+    thought = {"type": "reasoning", "summary": [{"type": "summary_text", "text": "Hm."}]}
+    (prompt,) = load(tmp_path, [{"prompt": [ASK, thought, *calls, *results], "answer": 3}])
+    assert [turn.get("reasoning_content") for turn in prompt.turns] == [None, "Hm.", None]
+    assert prompt.turns[1]["content"] == "Wait."
 
 
 def test_fix_of_a_chat_with_its_answer_works(tmp_path: Path) -> None:
