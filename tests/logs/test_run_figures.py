@@ -159,7 +159,7 @@ def test_validation_reward_equal_to_accuracy_is_not_printed(last, lines, tmp_pat
 
 def test_run_without_progress_ends_with_its_cause(tmp_path):
     (tmp_path / "config.yaml").write_text("seed: 0\n")
-    for accuracy, cause in ((1, "Use harder questions"), (0, "algo=sft")):
+    for accuracy, cause in ((1, "no training signal"), (0, "algo=sft")):
         rows = f"rollout_step,reward,accept_rate,degenerate_groups\n1,{accuracy},{accuracy},1\n"
         (tmp_path / "metrics.csv").write_text(rows)
         assert cause in str(RunReport(tmp_path).advice())
