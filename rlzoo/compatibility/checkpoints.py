@@ -143,6 +143,7 @@ def upgrade_run_state(run: dict[str, Any]) -> None:
     run.setdefault("reductions", {})
     run.setdefault("memory", None)
     run.setdefault("source_digest", None)
+    run.setdefault("data_files", None)
     if "queue" not in run:
         ahead = run.pop("ahead", None)
         run["queue"] = [] if ahead is None else [prefetched_step(ahead)]

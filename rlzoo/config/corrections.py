@@ -17,6 +17,7 @@ from rlzoo.compatibility.defaults import ADDED_SETTINGS
 from rlzoo.config.comparison import Difference, compare
 from rlzoo.config.digests import named_files, short_digest
 from rlzoo.config.records import Record, texts_in
+from rlzoo.data.saved_rows import SAVED_ROWS
 from rlzoo.declarations import Effect
 from rlzoo.models.checkpoints import run_state
 from rlzoo.utils.ranks import all_gather, world
@@ -49,9 +50,34 @@ def allow_corrections(
     # The path of a file may differ, since data may move.
     if not all(files_in(x.new, x.key) for x in differences):
         return
-    files = files_in(now.settings.get("data"), "data")
-    is_untouched = not differences and all(is_older(file, path) for file in files)
-    state[SAME_FILES] = all(all_gather(is_untouched))
+    if run["data_files"] is not None:
+        is_untouched = run["data_files"] == describe_data_files(now)
+    else:
+        # Checkpoints before 0.10 do not describe their files.
+        files = [file for file in data_files(now) if not is_same_saved_rows(file, before)]
+        is_untouched = not files or (not differences and all(is_older(x, path) for x in files))
+    state[SAME_FILES] = all(all_gather(is_untouched and not has_own_reader(now)))
+
+
+def describe_data_files(record: Record) -> list[str]:
+    """Returns the name and size of each data file. A copy has the same, and they cost no read."""
+    return sorted(f"{file.name}: {file.stat().st_size} bytes" for file in data_files(record))
+
+
+def data_files(record: Record) -> list[Path]:
+    return files_in(record.settings.get("data"), "data")
+
+
+def is_same_saved_rows(file: Path, before: Record) -> bool:
+    """Returns whether a file holds the rows that a program has passed to the recorded run too."""
+    names = {Path(text).name for _, text in texts_in(before.settings.get("data"), "data")}
+    return file.match(SAVED_ROWS) and file.name in names
+
+
+def has_own_reader(record: Record) -> bool:
+    """Returns whether code outside of rlzoo makes the prompts, which may have changed too."""
+    texts = texts_in(record.settings.get("data"), "data")
+    return any(key.endswith("_target_") and not text.startswith("rlzoo.") for key, text in texts)
 
 
 @functools.cache
@@ -72,11 +98,11 @@ def may_change_prompts(difference: Difference) -> bool:
     return group in ("data", "tokenizer")
 
 
-def files_in(value: Any, key: str) -> list[os.PathLike[str]]:
+def files_in(value: Any, key: str) -> list[Path]:
     return [file for name, text in texts_in(value, key) for file in named_files(name, text)]
 
 
-def is_older(file: os.PathLike[str], checkpoint: str | os.PathLike[str]) -> bool:
+def is_older(file: Path, checkpoint: str | os.PathLike[str]) -> bool:
     """Returns whether a file was last written before a checkpoint; False for one in a bucket."""
     return os.path.exists(checkpoint) and os.path.getmtime(file) <= os.path.getmtime(checkpoint)
 
@@ -88,8 +114,8 @@ def unexplained_changes(
 
     Args:
         state: the data module's state in the checkpoint.
-        has_same_ids: whether the prompts still have their ids and order. Newer files then count as
-            copies, since checkpoints have no digests of files.
+        has_same_ids: whether the prompts still have their ids and order. Files that may have been
+            edited then count as copies, since checkpoints have no digests of files.
     """
     if not changes or SAME_FILES not in state or not (state[SAME_FILES] or has_same_ids):
         return [*changes]

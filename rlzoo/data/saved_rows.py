@@ -25,6 +25,8 @@ from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
 
+# Matches the names of the files of `save_rows`, which hold a hash of their content.
+SAVED_ROWS = "data-*.parquet"
 # This added column numbers the rows, so that identical rows count as separate prompts.
 REPEAT = "rlzoo_repeat"
 # A tiny data set that repeats all its rows, such as `rows * 24`, keeps each copy as a separate
@@ -247,7 +249,7 @@ def warn_of_other_rows(path: Path) -> None:
 
     The warning names the file with the saved rows.
     """
-    earlier = sorted(path.parent.glob("data-*.parquet"), key=os.path.getmtime)
+    earlier = sorted(path.parent.glob(SAVED_ROWS), key=os.path.getmtime)
     if earlier and not path.exists() and (path.parent.parent / "checkpoints").exists():
         log.warning(
             "data= differs from the rows that this run has saved, which may lack keys that their"

@@ -31,6 +31,7 @@ class CheckpointState:
         forecast = getattr(loop.data, "forecast", None)
         state["memory"] = None if forecast is None else memory_choice(forecast)._asdict()
         state["source_digest"] = source_digest()
+        state["data_files"] = loop.recording.data_files
         if epoch_values := loop.step_metrics.state_dict():
             state["epoch_values"] = epoch_values
         if loop.stall_guard.num_steps:

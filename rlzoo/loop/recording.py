@@ -12,6 +12,7 @@ from rlzoo.config.assembly.initial_weights import is_init_from_replaced
 from rlzoo.config.assembly.released import keep_released_arguments, keep_released_lr
 from rlzoo.config.assembly.run_record import algorithm_node, check_differences, trainer_record
 from rlzoo.config.comparison import compare
+from rlzoo.config.corrections import describe_data_files
 from rlzoo.config.descriptions import Describer
 from rlzoo.config.digests import INITIAL_WEIGHTS
 from rlzoo.config.effects import Caller
@@ -34,11 +35,13 @@ class Recording:
 
     Attributes:
         record: the fields of the `Record`. This dict is updated in place and never replaced.
+        data_files: the names and sizes that the data's files had at the start.
     """
 
     def __init__(self, record: dict[str, Any] | None = None) -> None:
         self.is_given = record is not None
         self.record = dict(record or {})
+        self.data_files: list[str] | None = None
 
     def start(self, trainer: Trainer, stage: str) -> None:
         """Records the settings of the Trainer's objects, before the run can change them.
@@ -47,6 +50,8 @@ class Recording:
         """
         if not self.is_given and (stage == "fit" or not self.record):
             self.record.update(trainer_record(trainer).to_dict())
+        if stage == "fit":
+            self.data_files = describe_data_files(Record.from_dict(self.record))
 
     def complete(self, algo: Any, data: Any) -> None:
         """Updates the recorded settings with defaults taken from the model or a checkpoint.

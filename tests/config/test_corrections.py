@@ -11,7 +11,12 @@ from lightning import Callback
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.compatibility import find_data_state
-from rlzoo.config.corrections import allow_corrections, source_digest, unexplained_changes
+from rlzoo.config.corrections import (
+    allow_corrections,
+    describe_data_files,
+    source_digest,
+    unexplained_changes,
+)
 from rlzoo.config.records import Record
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
@@ -43,12 +48,44 @@ def test_only_changes_by_rlzoo_are_accepted(
         (tmp_path / name).touch()
         os.utime(name, (time, time))
     data = {"path": "rows.jsonl", "answer_column": "a", "parser_version": 3}
-    record = Record({"data": data}, version=version).to_dict()
+    assert accepted_cases(data, data | change, version) == accepted
+
+
+def accepted_cases(before, now, version="0.9.0", data_files=None):
+    record = Record({"data": before}, version=version).to_dict()
     state = {"rollout_step": 1, "fingerprint": {"train": {}}}
-    run = {"record": record, "source_digest": source_digest()}
+    run = {"record": record, "source_digest": source_digest(), "data_files": data_files}
     checkpoint = {"Data": state, "callbacks": {"Loop": run}}
-    allow_corrections(checkpoint, "last.ckpt", Record({"data": data | change}))
-    assert [x for x in (False, True) if not unexplained_changes(["x"], state, x)] == accepted
+    allow_corrections(checkpoint, "last.ckpt", Record({"data": now}))
+    return [x for x in (False, True) if not unexplained_changes(["x"], state, x)]
+
+
+@pytest.mark.parametrize("name", ["rows.jsonl", "data-0123456789ab.parquet"])
+@pytest.mark.parametrize("is_described", [False, True])
+def test_copy_of_the_data_counts_as_untouched(name, is_described, tmp_path):
+    """An older checkpoint tells that only of saved rows, whose name is a hash of their content."""
+    before, now = ({"path": str(tmp_path / folder / name)} for folder in "ab")
+    for folder in "ab":
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / name).write_text("rows")
+    files = describe_data_files(Record({"data": before})) if is_described else None
+    is_known = is_described or name.startswith("data-")
+    assert (False in accepted_cases(before, now, data_files=files)) == is_known
+
+
+def test_file_that_changed_during_the_run_counts_as_edited(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    data = {"path": "rows.jsonl"}
+    (tmp_path / "rows.jsonl").write_text("rows")
+    files = describe_data_files(Record({"data": data}))
+    (tmp_path / "rows.jsonl").write_text("other rows")
+    (tmp_path / "last.ckpt").touch()
+    assert accepted_cases(data, data, data_files=files) == [True]
+
+
+def test_other_prompts_of_an_own_source_are_refused():
+    data = {"_target_": "mine.Source"}
+    assert accepted_cases(data, data, data_files=[]) == [True]
 
 
 CORRECTIONS = {
