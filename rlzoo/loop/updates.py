@@ -220,7 +220,7 @@ def scores_and_advantages(
     return credit
 
 
-@honors_override("credit")
+@honors_override("credit", hooks=("shape_rewards", "compute_advantages"))
 def compute_advantages(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
     """Calls the hooks `shape_rewards` and `compute_advantages`, and returns the advantages.
 

@@ -20,15 +20,19 @@ from rlzoo.utils.used_names import names_used_by
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-def honors_override(name: str) -> Callable[[Function], Function]:
-    """Decorates a function so that a subclass's override of the old method `name` runs instead."""
+def honors_override(name: str, hooks: tuple[str, ...] = ()) -> Callable[[Function], Function]:
+    """Decorates a function so that a subclass's override of the old method `name` runs instead.
+
+    Args:
+        hooks: those that the old method called. A method that one of them calls is their helper.
+    """
 
     def decorate(function: Function) -> Function:
         _, *parameters = inspect.signature(function).parameters
 
         @wraps(function)
         def call(algo: object, /, *args: Any, **kwargs: Any) -> Any:
-            if not is_override(algo, name, parameters, args, kwargs):
+            if not is_override(algo, name, parameters, args, kwargs) or is_used(algo, name, hooks):
                 return function(algo, *args, **kwargs)
             warnings.warn(
                 f"Overriding {type(algo).__name__}.{name} is deprecated. Use the hooks that"
@@ -59,6 +63,10 @@ def is_override(
         signature.bind(*args, **kwargs)
     except (TypeError, ValueError):
         return False
-    if [*signature.parameters] == parameters:
-        return True
-    return not any(name in names_used_by(cls, on_self=True) for cls in added_classes(algo))
+    return [*signature.parameters] == parameters or not is_used(algo, name)
+
+
+def is_used(algo: object, name: str, methods: tuple[str, ...] | None = None) -> bool:
+    """Returns whether these methods of a user's class, or any, read `self.NAME`."""
+    classes = added_classes(algo)
+    return any(name in names_used_by(cls, on_self=True, methods=methods) for cls in classes)

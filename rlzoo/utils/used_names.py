@@ -2,21 +2,26 @@
 
 import dis
 import inspect
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import cached_property
 from itertools import pairwise
 from types import CodeType
 
 
-def names_used_by(cls: type, on_self: bool = False) -> Iterator[str]:
+def names_used_by(
+    cls: type, on_self: bool = False, methods: Container[str] | None = None
+) -> Iterator[str]:
     """Yields the attribute names and string constants that the methods of a class use.
 
     A method's use of its own name does not count, since that may be a call of `super()`.
 
     Args:
         on_self: whether only the attributes of `self` count.
+        methods: the names of the methods to read; None reads all.
     """
     for name, member in vars(cls).items():
+        if methods is not None and name not in methods:
+            continue
         function = member.fget if isinstance(member, property) else member
         if isinstance(member, cached_property):
             function = member.func

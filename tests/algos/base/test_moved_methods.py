@@ -120,6 +120,14 @@ def test_own_member_is_not_taken_for_an_override(name):
         assert built_in(algo, *PARAMETERS[name].split(", ")) == "built in", (member, place)
 
 
+@pytest.mark.parametrize("hook", ["shape_rewards", "compute_advantages"])
+@pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
+def test_credit_that_a_hook_calls_is_its_helper(hook):
+    members = {"credit": method("rollouts"), hook: lambda self, rollouts: self.credit(rollouts)}
+    algo = type("Own", (GRPO,), members)("tiny")
+    assert isinstance(compute_advantages(algo, []), Credit)
+
+
 @pytest.mark.quick("score")
 @pytest.mark.parametrize("name", [*FUNCTIONS, *MOVED])
 @pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
