@@ -41,7 +41,8 @@ def random_row(rng: random.Random, number: int) -> dict:
             answer["content"] = rng.choice(["", "Wait."])
             reply = {"role": "tool", "content": rng.choice(["3", ""])}
         messages += [answer, reply]
-    extras = [{}, {"chat_template_kwargs": {"effort": "low"}}, {"tools": [{"name": "add"}]}]
+    tools = [{"type": "function", "function": {"name": "add"}}]
+    extras = [{}, {"chat_template_kwargs": {"effort": "low"}}, {"tools": tools}]
     return {"messages": messages[:-1]} | rng.choice(extras)
 
 
