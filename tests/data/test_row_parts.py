@@ -122,7 +122,8 @@ def test_arguments_of_a_row_replace_those_of_the_run(tmp_path, column):
 def test_tools_that_the_chat_describes_are_not_added_again(tmp_path):
     tools = [{"name": "add", "description": "Adds."}]
     row = {"prompt": [BRIEF, USER], "tools": tools, "answer": "2"}
-    assert load(tmp_path, [row])[0].template_arguments == {"tools": tools}
+    schema = {"type": "function", "function": tools[0]}
+    assert load(tmp_path, [row])[0].template_arguments == {"tools": [schema]}
     assert not load(tmp_path, [row], tools_column=None)[0].template_arguments
     row["prompt"][0] = BRIEF | {"content": f"Tools: {tools}"}
     assert not load(tmp_path, [row])[0].template_arguments
