@@ -35,7 +35,7 @@ PATTERNS = (
 )
 BLOCK = re.compile(r"^ *```\w*\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 FILE_NAME = re.compile(r"(?:# Needs .*\n)?# ([\w/]+\.(?:py|yaml))\b")
-COMMAND = re.compile(r"(?:\brlzoo |-m rlzoo[. ])((?:run|evaluate) [^`\n]*)")
+COMMAND = re.compile(r"(?:\brlzoo |-m rlzoo(?:\.| ))((?:run|evaluate) [^`\n]*)")
 
 Outcome = dict[str, str]
 
