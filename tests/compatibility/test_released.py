@@ -432,12 +432,25 @@ class Judge:
 # --- programs -----------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def package_mine(monkeypatch):
+    """Makes `fixtures/mine` importable. Other tests have a module of the same name."""
+
+    def forget():
+        for name in [name for name in sys.modules if name.partition(".")[0] == "mine"]:
+            del sys.modules[name]
+
+    monkeypatch.syspath_prepend(str(FIXTURES))
+    forget()
+    yield
+    forget()
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::rlzoo.compatibility.OldNameWarning")
-def test_the_algorithm_in_the_readme_of_format_1_trains(tmp_path, monkeypatch, own_warning_filters):
-    monkeypatch.syspath_prepend(str(FIXTURES))
-    for name in [name for name in sys.modules if name.partition(".")[0] == "mine"]:
-        monkeypatch.delitem(sys.modules, name)  # of another test
+def test_the_algorithm_in_the_readme_of_format_1_trains(
+    tmp_path, package_mine, own_warning_filters
+):
     search = f"hydra.searchpath=[file://{FIXTURES / 'mine' / 'conf'}]"
     old_keys = ["trainer.accumulate_grad_batches=16", "reward.num_workers=1"]
     with pytest.warns(OldNameWarning, match="trainer.accumulate_grad_batches has no effect"):
