@@ -174,6 +174,8 @@ test-newest: $(RUN_STAMP) newest
 	$(NEWEST)/bin/python -m pytest -m "not slow and not browser and not vllm and not locked"
 	$(NEWEST)/bin/python -m pytest -n 2 -m slow tests/utils/test_private_names.py \
 		tests/models/test_packed.py
+	$(NEWEST)/bin/python -m pytest -m "slow and not heavy and not vllm and not locked" \
+		--common-cases --ignore tests/models/test_packed.py tests/models tests/data
 	$(NEWEST)/bin/python -m pytest -n 0 -m "" --capture=no tests/newest
 
 test-newest-short:
