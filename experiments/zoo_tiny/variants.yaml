@@ -6,7 +6,7 @@ common:
   - sampler=uniform
   - datamodule.responses_per_step=128
   - limits.max_responses=3072
-  - val_every=12
+  - val_every=3
   - logger=csv
   - report=false
   - callbacks.export=null
