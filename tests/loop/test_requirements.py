@@ -315,6 +315,7 @@ def warn_on_a_rank(rank, folder):
     rollouts = step_with(())
     checks_of(algo, rollouts.prompts).warn_of_missing([Requirement(algo, "verdicts", ())], rollouts)
     assert algo.warn_once.logged_kinds() == ["RAFT needs verdicts"]
+    dist.barrier()  # The other rank may still be connecting.
     dist.destroy_process_group()
 
 
