@@ -99,6 +99,7 @@ def with_calculator(text: str) -> str:
     return call("calculator", expression="557 + 583")
 
 
+@pytest.mark.slow
 def test_every_turn_is_requested_with_the_prompts_media(monkeypatch):
     monkeypatch.setattr(f"{__name__}.Prompt", partial(Prompt, media_hash="ab"))
     engine = Scripted(with_calculator)

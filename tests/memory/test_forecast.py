@@ -159,6 +159,7 @@ def test_same_devices_keep_memory_settings_with_any_estimate(large):
         assert forecasts.exceeding_phase(on_smaller) is None
 
 
+@pytest.mark.slow
 def test_resumed_run_keeps_gradient_checkpointing(large):
     inputs = foreseen(large["1.5B"], "trainer=gpu").inputs
     assert not inputs.setting.recompute
@@ -515,6 +516,7 @@ def test_frozen_weights_have_no_gradients_or_optimizer_states(tmp_path):
         assert states == {"weights": 4 * total, "gradients": 4 * trained, "optimizer": 8 * trained}
 
 
+@pytest.mark.slow
 def test_nothing_is_refused_for_an_optimizer_that_is_unknown(large):
     forecast = foreseen(large["7B"], "trainer=gpu", f"algo.optimizer._target_={__name__}.Unknown")
     forecasts.check_memory(forecast)

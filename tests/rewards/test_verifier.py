@@ -119,6 +119,7 @@ def test_hostile_answers_outside_a_box_are_wrong(pool: VerifierPool):
     assert verdicts[-1] is RIGHT
 
 
+@pytest.mark.slow
 def test_only_a_hostile_reference_answer_is_unverifiable(pool: VerifierPool):
     verdicts = pool.verify(["10^{10^{10}}", "2.0"], [boxed("1.0"), boxed("2")])
     assert verdicts == [UNVERIFIABLE, RIGHT]
