@@ -90,10 +90,14 @@ venv: $(STAMP)
 		$(call install,--constraint requirements/cpu.txt -e '.[$(QUICK_EXTRAS)]'))
 	@touch $@
 
+# This file describes torchvision's operators, which do not load beside torch's CPU build, and so it
+# would fail the import. An empty file replaces it: an edit would reach uv's cache through a link.
+TORCHVISION_OPERATORS := .venv/torchvision/torchvision/_meta_registrations.py
 .venv/.installed: .venv/.installed-run requirements/left_out.txt requirements/check.py \
 		requirements/torchvision.txt requirements/triton.txt
 	$(call stage,Installing all other packages,$(call install,--no-deps -r requirements/cpu.txt) && \
 		$(call install,--no-deps --target .venv/torchvision -r requirements/torchvision.txt) && \
+		rm $(TORCHVISION_OPERATORS) && touch $(TORCHVISION_OPERATORS) && \
 		$(call install,--no-deps --target .venv/triton -r requirements/triton.txt))
 	@.venv/bin/python requirements/check.py requirements/cpu.txt
 	@rm -f .venv/.installed-cuda && touch .venv/.installed-test $@
