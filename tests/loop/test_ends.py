@@ -9,7 +9,6 @@ import pytest
 import torch
 from lightning import Callback
 from safetensors.torch import load_file
-from transformers import PreTrainedModel
 
 from rlzoo.callbacks import Checkpoint
 from rlzoo.engines.transformers.engine import TransformersEngine
@@ -229,15 +228,13 @@ def test_what_cannot_be_saved_is_told_before_anything_is_drawn(tmp_path, monkeyp
 @pytest.mark.slow
 @pytest.mark.heavy
 def test_failed_export_keeps_the_checkpoint_and_names_a_fix(tmp_path, monkeypatch):
-    run_dir, save = tmp_path / "run", PreTrainedModel.save_pretrained
+    run_dir = tmp_path / "run"
 
-    def full(policy, folder, state_dict=None, **kwargs):
-        if state_dict:
-            raise OSError(28, "No space left on device")
-        save(policy, folder, state_dict=state_dict, **kwargs)
+    def full(*arguments, **options):
+        raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(PreTrainedModel, "save_pretrained", full)
+        patch.setattr("rlzoo.models.model_files.save_file", full)
         message = warm.refused(run_dir, ONE_STEP, "report=true")
     assert "No space left" in message
     assert f"rlzoo export {run_dir}/checkpoints/last.ckpt {run_dir}/policy" in message
