@@ -136,10 +136,8 @@ def dequantize_fp8(weight: Tensor, scales: Tensor) -> Tensor:
     """Returns the bfloat16 values of an FP8 weight that no class of transformers loads."""
     from transformers.integrations.finegrained_fp8 import Fp8Dequantize
 
-    tensors: dict[str, Any] = {"weight$": weight, "weight_scale_inv": scales}
-    (values,) = Fp8Dequantize(None).convert(tensors).values()
-    assert isinstance(values, Tensor)
-    return values.bfloat16()
+    # The public `convert` takes other keys in each version, and ignores scales under unknown ones.
+    return Fp8Dequantize(None)._dequantize_one(weight, scales).bfloat16()
 
 
 def was_dequantized(model: PreTrainedModel) -> bool:
