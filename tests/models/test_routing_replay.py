@@ -36,8 +36,11 @@ def qwen3_choice(router, output, experts):
 
 
 def granite_choice(router, output, experts):
-    logits = output[2]
-    return experts, logits.gather(1, experts).softmax(-1), logits
+    # Versions of transformers return the logits first or last.
+    begins_with_logits = output[0].is_floating_point()
+    logits = output[0] if begins_with_logits else output[2]
+    weights = logits.gather(1, experts).softmax(-1)
+    return (logits, weights, experts) if begins_with_logits else (experts, weights, logits)
 
 
 def deepseek_choice(router, output, experts):

@@ -210,6 +210,7 @@ def test_large_model_is_written_in_several_files(family, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.locked  # From 0.22 on, peft adapts the dense layers that are named.
 def test_adapters_that_peft_moves_to_experts_are_refused(tmp_path):
     path = directory(tiny_model("glm4_moe"), tmp_path / "model")
     message = r"mlp\.experts would not train as set\. Set target_modules to .*'q_proj'"

@@ -3,6 +3,7 @@
 import csv
 import functools
 import json
+import shutil
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +12,7 @@ import lightning
 import pyarrow.parquet
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from transformers import AutoModelForImageTextToText, AutoProcessor
 
 import rlzoo
@@ -178,6 +179,17 @@ def test_mark_in_a_hint_is_text(saved, rows, tmp_path, encoded):
     assert max(column(tmp_path, "logprob_gap/mean")) < 1e-4
 
 
+def with_strong_deepstack(model, folder):
+    """Copies a random model, whose deepstack features may be too weak to change its log-probs."""
+    shutil.copytree(model, folder)
+    weights = load_file(folder / "model.safetensors")
+    for name, weight in weights.items():
+        if "deepstack" in name and name.endswith("linear_fc2.weight"):
+            weight *= 10
+    save_file(weights, folder / "model.safetensors")
+    return folder
+
+
 def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkeypatch):
     """vllm-project/vllm#43617, planted in engine=transformers: only prompts with images differ."""
     image_pass = decoding.image_pass
@@ -190,8 +202,10 @@ def test_engine_that_skips_deepstack_stops_the_run(saved, rows, tmp_path, monkey
         return replace(whole, features=features)
 
     monkeypatch.setattr(decoding, "image_pass", without_deepstack)
-    arguments = (f"model={saved('qwen3_vl')}", f"data={rows}", *RUN, ONE_STEP, NO_VALIDATION)
-    assert "log-probs differ from the trainer's" in warm.refused(tmp_path, *arguments, small=False)
+    model = with_strong_deepstack(saved("qwen3_vl"), tmp_path / "model")
+    arguments = (f"model={model}", f"data={rows}", *RUN, ONE_STEP, NO_VALIDATION)
+    message = warm.refused(tmp_path / "run", *arguments, small=False)
+    assert "log-probs differ from the trainer's" in message
 
 
 def test_supervised_mixture_has_a_loadable_policy(saved, rows, tmp_path, encoded):

@@ -1,7 +1,9 @@
 """The default adapters take effect in any family, and a resumed run keeps those that it has."""
 
+import peft
 import pytest
 import torch
+from packaging.version import Version
 from peft import PeftModel
 
 from rlzoo import GRPO, RolloutDataModule
@@ -24,7 +26,9 @@ from tests.strategies.steps import FAMILIES
 pytestmark = pytest.mark.slow
 
 TOKENS = torch.arange(16)[None] % 12 + 3
-MLP = {"gate_proj", "up_proj", "down_proj"}
+# Older versions of peft take the layers of a mixture's dense MLPs for its experts.
+IS_OLD_PEFT = Version(peft.__version__) < Version("0.22")
+MLP = {"gate_proj", "up_proj", "down_proj"} if IS_OLD_PEFT else set()
 # The last names of the linear layers that a family's default adapters leave out.
 LEFT_OUT = {
     "granitemoehybrid": {"out_proj"},  # only the kernels of mamba-ssm bypass it
