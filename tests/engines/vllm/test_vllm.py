@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from torch._dynamo.utils import counters
 from transformers import Qwen2ForCausalLM
 
 from rlzoo.callbacks import WeightSync
@@ -54,6 +55,7 @@ def process_before() -> dict:
         "cores": os.sched_getaffinity(0),
         "variables": {k: v for k, v in os.environ.items() if not k.startswith(("VLLM", "PYTEST"))},
         "random": torch.get_rng_state(),
+        "compiled_frames": counters["frames"].copy(),
     }
 
 
@@ -149,13 +151,11 @@ def test_a_response_has_its_own_seed_and_ends_with_its_end_token(engine):
 
 
 @on_a_cpu
-def test_nothing_is_compiled_before_the_first_token(engine):
+def test_nothing_is_compiled_before_the_first_token(engine, process_before):
     """gcc would take a minute, at every first run of a machine."""
-    from torch._dynamo.utils import counters
-
     engine.generate(requests(2), PARAMS, expected_version=5)
     engine.score([(5, 6, 7)])
-    assert not counters["frames"]
+    assert counters["frames"] == process_before["compiled_frames"]
 
 
 @on_a_cpu
