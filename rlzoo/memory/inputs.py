@@ -498,7 +498,11 @@ def reward_model_bytes(reward: Node | None, on_gpu: bool) -> float:
 
 
 def count_adapters(model: PreTrainedModel, lora: Any) -> int:
-    """Counts the parameters that LoRA's adapters would have."""
+    """Counts the parameters that LoRA's adapters would have.
+
+    It includes the few layers that the default leaves out for their lack of effect, since finding
+    those takes a forward pass.
+    """
     settings = lora_settings(lora)
     modules = dict(model.named_modules())
     layers = (modules[name] for name in target_names(model, settings["target_modules"]))

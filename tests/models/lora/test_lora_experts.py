@@ -20,6 +20,7 @@ from rlzoo.models.lora.adapters import (
 )
 from rlzoo.models.lora.coverage import frozen_expert_share
 from rlzoo.models.lora.from_peft import check_adapters
+from rlzoo.models.lora.idle_layers import idle_layers
 from rlzoo.models.policy import load_policy
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.loop.whole_runs import UNIFORM, run, weights
@@ -41,7 +42,8 @@ def test_merged_weights_compute_the_policy(family, experts):
     lora = {"r": 2, "experts": experts}
     add_lora(policy, lora)
     trained = [weight for weight in stirred(policy).parameters() if weight.requires_grad]
-    assert count_adapters(plain, lora) == sum(weight.numel() for weight in trained)
+    idle = sum(lora["r"] * sum(plain.get_submodule(x).weight.shape) for x in idle_layers(plain))
+    assert count_adapters(plain, lora) == sum(weight.numel() for weight in trained) + idle
     assert (frozen_expert_share(policy) == 0) == experts
     plain.load_state_dict(dict(merged_weights(policy)))
     torch.testing.assert_close(plain(TOKENS).logits, policy(TOKENS).logits, atol=1e-4, rtol=0)
