@@ -70,10 +70,13 @@ def compare_peaks() -> None:
     ):
         for enabled in (False, True):
             vocabulary.use_float32_output(head, enabled)
-            head.zero_grad()
             torch.cuda.reset_peak_memory_stats()
             with torch.autocast("cuda", torch.bfloat16):
                 scores = token_scores(hidden, head, tokens, 1.0)
             scores.logprobs.sum().backward()
             peaks.append(torch.cuda.max_memory_allocated())
+            # The second pass must not begin with the results of the first.
+            head.zero_grad()
+            hidden.grad = None
+            del scores
     assert peaks[1] <= peaks[0], peaks
