@@ -109,6 +109,7 @@ def test_training_in_a_thread_is_equal_and_restores_the_process(two_threads, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 def test_a_run_whose_terminal_is_closed_saves(tmp_path):
     run_dir = tmp_path / "run"
     terminal, end = pty.openpty()

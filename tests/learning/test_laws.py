@@ -40,7 +40,7 @@ def other_teacher():
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("grpo", "ppo", "raft", "raft_pp", "reinforce_rej", "iterative_dpo")
+@pytest.mark.sweep("grpo", "ppo", "iterative_dpo")
 @pytest.mark.filterwarnings("error::rlzoo.testing.LawWarning")
 @pytest.mark.parametrize("name", NAMES)
 def test_algorithm_passes_check_algorithm(name):

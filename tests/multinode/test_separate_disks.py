@@ -44,6 +44,7 @@ def run_on_nodes(folder, rank_variable, *overrides, code=0):
     "strategy, rank_variable",
     [("deepspeed_zero3", "RANK"), ("deepspeed_zero2", "NODE_RANK"), ("fsdp", "NODE_RANK")],
 )
+@pytest.mark.heavy
 def test_separate_shards_are_announced_and_can_be_joined(strategy, rank_variable, tmp_path):
     command = (tmp_path, rank_variable, f"strategy={strategy}")
     output, _ = run_on_nodes(

@@ -94,6 +94,7 @@ def test_trainers_of_the_manual_name_their_accelerator():
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 def test_main_job_trains(like_macos, tmp_path):
     settings = [*warm.SMALL, "sampler=gvm", "sampler.pilots=2", "report=false"]
     command = [sys.executable, "-m", "rlzoo.run", f"run_dir={tmp_path}", *settings]

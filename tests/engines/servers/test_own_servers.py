@@ -293,6 +293,7 @@ class SignalsServers(lightning.Callback):
 
 @pytest.mark.slow
 @pytest.mark.vllm
+@pytest.mark.heavy
 def test_real_server_trains_and_outlives_sigterm(tmp_path):
     servers = ("engine=vllm_server", "engine.servers=1", "max_staleness=2")
     callback = f"+callbacks.own._target_={__name__}.SignalsServers"

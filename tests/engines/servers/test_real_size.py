@@ -30,6 +30,7 @@ def few_files():
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 def test_late_step_trains_with_2048_running_responses(uniform_model, few_files, tmp_path):
     class LateStart(lightning.Callback):
         def on_train_start(self, trainer, algo):

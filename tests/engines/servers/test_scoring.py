@@ -17,6 +17,7 @@ from tests.helpers.forked import Program, free_port
 pytestmark = [pytest.mark.vllm, pytest.mark.slow]
 
 
+@pytest.mark.heavy
 def test_a_served_teacher_has_the_logprobs_of_one_in_memory(tmp_path):
     port = free_port()
     address = f"http://127.0.0.1:{port}"
