@@ -39,7 +39,21 @@ def write_json(path: Path, content: Any, rank: int = 0) -> None:
 
 
 def write_shared_file(path: Path, content: bytes) -> None:
-    """Writes a file that all users can read, and that other threads or runs may be writing too."""
-    with atomic_write(path, uuid.uuid4().hex) as temporary:
+    """Writes a file that all users can read, and that other threads or runs may be writing too.
+
+    A file that has this content already stays as it is, since a rank that is reading it would take
+    a new modification time for a change.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True)
+    temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}.partial")
+    try:
         temporary.write_bytes(content)
         temporary.chmod(0o644)
+        try:
+            os.link(temporary, path)
+        except OSError:
+            # The file exists, or the file system has no hard links.
+            if not path.is_file() or path.read_bytes() != content:
+                os.replace(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)
