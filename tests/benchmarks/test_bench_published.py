@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from transformers import AutoTokenizer
 
 from rlzoo.errors import UserError
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo_bench.families import published
 from rlzoo_bench.families._published import cells, judges, table
 from rlzoo_bench.families._published.processes import Failure, call_in_child
@@ -45,6 +47,14 @@ def test_nested_hybrid_is_saved_like_its_base(hybrid):
     assert {"mtp.fc.weight", "model.visual.pos_embed.weight"} <= names.keys()
     hybrid.check_saved(hybrid.run_dir("lora") / "policy", "lora")
     hybrid.peft()
+
+
+def test_server_splits_text_as_training_does(hybrid):
+    """vLLM's server takes AutoTokenizer, which imposes the class of the family on Qwen3.5."""
+    text = "What is 12 + 3045?\n\nThe answer is 3057."
+    trained_ids = load_tokenizer(str(hybrid.model.base)).encode(text)
+    for folder in (hybrid.model.base, hybrid.run_dir("lora") / "policy"):
+        assert AutoTokenizer.from_pretrained(folder).encode(text) == trained_ids
 
 
 def test_quantized_mixture_is_saved_dequantized(tmp_path):

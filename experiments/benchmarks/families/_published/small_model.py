@@ -16,7 +16,11 @@ from rlzoo_bench.families._published.layout import published_weights
 from rlzoo_bench.families._published.quantization import Weights, quantize
 from rlzoo_bench.families._published.release import Release, Settings
 from rlzoo_bench.families._published.sizes import shrink_config
-from rlzoo_bench.families._published.tokenizer import map_token_ids, save_tokenizer
+from rlzoo_bench.families._published.tokenizer import (
+    adopt_family_splitting,
+    map_token_ids,
+    save_tokenizer,
+)
 from rlzoo_bench.families._vllm_models import perturb
 
 SEED = 0
@@ -46,6 +50,7 @@ def build_small_model(release: Release, folder: Path) -> SmallModel:
     config = write_settings(release, base)
     quantization = config.pop("quantization_config", None)
     model = random_model(base, config)
+    adopt_family_splitting(base)
     weights = published_weights(model, release)
     if quantization is None:
         write_model(base, config, weights)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
-from transformers import PreTrainedTokenizerFast
+from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from rlzoo_bench.families._published.release import Release, Settings, text_settings
 from rlzoo_bench.families._published.sizes import VOCABULARY
@@ -41,6 +41,20 @@ def save_tokenizer(release: Release, folder: Path) -> dict[int, int]:
     tokenizer.save_pretrained(folder)
     new_ids = backend.get_vocab()
     return {old_id: new_ids[token] for old_id, token in named_tokens.items()}
+
+
+def adopt_family_splitting(folder: Path) -> None:
+    """Makes tokenizer.json split text as the tokenizer's class of the family does.
+
+    For some families, such as Qwen3.5, AutoTokenizer takes that class whatever the file says. A
+    published file agrees with it, so that training and a server get the same tokens.
+    """
+    file = str(folder / "tokenizer.json")
+    backend = Tokenizer.from_file(file)
+    family = AutoTokenizer.from_pretrained(folder).backend_tokenizer
+    backend.normalizer = family.normalizer
+    backend.pre_tokenizer = family.pre_tokenizer
+    backend.save(file)
 
 
 def tokens_of_settings(release: Release) -> dict[int, str]:
