@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
+import warnings
 from typing import Any, NoReturn
 
 import torch
@@ -70,6 +71,15 @@ def check_trainer(trainer: Trainer) -> None:
     check_accelerator(trainer)
     check_precision(trainer.precision_plugin)
     check_callbacks(trainer)
+
+
+def hide_advice_to_sync(trainer: Trainer) -> None:
+    """Hides Lightning's advice to log with `sync_dist=True` if there is only one process.
+
+    Lightning gives it whenever a process group exists, and vLLM creates one for itself.
+    """
+    if trainer.world_size == 1:
+        warnings.filterwarnings("ignore", r"It is recommended to use .*sync_dist=True")
 
 
 # --- arguments ------------------------------------------------------------------------------------

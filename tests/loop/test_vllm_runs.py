@@ -11,7 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 import torch.distributed as dist
+from lightning import Trainer
+from lightning.pytorch.trainer.connectors.logger_connector.result import warning_cache
 
+from rlzoo import GRPO, RolloutDataModule
 from rlzoo.logs.loggers import read_rows
 from tests.helpers.forked import Program, Ranks
 from tests.loop.whole_runs import UNIFORM, finish, run, start, summary_of, wait_for
@@ -124,3 +127,14 @@ def test_adapters_in_parts_reach_an_engine_in_each_of_two_ranks(tmp_path):
     output = run(tmp_path / "run", *VLLM, *options, check)
     assert "Engine and trainer agree" in output
     assert summary_of(tmp_path / "run")["responses"] == 64
+
+
+@pytest.mark.heavy
+def test_one_process_is_not_advised_to_sync_its_metrics(tmp_path, recwarn):
+    warning_cache.clear()
+    settings = {"engine.kv_cache_gb": 0.25, "data.num_val": 4}
+    data = RolloutDataModule("arithmetic", engine="vllm", **settings)
+    trainer = Trainer(accelerator="cpu", default_root_dir=tmp_path)
+    (scores,) = trainer.validate(GRPO("tiny"), datamodule=data)
+    assert "val/reward" in scores
+    assert not [warning for warning in recwarn if "sync_dist" in str(warning.message)]
