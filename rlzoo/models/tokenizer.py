@@ -154,7 +154,10 @@ def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTraine
     )
     if agrees:
         return tokenizer
-    log.info(f"{directory}: tokenizer.json is loaded without {type(tokenizer).__name__}.")
+    log.info(
+        f"{directory}: rlzoo follows tokenizer.json, from which AutoTokenizer's"
+        f" {type(tokenizer).__name__} differs. Serve an adapter with the tokenizer in its folder."
+    )
     plain: PreTrainedTokenizerBase = TokenizersBackend.from_pretrained(directory)
     return plain
 

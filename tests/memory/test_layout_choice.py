@@ -106,7 +106,13 @@ class OwnSetup(GRPO):
 
 AVERAGING = "+callbacks.average._target_=lightning.pytorch.callbacks.WeightAveraging"
 CASES = {  # A model, its settings, its machine, the layout, and a part of the reason
-    "small": ("1.5B", (), {}, ("ddp", 1), "DDP fits"),
+    "small": (
+        "1.5B",
+        (),
+        {},
+        ("ddp", 1),
+        "DDP fits, and tensor parallelism would gain too little under DDP",
+    ),
     "large": ("7B", (), {}, ("zero3", 1), "DDP does not fit"),
     "few_responses": ("7B", FEW, {}, ("zero2", 4), "a step an estimated"),
     "two_nodes": (

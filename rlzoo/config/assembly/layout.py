@@ -238,6 +238,9 @@ class LayoutSearch:
             return "no power of two splits both a machine's GPUs and the model evenly"
         if all(x.layout.engine_gpus == 1 for x in candidates):
             return "auto takes no tensor parallelism with ZeRO-1 or with strategy.offload"
+        # Where DDP fits, no other strategy was compared, and one of them may gain more.
+        if chosen.layout.sharding == "ddp":
+            return "tensor parallelism would gain too little under DDP"
         return "tensor parallelism would gain too little"
 
 

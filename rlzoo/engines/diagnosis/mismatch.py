@@ -369,7 +369,7 @@ def correction_note(module: TrainedModule) -> str:
         return "Importance weights correct for it."
     if getattr(module, "old_logprobs", None) == "engine":
         return ""
-    return "algo.tis_cap=2 corrects for it."
+    return "To correct for it, set algo.tis_cap=2."
 
 
 def describe_mismatch(figures: dict[str, float], cause: str, limit: float, note: str = "") -> str:

@@ -162,7 +162,7 @@ def test_run_says_so_and_a_released_one_stays(algo, tmp_path):
     run = functools.partial(warm.passed, tmp_path, *toy, f"algo={algo}", small=False)
     options = ("trainer.precision=bf16-mixed", "callbacks.validation=null", "callbacks.export=null")
     output = run(*options, "limits.max_responses=16")
-    assert SAID in output and "bfloat16" in output and "tis_cap=2 corrects" not in output
+    assert SAID in output and "bfloat16" in output and "set algo.tis_cap=2" not in output
     checkpoint = tmp_path / "checkpoints" / "last.ckpt"
     assert recorded_arguments(checkpoint) == ("auto", "auto")
     save_as_released(checkpoint)
