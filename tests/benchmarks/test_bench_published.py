@@ -53,7 +53,8 @@ def test_server_splits_text_as_training_does(hybrid):
     """vLLM's server takes AutoTokenizer, which imposes the class of the family on Qwen3.5."""
     text = "What is 12 + 3045?\n\nThe answer is 3057."
     trained_ids = load_tokenizer(str(hybrid.model.base)).encode(text)
-    for folder in (hybrid.model.base, hybrid.run_dir("lora") / "policy"):
+    run_dir = hybrid.run_dir("lora")
+    for folder in (hybrid.model.base, run_dir / "policy", run_dir / "adapter"):
         assert AutoTokenizer.from_pretrained(folder).encode(text) == trained_ids
 
 

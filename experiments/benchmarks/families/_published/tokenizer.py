@@ -37,7 +37,11 @@ def save_tokenizer(release: Release, folder: Path) -> dict[int, int]:
     backend.train_from_iterator([template or "", *map(str, range(1000))], trainer)
     backend.add_special_tokens([token for token, special in is_special.items() if special])
     backend.add_tokens([token for token, special in is_special.items() if not special])
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, chat_template=template, **roles)
+    # Unless the other roles are None, a family's class adds its default tokens to the vocabulary.
+    all_roles = dict.fromkeys([*ROLES, "unk_token"]) | roles
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=backend, chat_template=template, **all_roles
+    )
     tokenizer.save_pretrained(folder)
     new_ids = backend.get_vocab()
     return {old_id: new_ids[token] for old_id, token in named_tokens.items()}
