@@ -36,6 +36,9 @@ export DS_IGNORE_CUDA_DETECTION := 1
 PIP := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/python -m pip install --no-compile --no-build-isolation --use-pep517
 UV := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/uv pip install --quiet --python .venv --no-build-isolation
 install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
+# An editable installation alone is hidden by a folder named rlzoo in the working directory, as the
+# clone is one folder up. With the clone on sys.path, Python prefers the package to that folder.
+ADD_TO_PATH := for site in .venv/lib/python*/site-packages; do pwd -P > $$site/rlzoo_clone.pth; done
 # $(call stage,TITLE,COMMAND) prints the title, and the command's output only if it fails.
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
@@ -83,6 +86,7 @@ venv: $(STAMP)
 		$(UV) --torch-backend=cpu --constraints requirements/cpu.txt '$(TORCH)' $(PIP_ARGS) || \
 		$(call install,--constraint requirements/cpu.txt '$(TORCH)'))
 	$(call stage,Installing rlzoo,$(call install,--constraint requirements/cpu.txt -e .))
+	@$(ADD_TO_PATH)
 	@touch $@
 
 .venv/.installed-test: .venv/.installed-run
@@ -107,6 +111,7 @@ TORCHVISION_OPERATORS := .venv/torchvision/torchvision/_meta_registrations.py
 	$(call stage,Installing PyTorch,$(call install,--constraint requirements/cuda.txt '$(TORCH)'))
 	$(call stage,Installing all other packages,$(call install,--no-deps -r requirements/cuda.txt))
 	$(call stage,Installing rlzoo,$(call install,--no-deps -e .))
+	@$(ADD_TO_PATH)
 	@.venv/bin/python requirements/check.py requirements/cuda.txt
 	@rm -f .venv/.installed .venv/.installed-run .venv/.installed-test && touch $@
 

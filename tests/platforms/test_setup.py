@@ -56,6 +56,14 @@ def test_a_suitable_python_makes_the_environment(machine, tmp_path):
     assert (done.returncode == 0) == expected.startswith("by ")
 
 
+@pytest.mark.locked
+def test_folder_of_the_clone_does_not_hide_the_package(tmp_path):
+    (tmp_path / "rlzoo").mkdir()
+    command = [sys.executable, "-E", "-c", "import rlzoo; print(rlzoo.__file__)"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert done.stdout.strip().endswith("__init__.py")
+
+
 @pytest.mark.parametrize("ending", ["true", "false"])
 def test_a_stage_prints_its_output_only_if_it_fails(ending, tmp_path):
     makefile = tmp_path / "Makefile"
