@@ -79,7 +79,7 @@ def hide_advice_to_sync(trainer: Trainer) -> None:
     Lightning gives it whenever a process group exists, and vLLM creates one for itself.
     """
     if trainer.world_size == 1:
-        warnings.filterwarnings("ignore", r"It is recommended to use .*sync_dist=True")
+        warnings.filterwarnings("ignore", "It is recommended to use .*sync_dist")
 
 
 # --- arguments ------------------------------------------------------------------------------------
