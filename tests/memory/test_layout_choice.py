@@ -138,7 +138,7 @@ CASES = {  # A model, its settings, its machine, the layout, and a part of the r
         ("fsdp", 1),
         "flattens",
     ),
-    "70B": ("70B", (NODES,), {}, ("zero3", 8), "does not fit on one GPU"),
+    "70B": ("70B", (NODES,), {}, ("fsdp", 8), "does not fit on one GPU"),
     "own_setup": ("70B", (NODES, f"algo._target_={__name__}.OwnSetup"), {}, ("fsdp", 8), "setup"),
 }
 REFUSED = {
