@@ -313,6 +313,7 @@ BUNDLED = (
     "4e2dcc30",
     "15cd2a8a",
     "212bbc8d",
+    "765230fd",
 )
 # Versions repeat most of their commands. These bundles have each KEY=VALUE of all of them.
 BUNDLES = [*with_new_words((x for commit in BUNDLED for x in bundles(commit)), r"\S+")]

@@ -74,7 +74,7 @@ def test_released_evaluation_notices_other_settings_and_weights(stored, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d"])
+@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d", "765230fd"])
 def test_released_evaluation_is_not_repeated(commit):
     about = json.loads((FIXTURES / f"evaluation_{commit}.json").read_text())
     stored = {name: about[name] for name in ("reward_record", "generation_record", "math-verify")}
@@ -84,7 +84,7 @@ def test_released_evaluation_is_not_repeated(commit):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d"])
+@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d", "765230fd"])
 def test_finished_released_study_is_not_repeated(commit, tmp_path, capsys):
     folder = shutil.copytree(FIXTURES / f"study_{commit}", tmp_path / "study")
     jobs = [Job(variant, 0) for variant in read_study(folder).variants]

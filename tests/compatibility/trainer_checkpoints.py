@@ -26,6 +26,7 @@ COMMITS = (
     "4e2dcc30",
     "15cd2a8a",
     "212bbc8d",
+    "765230fd",
 )
 KINDS = ("full", "lora")
 CHECKPOINT = "checkpoints/epoch_0.ckpt"

@@ -23,7 +23,7 @@ from rlzoo.models.lora.frozen_weights import FROZEN_WEIGHTS
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 # The names of the plain run of each version, oldest first, and of all recorded runs.
-FORMATS = [f"format_{number}" for number in range(1, 13)]
+FORMATS = [f"format_{number}" for number in range(1, 14)]
 RUNS = [*FORMATS, "format_9_lora", "format_9_radam", "format_10_average", "format_10_oversample"]
 LARGE = 64  # elements
 AVERAGED_TEACHER = "reset_reference/average"
