@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from rlzoo.callbacks.rollout_log import SFTLog as SFTLog
     from rlzoo.callbacks.step_table import StepTable as StepTable
     from rlzoo.callbacks.validation import Validation as Validation
-    from rlzoo.callbacks.weight_sync import WeightSync as WeightSync
     from rlzoo.engines.diagnosis.mismatch import LogprobCheck as LogprobCheck
+    from rlzoo.engines.weight_sync import WeightSync as WeightSync
     from rlzoo.samplers.gvm import GVM as GVM
 
 import_lazily(__name__)

@@ -38,7 +38,7 @@ class Restore(Callback):
         assert isinstance(pl_module, PolicyModule)
         pl_module.frozen.load_moved_models(self.state)
         loop: Any = pl_module.loop
-        epochs = data.rollout_step * loop.updates_per_step // len(loop.loader)
+        epochs = data.rollout_step * loop.updates_per_step // loop.updates_per_epoch
         for config in trainer.lr_scheduler_configs:
             if isinstance(config.scheduler, GroupSchedules):
                 config.scheduler.advance(pl_module.ledger.updates, self.state.get(FROZEN_UPDATES))

@@ -30,10 +30,10 @@ from rlzoo.engines.vllm.base import VLLMBase, check_temperature
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.limits import Limits, allocation_steps
+from rlzoo.loop.checks.trainer_checks import check_lora_stage
 from rlzoo.loop.launch.inputs import check_data
 from rlzoo.loop.launch.preflight import check_schedule, check_supervised_replay
 from rlzoo.loop.supervised.data import SFTDataModule
-from rlzoo.loop.trainer_checks import check_lora_stage
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.loading import TokenLimits, check_length, longest_sequence
 from rlzoo.models.lora.adapters import check_lora_targets

@@ -111,7 +111,7 @@ class Trial(Callback):
             start_reward(pl_module.loop.run.generator)
             # Restarts the step timer, so that the reward's start-up time does not count in the
             # step's `time/idle_share` metric.
-            pl_module.loop.mark_step_start()
+            pl_module.loop.idle_meter.restart()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         # Clears the counts of how often each prompt was trained on, so that the trial's summary
@@ -206,7 +206,7 @@ class Trial(Callback):
                 f"Measuring the length of validation: {format_count(len(prompts), 'response')} of"
                 f" up to {params.max_response_tokens:,} tokens."
             )
-            algo.loop.sync_weights()
+            data.stream.sync_weights()
             rollouts = run.generator.generate(prompts, [1] * len(prompts), "val", 0, params=params)
         self.result.val_lengths = rollouts.lengths.tolist()
 
@@ -225,7 +225,7 @@ class Trial(Callback):
         for number, (name, encoded) in enumerate(reworded.items(), start=1):
             responses = format_count(group * len(encoded), "more response")
             say(f"Trying the prompt template {name} ({number} of {len(reworded)}): {responses}.")
-            algo.loop.sync_weights()
+            data.stream.sync_weights()
             rollouts = run.generator.generate(encoded, [group] * len(encoded), "pilot", 0)
             result.signals[name] = Signal.of(rollouts, result.basis)
 

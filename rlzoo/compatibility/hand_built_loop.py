@@ -46,7 +46,7 @@ def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[obj
     loop.run = run
     loop.data = data
     loop.algo = algo
-    without_check = pkgutil.resolve_name("rlzoo.loop.engine_checks.NoLogprobCheck")
+    without_check = pkgutil.resolve_name("rlzoo.loop.checks.engine_checks.NoLogprobCheck")
     # Turn off the check that compares the engine's log-probs with the trainer's, unless `callbacks`
     # contains such a check.
     loop.callbacks = [*callbacks, without_check()]
@@ -62,3 +62,13 @@ def use_parts(loop: Any, run: Any, data: Any, algo: Any, callbacks: Sequence[obj
 def given_run(run: object, bars: object) -> object:
     """Returns the `Run` that the user built. It replaces `LoopCallback.make_run`."""
     return run
+
+
+def built_reward(reward: Any) -> Any:
+    """Builds a reward that a program has passed to `RolloutGenerator` as a name or a function."""
+    warnings.warn(
+        "RolloutGenerator takes a built reward. Pass rlzoo.as_reward(reward).",
+        OldNameWarning,
+        stacklevel=4,
+    )
+    return pkgutil.resolve_name("rlzoo.as_reward")(reward)

@@ -2,7 +2,7 @@
 
 Examples are a reward that judges correctness, and worked solutions in the data.
 
-`rlzoo.loop.requirement_checks` warns if a run lacks such an input.
+`rlzoo.loop.checks.requirement_checks` warns if a run lacks such an input.
 """
 
 import functools

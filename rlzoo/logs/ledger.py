@@ -245,6 +245,23 @@ class Ledger:
         self._earlier = state["seconds"]
 
 
+class IdleMeter:
+    """Measures the fraction of time in which neither the engine nor the trainer works."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.ledger = ledger
+        self.restart()
+
+    def restart(self) -> None:
+        self.start_seconds = self.ledger.seconds
+        self.start_idle_seconds = self.ledger.idle_seconds
+
+    def share(self) -> float:
+        """Returns the idle fraction of the time since the last `restart`."""
+        idle_seconds = self.ledger.idle_seconds - self.start_idle_seconds
+        return idle_seconds / (self.ledger.seconds - self.start_seconds)
+
+
 # Maps each timed phase to its name in rlzoo's memory estimate. Peak memory is recorded only for the
 # phases listed here.
 FORECAST_PHASES = {

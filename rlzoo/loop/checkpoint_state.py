@@ -8,7 +8,7 @@ from lightning import Trainer
 
 from rlzoo import __version__
 from rlzoo.config.corrections import source_digest
-from rlzoo.loop import hook_checks
+from rlzoo.loop.checks import hook_checks
 from rlzoo.loop.epochs import restore_epochs
 from rlzoo.memory.resumed import memory_choice
 from rlzoo.models.checkpoints import run_state
@@ -49,8 +49,8 @@ class CheckpointState:
             hook_checks.check_data_is_restored(loop.data, checkpoint)
         state = run_state(checkpoint)
         if getattr(loop.data, "differs_from_checkpoint", False):
-            # These responses and counts belong to prompts that the run no longer has.
-            state = state | {"partial": None, "pilots": None, "prompt_counts": None}
+            # These counts belong to prompts that the run no longer has.
+            state = state | {"prompt_counts": None}
         # A validation or test continues nothing, so it may use another engine.
         loop.run.load_state_dict(state if is_fitting else state | {"drawn_by": None})
         loop.step_metrics.load_state_dict(state.get("epoch_values", {}))
@@ -59,4 +59,4 @@ class CheckpointState:
             loop.stall_guard.num_steps = state.get("stalled_steps", 0)
         if is_fitting and loop.data.rollout_step > 0:
             num_updates = loop.data.rollout_step * loop.updates_per_step
-            restore_epochs(trainer, checkpoint, num_updates, len(loop.loader), loop.exact)
+            restore_epochs(trainer, checkpoint, num_updates, loop.updates_per_epoch, loop.exact)

@@ -1,10 +1,95 @@
-"""Describes how many responses a run will generate, for the table printed at its start."""
+"""Predicts how many responses a run will generate, and prints that at startup."""
+
+import logging
+from dataclasses import dataclass
+
+from lightning import Trainer
+from lightning.pytorch.callbacks import Timer
+from lightning.pytorch.utilities import rank_zero_info
 
 from rlzoo.callbacks.validation import Validation
-from rlzoo.logs.limits import Limits, StepCosts, pilot_reuse, run_length
-from rlzoo.logs.progress import format_duration, format_rows
+from rlzoo.logs.limits import Limits, StepCosts, pilot_reuse, run_length, step_costs
+from rlzoo.logs.progress import ProgressBars, format_duration, format_rows
+from rlzoo.loop.epochs import limited_length
+from rlzoo.loop.prompt_choice import describe_choice
+from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.rewards.trainer_state import RunLength
 from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers.base import Sampler
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class ExpectedCosts:
+    """The costs and the length of a run, as far as they follow from its settings."""
+
+    data: RolloutDataModule
+    limits: Limits
+    updates_per_step: int
+
+    @property
+    def per_epoch(self) -> StepCosts:
+        """The costs of a rollout step, with the pilots of one epoch."""
+        data = self.data
+        return step_costs(data.sampler, data, self.updates_per_step, data.prompts_per_epoch)
+
+    @property
+    def per_allocation(self) -> StepCosts:
+        """The costs of a rollout step, with the pilots of one allocation of budgets."""
+        data = self.data
+        return step_costs(data.sampler, data, self.updates_per_step, data.prompts_per_allocation)
+
+    @property
+    def untrained_pilots(self) -> int:
+        """The number of pilot rollouts in an epoch that do not train."""
+        costs = self.per_epoch
+        return costs.pilots - costs.reused
+
+    def run_length(self, trainer: Trainer) -> RunLength:
+        """Returns the number of updates per step, per epoch and, if limited, in the run."""
+        updates = self.updates_per_step
+        totals = [trainer.max_steps] if trainer.max_steps > 0 else []
+        if length := run_length(self.limits, self.per_epoch, trainer.max_epochs):
+            totals.append(length[0] * updates)
+        # `limit_train_batches=0` still allows a validation, whose rewards divide by this length.
+        epoch = max(limited_length(trainer, self.data.steps_per_epoch * updates), 1)
+        if trainer.max_epochs is not None and trainer.max_epochs > 0:
+            totals.append(trainer.max_epochs * epoch)
+        return RunLength(updates, epoch, min(totals, default=None))
+
+    def warn_if_endless(self, trainer: Trainer) -> None:
+        has_limit = any(limit is not None for limit in vars(self.limits).values())
+        has_trainer_limit = trainer.max_epochs not in (None, -1) or trainer.max_steps != -1
+        has_timer = any(isinstance(callback, Timer) for callback in get_callbacks(trainer))
+        if not (has_limit or has_trainer_limit or has_timer or self.data.replay_files):
+            log.warning(
+                "No limit ends this run: limits.* are null and trainer.max_epochs is -1. It"
+                " continues until a callback or a signal stops it."
+            )
+
+    def announce(
+        self,
+        trainer: Trainer,
+        bars: ProgressBars,
+        validation: Validation | None,
+        is_extended: bool,
+        has_settings: bool,
+    ) -> None:
+        """Prints the table of costs, and a notice if the sampler favours some prompts.
+
+        See `describe_costs` for `is_extended`, and `describe_choice` for `has_settings`.
+        """
+        data = self.data
+        choice = describe_choice(data, has_settings) if trainer.state.fn == "fit" else None
+        if not data.replay_files:
+            table = describe_costs(
+                data, self.per_epoch, self.limits, validation, is_extended, trainer.max_epochs
+            )
+            bars.print_line(f"{table}{choice}\n" if choice else table)
+        # A plain Trainer prints no table, but the user must still learn about the sampler.
+        if choice and not bars.enabled:
+            rank_zero_info(choice)
 
 
 def describe_costs(

@@ -8,11 +8,21 @@ from typing import Any
 from lightning import Trainer
 
 from rlzoo.compatibility.checkpoints import upgrade_epoch_count
+from rlzoo.types import Update
 
 
 def updates_done(trainer: Trainer) -> int:
     """Returns the number of updates (Lightning's batches) that have begun in this epoch."""
     return trainer.fit_loop.epoch_loop.batch_progress.current.ready
+
+
+def remaining_updates(trainer: Trainer, updates: list[Update]) -> list[Update]:
+    """Returns the updates of a rollout step that are still to be made.
+
+    That is all of them, except after a resume from the middle of a step. Then the first ones are
+    skipped, so that later steps end where Lightning validates and saves.
+    """
+    return updates[updates_done(trainer) % len(updates) :]
 
 
 def is_update_applied(trainer: Trainer) -> bool:

@@ -5,6 +5,8 @@ positions, the full next-token distributions are compared. That is far less nois
 only the sampled tokens.
 """
 
+from __future__ import annotations
+
 import logging
 import math
 
@@ -128,6 +130,14 @@ def apply_auto_lr(algo: PolicyAlgorithm) -> None:
     if algo.auto_lr is not None:
         schedules = [config.scheduler for config in algo.trainer.lr_scheduler_configs]
         set_peak_lr(algo.trainer.optimizers[0], schedules, algo.auto_lr.lr)
+
+
+def begin_measuring(
+    algo: PolicyAlgorithm, rollouts: Rollouts, repeat: Repeat
+) -> ChangeMeter | None:
+    """Applies the result of the last measurement, and returns a meter if this step is measured."""
+    apply_auto_lr(algo)
+    return ChangeMeter(algo, rollouts, repeat) if is_measured(rollouts, algo.auto_lr) else None
 
 
 class ChangeMeter:

@@ -19,8 +19,8 @@ from rlzoo.algos import PolicyAlgorithm
 from rlzoo.algos.base.microbatch import checked_loss
 from rlzoo.errors import UserError
 from rlzoo.loop import updates
+from rlzoo.loop.checks.mistakes.hook_results import check_token_values
 from rlzoo.loop.extension import seeded_random
-from rlzoo.loop.mistakes.hook_results import check_token_values
 from rlzoo.models.vocabulary import transform_of
 from rlzoo.testing import state
 from rlzoo.testing.credit_laws import members_of_groups, without_advantages

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
-from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.loop.checks.mistakes import logged_mistakes
 from rlzoo.loop.supervised import SFT
 from rlzoo.testing import (
     advisory_laws,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from rlzoo.loop.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS
+from rlzoo.loop.checks.mistakes.hook_names import HOOKS, MICROBATCH_HOOKS
 from rlzoo.testing.probes import Probe
 from rlzoo.utils.overriding import added_classes
 from rlzoo.utils.used_names import names_used_by

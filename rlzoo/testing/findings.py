@@ -7,7 +7,7 @@ from types import FrameType
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import describe_raised
-from rlzoo.loop.mistakes.hook_names import HOOKS
+from rlzoo.loop.checks.mistakes.hook_names import HOOKS
 
 LAWS = {
     "hooks": "rlzoo calls the hooks, and they return what it expects",

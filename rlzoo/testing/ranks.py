@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 
-from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.loop.checks.mistakes import logged_mistakes
 from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.testing.findings import BrokenLaw, Undecided, describe_error

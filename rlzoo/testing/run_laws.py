@@ -5,7 +5,7 @@ Each check raises if its law fails.
 
 from pathlib import Path
 
-from rlzoo.loop.mistakes.parameters import optimized_parameters, own_parameters
+from rlzoo.loop.checks.mistakes.parameters import optimized_parameters, own_parameters
 from rlzoo.models.lora.adapters import lora_of
 from rlzoo.testing.findings import BrokenLaw, Undecided
 from rlzoo.testing.runs import NUM_STEPS, CheckedLoop, Subject

@@ -24,6 +24,7 @@ from rlzoo.loop.extension import seeded_random
 from rlzoo.loop.launch.process_state import restored_process
 from rlzoo.loop.rollout import RolloutLoop
 from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.rollouts.stream import RolloutStream
 from rlzoo.samplers import Sampler, round_to_total
 from rlzoo.testing import state
 from rlzoo.types import Rollouts, Update
@@ -166,11 +167,11 @@ class CheckedLoop(RolloutLoop):
                 group["eps"] = ADAM_EPS
         self.initial_weights = state.copy_weights(self.algo)
 
-    def next_rollouts(self) -> Rollouts:
+    def next_rollouts(self, stream: RolloutStream) -> Rollouts:
         if not self.algo.extends_rollouts:
-            return super().next_rollouts()
+            return super().next_rollouts(stream)
         before = state.comparable_attributes(self.algo)
-        rollouts = super().next_rollouts()
+        rollouts = super().next_rollouts(stream)
         self.set_by_extension = state.differing_attributes(
             before, state.comparable_attributes(self.algo)
         )

@@ -8,7 +8,7 @@ import torch
 from rlzoo.cli.trial_signal import Basis, basis_of
 from rlzoo.learning.requirements import record_requirements
 from rlzoo.learning.selection import best_and_worst, best_of_groups
-from rlzoo.loop.requirement_checks import further_advice
+from rlzoo.loop.checks.requirement_checks import further_advice
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.zoo import build
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rlzoo.callbacks.weight_sync import WeightSync
+from rlzoo.engines.weight_sync import WeightSync
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import load_policy
 from tests.models.families import saved

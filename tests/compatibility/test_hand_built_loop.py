@@ -12,7 +12,7 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.limits import Limits
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop import RolloutLoop
-from rlzoo.loop.engine_checks import NoLogprobCheck
+from rlzoo.loop.checks.engine_checks import NoLogprobCheck
 
 
 def test_the_loop_and_the_data_use_the_parts_of_the_program():

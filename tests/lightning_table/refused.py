@@ -11,7 +11,7 @@ from lightning.pytorch.tuner import Tuner
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.callbacks import Checkpoint, Validation
 from rlzoo.errors import UserError
-from rlzoo.loop import trainer_checks
+from rlzoo.loop.checks import trainer_checks
 from tests.lightning_table.programs import fit, make_algo, make_data, make_trainer
 
 MODEL_CHECKPOINT_ARGUMENTS = inspect.signature(callbacks.ModelCheckpoint).parameters.keys()

@@ -166,7 +166,7 @@ def test_run_ends_with_a_validation_at_max_steps(tmp_path):
     limits = {"max_steps": 2, "max_epochs": 3, "limit_train_batches": 2}
     trainer = fit(tmp_path, Validation(every=0), watch, **limits)
     assert watch.validations == [2]
-    assert trainer.lightning_module.loop.expected_run_length(trainer).epoch == 2
+    assert trainer.lightning_module.loop.costs.run_length(trainer).epoch == 2
 
 
 def test_second_fit_of_an_ended_run_trains_no_further(tmp_path):

@@ -101,7 +101,7 @@ class Fault(Callback):
 
     def kill_children(self):
         """The signal reaches the children too, and the reward has lost its process."""
-        sentinel = self.trainer.lightning_module.loop.child_watch.sentinel
+        sentinel = self.trainer.lightning_module.loop.reward_guard.child_watch.sentinel
         with subprocess.Popen(["sleep", "60"]) as grader:
             sentinel.terminate()
             while psutil.Process(sentinel.pid).status() != psutil.STATUS_ZOMBIE:

@@ -15,7 +15,7 @@ from rlzoo.config.assembly.initial_weights import why_init_from_is_needed
 from rlzoo.config.program import configured_by
 from rlzoo.config.subclasses import keep_only_set_arguments
 from rlzoo.errors import UserError
-from rlzoo.loop.mistakes.hook_names import HOOKS, misnamed_hooks
+from rlzoo.loop.checks.mistakes.hook_names import HOOKS, misnamed_hooks
 from rlzoo.memory.inputs import optimizer_moments
 from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import target_of

@@ -14,13 +14,13 @@ from lightning.pytorch.plugins.precision import Precision
 
 from rlzoo.callbacks import Checkpoint, WeightSync
 from rlzoo.callbacks.checkpoint import is_comparable
-from rlzoo.callbacks.weight_sync import refuse_broken
 from rlzoo.engines.base import BaseEngine, Response, SamplingParams
 from rlzoo.engines.diagnosis.causes import PROBE_LENGTH, probe_sequences
 from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.engines.vllm.engine import VLLMEngine
+from rlzoo.engines.weight_sync import refuse_broken
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.memory.offload import NoOffload

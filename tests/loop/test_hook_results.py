@@ -13,8 +13,8 @@ import rlzoo
 from rlzoo.algos import GRPO
 from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
+from rlzoo.loop.checks.mistakes.hook_names import HOOKS
 from rlzoo.loop.extension import complete_attached
-from rlzoo.loop.mistakes.hook_names import HOOKS
 from rlzoo.samplers import GVM, Observation, Sampler, Uniform, hook_results
 from rlzoo.samplers.base import budget_table
 from rlzoo.types import Credit, Rollouts

@@ -9,9 +9,9 @@ import torch
 from rlzoo import GRPO
 from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
-from rlzoo.loop.mistakes import logged_mistakes
-from rlzoo.loop.mistakes.hook_names import HOOKS, misnamed_hooks
-from rlzoo.loop.mistakes.parameters import UnoptimizedParameters
+from rlzoo.loop.checks.mistakes import logged_mistakes
+from rlzoo.loop.checks.mistakes.hook_names import HOOKS, misnamed_hooks
+from rlzoo.loop.checks.mistakes.parameters import UnoptimizedParameters
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Credit
 from tests.helpers.doc_pages import ROOT

@@ -24,7 +24,7 @@ from rlzoo.learning.requirements import (
     learns_from,
     record_requirements,
 )
-from rlzoo.loop.requirement_checks import RequirementChecks
+from rlzoo.loop.checks.requirement_checks import RequirementChecks
 from rlzoo.samplers.base import Sampler
 from tests.helpers import forked, toy_runs, zoo
 from tests.helpers.recorded import judged, recorded_rollouts

@@ -197,7 +197,7 @@ def test_the_queue_stays_full_between_epochs_unless_pilots_drain_it(sampler, tmp
 
     class Watching(lightning.Callback):
         def on_boundary(self, run, algo):
-            lengths.append(len(run.queue.steps))
+            lengths.append(len(run.stream.queue.steps))
 
     trainer = {"callbacks": [Watching()], "max_epochs": 3}
     fit(rlzoo.GRPO("tiny"), tmp_path, trainer, sampler=sampler, max_staleness=2)

@@ -165,8 +165,8 @@ def test_signal_before_a_validation_spoils_no_queued_step(tmp_path):
             first_questions.extend(x.question for x in trainer.datamodule.allocation_prompts()[:3])
 
         def on_validation_start(self, trainer, algo):
-            queue = algo.loop.run.queue
-            algo.loop.sync_weights()
+            queue = algo.loop.stream.queue
+            algo.loop.stream.sync_weights()
             queue.wait(queue.steps, gives_up=lambda: bool(interrupted))
             algo.loop.run.received_signal = "SIGTERM"
 

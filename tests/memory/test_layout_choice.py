@@ -17,7 +17,7 @@ from rlzoo.config.assembly.memory import (
 )
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
-from rlzoo.loop import layout as loop_layout
+from rlzoo.loop.checks import layout as loop_layout
 from rlzoo.loop.out_of_memory import MemoryGuard
 from rlzoo.memory.forecast import exceeding_phase, forecast_memory, step_generation_seconds
 from rlzoo.memory.layouts import Candidate, Layout, choose, layout_of

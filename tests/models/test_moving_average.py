@@ -10,7 +10,7 @@ from lightning.pytorch.plugins import MixedPrecision
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError
-from rlzoo.loop.mistakes import logged_mistakes
+from rlzoo.loop.checks.mistakes import logged_mistakes
 from rlzoo.models.frozen import FrozenModels, full_weight, lasting_weights
 from rlzoo.testing.ranks import STRATEGIES
 from tests.conftest import make_tiny_model

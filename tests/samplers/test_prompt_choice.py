@@ -257,7 +257,7 @@ def test_run_prints_the_line_once_and_counts_repeats(tmp_path):
 @pytest.mark.slow
 def test_plain_trainer_prints_the_line_only_when_it_fits(monkeypatch):
     lines = []
-    monkeypatch.setattr("rlzoo.loop.rollout_base.rank_zero_info", lines.append)
+    monkeypatch.setattr("rlzoo.loop.costs.rank_zero_info", lines.append)
     sizes = {"num_train": 16, "num_val": 1, "prompts_per_epoch": 2, "max_response_tokens": 4}
     with warm.process_kept():
         data = rlzoo.RolloutDataModule(

@@ -10,7 +10,7 @@ import torch
 from lightning import Trainer
 
 from rlzoo import GRPO, RolloutDataModule
-from rlzoo.loop import trainer_checks
+from rlzoo.loop.checks import trainer_checks
 from rlzoo.models import allocator
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import by_parity

@@ -253,7 +253,7 @@ class FindsTrainerOnGpu(lightning.Callback):
 
     def on_boundary(self, run: Any, algo: Any) -> None:
         self.check(algo.trainer, algo)
-        algo.loop.sync_weights()  # as a callback does that generates responses
+        algo.loop.stream.sync_weights()  # as a callback does that generates responses
 
 
 def program(folder: Path, **settings: Any) -> tuple[lightning.Trainer, MyPPO, RolloutDataModule]:

@@ -6,7 +6,7 @@ They are for a machine without a usable GPU.:
   - "rlzoo/cli/doctor_checks.py::gpus: has_gpu"
   - 'rlzoo/cli/doctor_checks.py::gpus: return Finding("FIX"'
   - "rlzoo/engines/servers/command.py::ServerSettings.check: raise"
-  - "rlzoo/loop/trainer_checks.py::check_accelerator: refuse"
+  - "rlzoo/loop/checks/trainer_checks.py::check_accelerator: refuse"
   - "rlzoo/utils/cuda_driver.py::why_no_cuda:"
 
 They follow a failure of CUDA, NCCL or vLLM, which no stand-in has.:

@@ -125,11 +125,11 @@ def work(spec: dict[str, Any]) -> None:
     """A run that waits at a gate before each rollout step."""
     gate, next_rollouts = Gate(), RolloutLoop.next_rollouts
 
-    def paced(self: RolloutLoop) -> Rollouts:
+    def paced(self: RolloutLoop, *arguments: Any) -> Rollouts:
         spent = self.run.ledger.spent()
         waited = sum(value for phase, value in spent.items() if phase.startswith(WAITING))
         gate.wait({"waited": waited}, {"threads": torch.get_num_threads()})
-        return next_rollouts(self)
+        return next_rollouts(self, *arguments)
 
     setattr(RolloutLoop, "next_rollouts", paced)  # noqa: B010 (mypy takes no method for a variable)
     with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):

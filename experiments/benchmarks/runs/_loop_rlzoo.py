@@ -103,10 +103,10 @@ def main(spec: dict[str, Any]) -> None:
 
     with slots_counted(phase) as slots, tempfile.TemporaryDirectory() as folder:
 
-        def paced(self: RolloutLoop) -> Rollouts:
+        def paced(self: RolloutLoop, *arguments: Any) -> Rollouts:
             facts = {"threads": torch.get_num_threads(), "precision": self.algo.trainer.precision}
             gate.wait(totals(self, dict(slots)), facts)
-            return next_rollouts(self)
+            return next_rollouts(self, *arguments)
 
         setattr(RolloutLoop, "next_rollouts", paced)  # noqa: B010 (mypy takes no method for a variable)
         with hydra.initialize_config_dir(version_base="1.3", config_dir=str(conf_dir())):

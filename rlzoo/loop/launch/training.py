@@ -60,7 +60,7 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_folder import TRACKER_FILES, set_run_aside
 from rlzoo.logs.status import RunStatus, write_status
 from rlzoo.logs.warning_files import read_warnings, recording_warnings, save_warnings
-from rlzoo.loop.engine_checks import NoLogprobCheck
+from rlzoo.loop.checks.engine_checks import NoLogprobCheck
 from rlzoo.loop.launch.inputs import resumed_release
 from rlzoo.loop.launch.nodes import same_checkpoint_on_all_nodes
 from rlzoo.loop.launch.overview import describe_run, log_memory

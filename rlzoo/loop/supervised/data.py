@@ -7,7 +7,7 @@ import random
 from array import array
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, cast
 
 import lightning
 import torch
@@ -42,6 +42,7 @@ from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
+from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes
 from rlzoo.utils.data_release import reading_as, reads_as_before
@@ -487,10 +488,11 @@ class SFTDataModule(lightning.LightningDataModule):
         return None
 
     def train_dataloader(self) -> Iterable[Update]:
-        return self.trainer.lightning_module.loop.loader  # type: ignore
+        loop: Any = cast(lightning.Trainer, self.trainer).lightning_module.loop
+        return UpdateLoader(loop.updates, loop.updates_per_epoch)
 
     def val_dataloader(self) -> Iterable[str]:
-        return self.trainer.lightning_module.loop.val_loader  # type: ignore
+        return placeholder_loader()
 
     # --- resuming ---------------------------------------------------------------------------
 

@@ -193,7 +193,7 @@ def test_trainer_gets_both_and_a_released_one_neither(tmp_path, monkeypatch, cap
     on_any_device = "rlzoo.models.head_dtype.wants_float32_head"
     monkeypatch.setattr(on_any_device, lambda head_dtype, on_gpu: head_dtype != "model")
     lines = []
-    monkeypatch.setattr("rlzoo.loop.rollout_base.rank_zero_info", lines.append)
+    monkeypatch.setattr("rlzoo.loop.rollout.rank_zero_info", lines.append)
     checkpoint = tmp_path / "last.ckpt"
     assert fit(tmp_path, 1) == (2, {True})
     save_as_released(checkpoint)

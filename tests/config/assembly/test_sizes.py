@@ -22,8 +22,7 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.limits import StepCosts
 from rlzoo.logs.loggers import read_rows
-from rlzoo.loop import RolloutLoop
-from rlzoo.loop.costs import describe_costs
+from rlzoo.loop.costs import ExpectedCosts, describe_costs
 from rlzoo.loop.launch.preflight import warn_unused
 from rlzoo.samplers import GVM, Dynamic
 from tests.config.composed import compose
@@ -134,38 +133,36 @@ def test_validation_is_due_at_its_interval_and_at_the_end():
     assert not Validation(0).due(data, ended=False)
 
 
-def costs_line(loop):
-    return describe_costs(loop.data, loop.step_costs, loop.run.limits, loop.validation)
+def costs_line(data, limits):
+    costs = ExpectedCosts(data, limits, updates_per_step=4).per_epoch
+    return describe_costs(data, costs, limits, Validation("auto"))
 
 
 def test_costs_of_step_plan_and_validation_are_logged():
-    loop = RolloutLoop.__new__(RolloutLoop)
-    loop.data, loop.validation = data_of(512), Validation("auto")
-    loop.data.sampler = GVM(pilots=4, reuse=False)
-    loop.data.responses_per_prompt = 8
-    loop.data.prompts_per_allocation = 1024
-    loop.run = SimpleNamespace(limits=Limits())
-    loop.algo = SimpleNamespace(updates=4, passes=1)
+    data = data_of(512)
+    data.sampler = GVM(pilots=4, reuse=False)
+    data.responses_per_prompt = 8
+    data.prompts_per_allocation = 1024
+    limits = Limits()
     costs = (
         "each step   1,024 responses of up to 3,072 tokens\n"
         "pilots      4,096 responses every 8 steps; they set the budgets\n"
         "validation  4,096 responses every 24 steps\n"
     )
-    assert costs_line(loop) == costs
-    loop.run.limits = Limits(max_responses=1000)
-    assert costs_line(loop).endswith(
+    assert costs_line(data, limits) == costs
+    limits = Limits(max_responses=1000)
+    assert costs_line(data, limits).endswith(
         "The run ends after one whole step, although limits.max_responses=1,000 is less. Smaller"
         " steps: datamodule.responses_per_step.\n"
     )
-    loop.run.limits = Limits(max_responses=100_000, max_seconds=600)
+    limits = Limits(max_responses=100_000, max_seconds=600)
     length = "run         about 65 steps (limits.max_responses=100,000), no new step after 10 min\n"
-    assert costs_line(loop) == costs + length
+    assert costs_line(data, limits) == costs + length
     # 3 steps of 1,024 responses, the pilots of the first, 2 validations of 4,096
     for limits in (Limits(max_responses=7000), Limits(max_responses=100_000, max_updates=12)):
-        loop.run.limits = limits
         short = costs.replace("every 24 steps", "at the start and at the end")
-        assert costs_line(loop).startswith(f"{short}run         about 3 steps (limits.max_")
-        assert costs_line(loop).endswith(")\nValidation is 64% of all responses.\n")
+        assert costs_line(data, limits).startswith(f"{short}run         about 3 steps (limits.max_")
+        assert costs_line(data, limits).endswith(")\nValidation is 64% of all responses.\n")
 
 
 @pytest.mark.parametrize("oversample", [True, False])

@@ -35,7 +35,7 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.model import candidate
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop import RolloutLoop
-from rlzoo.loop.engine_checks import EngineChecks
+from rlzoo.loop.checks.engine_checks import EngineChecks
 from rlzoo.models import vocabulary
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.models.vocabulary import Head, LogitTransform

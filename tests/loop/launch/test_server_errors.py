@@ -28,7 +28,7 @@ def fail(*arguments: object) -> None:
 
 
 @pytest.mark.parametrize(
-    "part, method", [("engine_control.weight_sync", "sync"), ("validation", "validate")]
+    "part, method", [("engine_control.weight_sync", "sync"), ("validator.validation", "validate")]
 )
 def test_trained_step_is_logged_before_a_server_error_is_raised(part, method):
     calls = []

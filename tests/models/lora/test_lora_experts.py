@@ -9,7 +9,7 @@ from transformers import AutoModelForCausalLM
 
 from rlzoo.errors import UserError
 from rlzoo.export import export
-from rlzoo.loop.trainer_checks import check_lora_strategy
+from rlzoo.loop.checks.trainer_checks import check_lora_strategy
 from rlzoo.memory.inputs import count_adapters
 from rlzoo.models.lora.adapters import (
     add_lora,

@@ -17,7 +17,7 @@ from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.advantages import as_credit
 from rlzoo.learning.selection import Selection
-from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
 from rlzoo.types import Credit, Rollouts
 from rlzoo.types.conversion import (
     as_integers,

@@ -1,11 +1,12 @@
-"""The data loader that hands the loop's updates to Lightning, one per batch."""
+"""The data loader that produces Lightning's batches on demand."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 
 class UpdateLoader:
-    """Lightning's training data loader. It produces the updates of an epoch on demand.
+    """Produces each batch, such as an update, only when Lightning asks for it.
 
     It must have a length. Lightning prefetches from a loader without one, which would generate a
     rollout step before the previous one has been trained on.
@@ -31,3 +32,8 @@ class UpdateLoader:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Does nothing, since the data module restores the position in the data."""
+
+
+def placeholder_loader() -> UpdateLoader:
+    """Returns a loader with one dummy batch, for a loop that validates on all prompts at once."""
+    return UpdateLoader(partial(iter, ["validation"]), 1)

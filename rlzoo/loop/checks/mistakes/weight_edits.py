@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
 from rlzoo.utils.ranks import all_gather
 
 # To detect edits, about this many evenly spaced weights are sampled from each ZeRO partition.

@@ -16,8 +16,9 @@ from rlzoo.utils.cluster import is_first
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.callbacks.state import Run
     from rlzoo.engines.base import Engine
-    from rlzoo.loop.lightning import LoopCallback
+    from rlzoo.loop.out_of_memory import Repeat
     from rlzoo.rollouts.datamodule import RolloutDataModule
 
 
@@ -26,24 +27,36 @@ class NoLogprobCheck(Callback):
 
 
 class EngineChecks:
-    """Checks the inference engine's log-probs and sampled tokens against the trainer."""
+    """Checks the inference engine's log-probs and sampled tokens against the trainer.
 
-    # The inference engine that passed the sampling test, in this `fit` or an earlier one. The test
-    # checks that sampled tokens follow the policy's distribution.
-    tested_engine: Engine | None = None
+    Args:
+        logprob_check: runs the comparisons; None turns them off.
+        is_fitting: False in `trainer.validate` and `trainer.test`.
+        tested_engine: the engine that has passed the sampling test in an earlier `fit`, if any.
+            That test checks that sampled tokens follow the policy's distribution.
+    """
 
-    def setup(self, loop: LoopCallback[RolloutDataModule, PolicyAlgorithm], stage: str) -> None:
-        self.run = loop.run
-        self.data = loop.data
-        self.algo = loop.algo
-        self.memory = loop.memory
-        self.algo.mismatch.truncation = self.data.params if is_truncated(self.data.params) else None
+    def __init__(
+        self,
+        algo: PolicyAlgorithm,
+        data: RolloutDataModule,
+        run: Run,
+        repeat: Repeat,
+        logprob_check: LogprobCheck | None,
+        is_fitting: bool,
+        tested_engine: Engine | None = None,
+    ) -> None:
+        self.algo = algo
+        self.data = data
+        self.run = run
+        self.repeat = repeat
+        self.logprob_check = logprob_check
+        self.is_fitting = is_fitting
+        self.tested_engine = tested_engine
         # Summaries of the checks that passed in this step. They are printed together on one line.
         self.passed: list[str] = []
-        self.is_fitting = stage == "fit"
-        self.logprob_check = loop.find(LogprobCheck)
-        if self.logprob_check is None and not loop.find(NoLogprobCheck):
-            self.logprob_check = LogprobCheck()
+        algo.mismatch.is_asynchronous = data.max_staleness > 0
+        algo.mismatch.truncation = data.params if is_truncated(data.params) else None
         self.refuse_untested_drafts()
 
     def compare_logprobs(self) -> None:
@@ -143,7 +156,7 @@ class EngineChecks:
             return check.check_sampling(algo.mismatch, algo, run.engine, algo.tokens_per_microbatch)
 
         with run.ledger.phase("logprob_check"):
-            line = self.memory.repeat("the test of sampled tokens", test)
+            line = self.repeat("the test of sampled tokens", test)
         self.tested_engine = run.engine
         result = check.sampling_result
         if line is not None and result is not None:

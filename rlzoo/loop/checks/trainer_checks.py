@@ -1,7 +1,7 @@
 """Refuses the settings, strategies and callbacks of a Trainer that the loop cannot honor.
 
 Every option of Lightning either works as Lightning documents it, or raises a UserError before the
-first response is generated. `rlzoo.loop.hook_checks` does the same for overridden hooks.
+first response is generated. `rlzoo.loop.checks.hook_checks` does the same for overridden hooks.
 docs/python.md lists the common refusals.
 """
 

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
 from rlzoo.models.gather import local_shard
 
 

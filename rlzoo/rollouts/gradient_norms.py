@@ -1,7 +1,4 @@
-"""Generates pilot responses, and computes gradient norms, for samplers such as GVM.
-
-A pilot is a response that a sampler uses to estimate how many responses its prompt should get.
-"""
+"""Computes the gradient norms of responses, from which samplers such as GVM set budgets."""
 
 from __future__ import annotations
 
@@ -15,67 +12,45 @@ from transformers import PreTrainedModel
 from rlzoo.learning.microbatching import microbatches
 from rlzoo.learning.pieces import Entry, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.scoring import scoring_batches
-from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.attention import is_packed
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.gradnorms import backward_norms, head_gradient_norms
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.vocabulary import has_float32_output, transform_of
-from rlzoo.samplers.base import Observation, Sampler, successes
+from rlzoo.samplers.base import Sampler, successes
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
 
 if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-    from rlzoo.callbacks.state import Run
-    from rlzoo.rollouts.datamodule import RolloutDataModule
-
-NORMS = "the sampler's gradient norms"
-
-
-def generate_pilots(
-    run: Run,
-    data: RolloutDataModule,
-    sampler: Sampler,
-    algo: PolicyAlgorithm,
-    repeat: Repeat = run_once,
-) -> Rollouts:
-    """Generates pilot responses, which show the sampler how hard the next prompts are.
-
-    Pilots count towards the run's costs. The engine is put to sleep afterwards, before any gradient
-    norms are computed.
-    """
-    prompts = data.allocation_prompts()
-    budgets = [sampler.pilots] * len(prompts)
-    rollouts = run.generator.generate(prompts, budgets, "pilot", data.rollout_step)
-    run.sleep_engine()
-    norms = None
-    if sampler.needs == "norms":
-        norms = repeat(NORMS, partial(response_norms, run, sampler, algo, rollouts))
-    sampler.observe(Observation.from_rollouts(rollouts, norms, pilots=True))
-    correct = rollouts.correct[rollouts.judged] if rollouts.judged.any() else rollouts.correct
-    run.row["pilot/accept_rate"] = float(correct.double().mean())
-    return rollouts
+    from rlzoo.rollouts.generate import RolloutGenerator
 
 
 def response_norms(
-    run: Run, sampler: Sampler, algo: PolicyAlgorithm, rollouts: Rollouts
+    policy: PreTrainedModel,
+    rollouts: Rollouts,
+    sampler: Sampler,
+    generator: RolloutGenerator,
+    max_tokens: int,
 ) -> list[float]:
     """Returns, for each prompt, the average gradient norm of its correct responses, [P].
 
     `sampler.average` chooses the mean or the root mean square. Norms at the output head need as
     much memory as computing the logits; other norms also need a backward pass.
+
+    Args:
+        generator: has the sampling temperature, and the ledger that counts the passes.
+        max_tokens: the maximum number of tokens in a forward pass.
     """
     indices = (successes(rollouts) & ~rollouts.excluded).nonzero()[:, 0]
     tokens = sum(rollouts.num_tokens(i) for i in indices.tolist())
-    run.ledger.record_passes("planning", tokens, backward=sampler.norm_of != "head")
-    with run.ledger.phase("planning"), algo.trainer.precision_plugin.forward_context():
+    generator.ledger.record_passes("planning", tokens, backward=sampler.norm_of != "head")
+    with generator.ledger.phase("planning"):
         norms = gradient_norms(
-            algo.policy,
+            policy,
             rollouts,
             indices.tolist(),
-            temperature=run.generator.params.temperature,
-            max_tokens=algo.tokens_per_microbatch,
+            temperature=generator.params.temperature,
+            max_tokens=max_tokens,
             norm_of=sampler.norm_of,
         )
     if sampler.logprob == "mean":

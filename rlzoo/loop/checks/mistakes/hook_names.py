@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from lightning import Callback, LightningModule
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.mistakes import Mistake, warn_of_mistake
+from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
 from rlzoo.utils.overriding import added_classes
 from rlzoo.utils.used_names import names_used_by
 
