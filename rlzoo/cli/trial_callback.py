@@ -171,7 +171,8 @@ class Trial(Callback):
             # and reward.
             once.append("other")
             passes = algo.logprob_passes
-            if {*passes.read_scores} <= {"old_logprobs"} and not passes.must_score_old(first=False):
+            scores_later_steps = passes.old_logprobs(is_first=False).has_scoring_pass
+            if {*passes.read_scores} <= {"old_logprobs"} and not scores_later_steps:
                 # The trainer's log-prob pass is a one-time cost here. Only the first step
                 # recomputes all log-probs, to compare them with the engine's.
                 once.append(LOGPROB_PHASE)

@@ -115,7 +115,7 @@ def teacher_kl(algo: PolicyAlgorithm, rollouts: Rollouts) -> float:
         return algo.means.compute().get("divergence", math.inf)
     rollouts = rollouts.with_stored or rollouts
     logprobs = rollouts.engine_logprobs
-    if not algo.logprob_passes.uses_engine_logprobs:
+    if not algo.logprob_passes.current_old_logprobs.from_engine:
         logprobs = rollouts.scores["old_logprobs"]
     responses = zip(rollouts.scores["teacher_logprobs"], logprobs, rollouts.masks, strict=True)
     # Responses that are left out of training have no scores.

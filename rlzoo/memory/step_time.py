@@ -72,7 +72,8 @@ def trainer_work(
     if algo.traits.is_own_teacher:
         has_reference = "ref_logprobs" in algo.logprob_passes.read_scores
         teacher = 1
-    unscored = algo.logprob_passes.unscored_updates(first=False) / updates_per_step(algo)
+    old_logprobs = algo.logprob_passes.old_logprobs(is_first=False)
+    unscored = old_logprobs.num_unscored_updates / updates_per_step(algo)
     return TrainerWork(
         sequences=sequences,
         length=length,

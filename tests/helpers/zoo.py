@@ -99,14 +99,19 @@ def train_all(algo: PolicyAlgorithm) -> PolicyAlgorithm:
     return algo
 
 
+def score_every_update(algo: PolicyAlgorithm) -> None:
+    """Makes the trainer compute all old log-probs before the updates, as in a run's first step."""
+    passes = algo.logprob_passes
+    passes.old_logprobs = lambda is_first: type(passes).old_logprobs(passes, is_first=True)
+
+
 def prepared(algo: PolicyAlgorithm, rollouts: Rollouts, parts: int = 1) -> list[RolloutBatch]:
     """This rank's microbatches of a rollout step, always scored by the algorithm's own models."""
     rank, world_size = world()
     algo.trainer = SimpleNamespace(
         world_size=world_size, global_rank=rank, precision_plugin=Precision()
     )
-    algo.logprob_passes.must_score_old = lambda first: True
-    algo.logprob_passes.unscored_updates = lambda first: 0
+    score_every_update(algo)
     if not rollouts.replayed:
         rollouts.scores.clear()
     split(algo, rollouts, parts, world_size)

@@ -201,7 +201,7 @@ def test_a_loss_may_bring_a_score_of_its_own():
     algo.__class__ = Taught
     batches = prepared(algo, recorded_rollouts((3, 4)))
     # One update: no old log-probs, the teacher's all the same.
-    del algo.logprob_passes.must_score_old
+    del algo.logprob_passes.old_logprobs
     for batch in [*batches, *flat(prepare_updates(recorded_rollouts((3, 4)), algo))]:
         assert (batch.teacher_logprobs[batch.response_mask] == -2).all()
         assert batch.to("cpu").teacher_logprobs.shape == batch.response_mask.shape

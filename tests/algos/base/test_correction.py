@@ -32,7 +32,7 @@ SAID = "algo.tis_cap=auto is 2"
 def passes_of(algo):
     """What decides the forward passes of a later rollout step."""
     passes = algo.logprob_passes
-    return {*passes.read_scores}, passes.must_score_old(False), passes.unscored_updates(False)
+    return {*passes.read_scores}, passes.old_logprobs(is_first=False)
 
 
 @zoo.each_kind

@@ -90,10 +90,10 @@ def test_total_loss_gets_the_old_logprobs_of_the_engine(source):
 def test_no_pass_is_made_for_old_log_probs_after_the_first_step(monkeypatch):
     for source, passes in (("trainer", 1), ("engine", 0)):
         algo = build("grpo", updates=2, old_logprobs=source)
-        assert algo.logprob_passes.must_score_old(first=True)
-        assert algo.logprob_passes.must_score_old(first=False) == bool(passes)
+        assert algo.logprob_passes.old_logprobs(is_first=True).has_scoring_pass
+        assert algo.logprob_passes.old_logprobs(is_first=False).has_scoring_pass == bool(passes)
     with_reference = build("ppo", updates=2, old_logprobs="engine", kl_coef=0.1, kl_in="reward")
-    assert not with_reference.logprob_passes.must_score_old(first=False)
+    assert not with_reference.logprob_passes.old_logprobs(is_first=False).has_scoring_pass
 
 
 @pytest.mark.slow
@@ -102,7 +102,8 @@ def test_no_pass_is_made_for_old_log_probs_after_the_first_step(monkeypatch):
 def test_first_update_takes_old_logprobs_from_its_training_pass(extra, tmp_path, monkeypatch):
     options = (*RUN, "algo.old_logprobs=trainer", "algo.updates=4", *extra)
     warm.passed(tmp_path / "new", *options, small=False)
-    monkeypatch.setattr(LogprobPasses, "unscored_updates", lambda self, first: 0)
+    choose = LogprobPasses.old_logprobs
+    monkeypatch.setattr(LogprobPasses, "old_logprobs", lambda self, is_first: choose(self, True))
     warm.passed(tmp_path / "all", *options, small=False)
     metrics, costs = (
         [pandas.read_csv(tmp_path / run / f"{table}.csv") for run in ("new", "all")]

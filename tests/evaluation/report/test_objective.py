@@ -63,7 +63,7 @@ def run_dir(tmp_path_factory):
     folder, draws = tmp_path_factory.mktemp("objective"), np.random.default_rng(0)
     algo, tokenizer = zoo.build("grpo"), load_tokenizer("tiny")
     zoo.prepared(algo, recorded_rollouts())  # has a trainer then
-    del algo.logprob_passes.must_score_old  # A single update needs no scoring pass.
+    del algo.logprob_passes.old_logprobs  # A single update needs no scoring pass.
     for step in range(1, 16):  # the first would be compared with the engine
         rates = draws.beta(0.8, 0.8, 100).repeat(N)
         rollouts = recorded_rollouts((N,) * 100, step)
