@@ -26,6 +26,7 @@ from rlzoo.models.vocabulary import (
     transform_of,
     vocabulary_size,
 )
+from rlzoo.models.wrappers import inner_model
 from rlzoo.types import RolloutBatch
 
 
@@ -71,6 +72,7 @@ def response_top_k(
         most likely token first, and 0 off `batch.response_mask`. The log-probs are normalized over
         the whole vocabulary.
     """
+    policy = inner_model(policy)
     size = vocabulary_size(policy.get_output_embeddings())
     if not (isinstance(k, Integral) and 1 <= k <= size):
         raise UserError(

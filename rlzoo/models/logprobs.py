@@ -47,6 +47,7 @@ from rlzoo.models.vocabulary import (
     tile_elements,
     transform_of,
 )
+from rlzoo.models.wrappers import inner_model
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.types.routes import Routes, agreeing_tokens
 
@@ -308,6 +309,7 @@ def response_hidden(policy: PreTrainedModel, batch: RolloutBatch) -> Tensor:
     They belong to the positions where `batch.response_mask` is True, in order.
     Rows that are not packed are padded on the right, where causal attention hides the padding.
     """
+    policy = inner_model(policy)
     return run_as_forward(policy, _response_hidden, policy, batch)
 
 
@@ -336,11 +338,13 @@ def response_scores(
     Each is [B, T], and 0 outside of the response.
 
     Args:
+        policy: a transformers model, or a peft model.
         hidden: [M, D] result of `response_hidden`; None computes it.
 
     Returns:
         A named tuple with `logprobs` and `entropy`.
     """
+    policy = inner_model(policy)
     arguments = (policy, batch, temperature, hidden, entropy_gradient)
     return run_as_forward(policy, _response_scores, *arguments)
 

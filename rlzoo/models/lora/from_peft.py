@@ -6,7 +6,6 @@ So it refuses features of peft that merge in another way or that also train othe
 
 import dataclasses
 import math
-import sys
 from typing import Any
 
 from torch import nn
@@ -25,6 +24,7 @@ from rlzoo.models.lora.adapters import (
     prepare_adapters,
 )
 from rlzoo.models.lora.experts import is_expert_adapter
+from rlzoo.models.wrappers import is_peft
 
 TRANSLATED = {"r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora"}
 # These fields of a LoraConfig change neither the training nor the merged weights.
@@ -48,12 +48,6 @@ MERGE = (
     "If the adapters are trained, merge them with peft's merge_and_unload(), and pass the result"
     " with lora={'r': 16}."
 )
-
-
-def is_peft(value: object, class_name: str) -> bool:
-    """Returns whether a value is an instance of a class of peft, without importing peft."""
-    peft = sys.modules.get("peft")
-    return peft is not None and isinstance(value, getattr(peft, class_name))
 
 
 def unsupported_fields(config: Any, supported: set[str]) -> str:
