@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import graphlib
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -129,6 +130,67 @@ def test_hydra_stays_in_configuration_launcher_and_commands():
     assert importers
     assert not [module for module in importers if not is_within(module, allowed)]
     assert not [x for x in importers if is_within(x, ("config.assembly", "evaluation.report"))]
+
+
+def reached_from(start: str) -> set[str]:
+    """The modules that a module imports, directly or through others."""
+    graph = imports(ROOT)
+    reached = {start}
+    pending = [start]
+    while pending:
+        new = graph[pending.pop()] - reached
+        reached |= new
+        pending += new
+    return reached
+
+
+def test_stream_needs_no_algorithm_loop_or_configuration():
+    layers = {layer(module) for module in reached_from("rollouts.stream")}
+    assert "samplers" in layers
+    assert layers.isdisjoint({"config", "memory", "algos", "callbacks", "loop"})
+
+
+@functools.cache
+def nodes_of(file: Path) -> list[ast.AST]:
+    return list(ast.walk(ast.parse(file.read_text())))
+
+
+def files_with(pattern: str) -> dict[str, Path]:
+    return {name: x for name, x in modules(ROOT).items() if re.search(pattern, x.read_text())}
+
+
+def test_rollouts_know_neither_the_loop_nor_the_run():
+    """Unlike the test of the layers, this includes the imports for type checkers."""
+    importers = files_with(r"(?m)^ *from rlzoo\.(loop|callbacks|algos)\b")
+    assert [name for name in importers if layer(name) == "rollouts"] == []
+
+
+def test_only_the_loops_four_parts_receive_the_loop():
+    receivers = {
+        f"{module}.{node.name}"
+        for module, file in files_with("LoopCallback|RolloutLoop").items()
+        if layer(module) != "testing"
+        for node in nodes_of(file)
+        if isinstance(node, ast.FunctionDef)
+        for argument in node.args.args + node.args.kwonlyargs
+        if re.search("LoopCallback|RolloutLoop", ast.unparse(argument))
+    }
+    parts = ("boundary", "checkpoint_state", "error_exit", "stops")
+    assert receivers == {f"loop.{part}.__init__" for part in parts}
+
+
+def test_objects_of_the_loop_do_not_reach_it_through_the_algorithm():
+    readers = files_with(r"(algo|module)\.loop\b")
+    core = [name for name in readers if layer(name) in ("loop", "rollouts", "samplers", "engines")]
+    # The data modules hand their batches to it. The others start from a Trainer, outside the loop.
+    data_modules = {"loop.supervised.data", "rollouts.datamodule"}
+    assert set(core) <= data_modules | {"loop.launch.training", "loop.run_folders"}
+
+
+def test_only_rollouts_touch_the_responses_that_wait_in_the_stream():
+    users = files_with(r"(stream|run)\.(queue|partial|pilots|step_start)\b")
+    # `Run` forwards `partial` and `pilots`, which users may read.
+    assert {name for name in users if layer(name) != "rollouts"} == {"callbacks.state"}
 
 
 def test_no_package_hides_a_module():

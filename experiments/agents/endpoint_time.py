@@ -21,6 +21,7 @@ import torch
 
 import rlzoo
 from experiments.agents.results import OUTPUTS, add_result, short
+from rlzoo import as_reward
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Request, Response, SamplingParams
 from rlzoo.environments import Environment
@@ -92,7 +93,7 @@ def generate(create: Callable[[], Any], num_episodes: int) -> None:
     params = SamplingParams(1.0, 512)
     bars = ProgressBars(enabled=False)
     generator = RolloutGenerator(
-        InstantEngine(), short, TOKENIZER, params, Ledger(), bars, 0, environment
+        InstantEngine(), as_reward(short), TOKENIZER, params, Ledger(), bars, 0, environment
     )
     with closing(environment), closing(generator.reward):
         rollouts = generator.generate(prompts, [GROUP_SIZE] * len(prompts), "train", 0)

@@ -2,6 +2,9 @@
 
 Begin with `state.py`, whose `Run` holds the state that the callbacks share. GVM and the other
 samplers are in `rlzoo.samplers`.
+
+Most of these callbacks are called by the training loop of rlzoo's algorithms. They declare
+`needs_algorithm`, so that a Trainer with a user's own LightningModule rejects them.
 """
 
 from typing import TYPE_CHECKING

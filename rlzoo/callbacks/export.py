@@ -40,6 +40,8 @@ class Export(Callback):
         fault: the error of a failed export, which is reported after the run has ended.
     """
 
+    needs_algorithm = True
+
     def __init__(self, run_dir: PathText, tokenizer: PreTrainedTokenizerBase) -> None:
         self.folder = Path(run_dir).absolute() / "policy"
         self.tokenizer = tokenizer

@@ -14,5 +14,7 @@ class StopAtLimits(Callback):
     validates and saves it. The amounts are counted across all resumes.
     """
 
+    needs_algorithm = True
+
     def __init__(self, limits: Limits) -> None:
         self.limits = limits

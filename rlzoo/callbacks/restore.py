@@ -23,6 +23,8 @@ class Restore(Callback):
         state: the content of the checkpoint; see `rlzoo.models.checkpoints.read_state`.
     """
 
+    needs_algorithm = True
+
     def __init__(self, state: dict[str, Any]) -> None:
         self.state = state
 

@@ -207,7 +207,7 @@ class Trial(Callback):
                 f"Measuring the length of validation: {format_count(len(prompts), 'response')} of"
                 f" up to {params.max_response_tokens:,} tokens."
             )
-            data.stream.sync_weights()
+            data.rollout_stream.sync_weights()
             rollouts = run.generator.generate(prompts, [1] * len(prompts), "val", 0, params=params)
         self.result.val_lengths = rollouts.lengths.tolist()
 
@@ -226,7 +226,7 @@ class Trial(Callback):
         for number, (name, encoded) in enumerate(reworded.items(), start=1):
             responses = format_count(group * len(encoded), "more response")
             say(f"Trying the prompt template {name} ({number} of {len(reworded)}): {responses}.")
-            data.stream.sync_weights()
+            data.rollout_stream.sync_weights()
             rollouts = run.generator.generate(encoded, [group] * len(encoded), "pilot", 0)
             result.signals[name] = Signal.of(rollouts, result.basis)
 

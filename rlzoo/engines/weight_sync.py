@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol
 
 import torch
 from lightning import Callback
@@ -16,6 +16,8 @@ from rlzoo.engines.base import (
     weights_checksum,
 )
 from rlzoo.engines.capabilities import capabilities
+from rlzoo.engines.diagnosis import causes
+from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
 from rlzoo.errors import UserError
 from rlzoo.models.gather import broken_weights, run_as_forward, stored_weights
 from rlzoo.models.lora.adapters import engine_weights
@@ -29,9 +31,25 @@ from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.values import Positive
 
 if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-    from rlzoo.callbacks.state import Run
+    from rlzoo.logs.ledger import Ledger
+    from rlzoo.memory.offload import NoOffload
     from rlzoo.rollouts.datamodule import RolloutDataModule
+
+
+class EngineHost(Protocol):
+    """The engine, the ledger that times its syncs, and the offloading that makes room for it."""
+
+    ledger: Ledger
+    offload: NoOffload
+
+    @property
+    def engine(self) -> Engine: ...
+
+
+class SyncedModule(causes.TrainedModule, Protocol):
+    """The policy whose weights are sent, with the limit on its log-prob mismatch."""
+
+    mismatch: MismatchMonitor
 
 
 def refuse_broken(policy: nn.Module) -> None:
@@ -56,34 +74,30 @@ class ScoredProbe(NamedTuple):
     logprobs: Tensor
 
 
-def score_probe(algo: PolicyAlgorithm, prompts: Sequence[Prompt]) -> ScoredProbe:
+def score_probe(module: SyncedModule, prompts: Sequence[Prompt]) -> ScoredProbe:
     """Computes the trainer's log-probs of a few prompts, to compare with the engine's.
 
     It runs before a sync, while the trainer is still on its GPU. All ranks must call it.
     """
-    from rlzoo.engines.diagnosis import causes
-
     texts = [prompt for prompt in prompts[: causes.PROBE_SEQUENCES] if prompt.images is None]
-    sequences = causes.probe_sequences(algo.policy, texts)
-    device = next(algo.policy.parameters()).device
+    sequences = causes.probe_sequences(module.policy, texts)
+    device = next(module.policy.parameters()).device
     batch = collate([BatchRow(ids[:1], torch.tensor(ids[1:]), {}) for ids in sequences]).to(device)
     with torch.no_grad(), same_random_state(device):
-        logits = run_as_forward(algo.policy, causes.response_logits, algo.policy, batch)
+        logits = run_as_forward(module.policy, causes.response_logits, module.policy, batch)
     logprobs = causes.token_logprobs(logits, batch.response_ids[batch.response_mask])
     return ScoredProbe(sequences, logprobs.cpu())
 
 
-def agrees_roughly(engine: Engine, expected: ScoredProbe, algo: PolicyAlgorithm) -> bool:
+def agrees_roughly(engine: Engine, expected: ScoredProbe, module: SyncedModule) -> bool:
     """Returns whether every rank's engine matches the trainer's log-probs on a few prompts.
 
     The limit is the one that the regular log-prob comparison applies to a run's first rollout step.
     That comparison skips tokens sampled by older weights. All ranks must call it.
     """
-    from rlzoo.engines.diagnosis.causes import mean_difference
-
     logprobs = torch.cat(engine.score(expected.sequences)).cpu()
-    mismatch = float(mean_difference(expected.logprobs, logprobs))
-    return all(all_gather(mismatch <= algo.mismatch.allowed_mean(first=True)))
+    mismatch = float(causes.mean_difference(expected.logprobs, logprobs))
+    return all(all_gather(mismatch <= module.mismatch.allowed_mean(first=True)))
 
 
 # The number of weight syncs that `check="first"` verifies: the initial sync, and the sync after the
@@ -118,18 +132,18 @@ class WeightSync(Callback):
         self.probe_tolerance = probe_tolerance
         self.num_syncs = 0
 
-    def begin(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
+    def begin(self, host: EngineHost, data: RolloutDataModule, module: SyncedModule) -> None:
         """Starts the engine and copies the weights."""
-        refuse_broken(algo.policy)
+        refuse_broken(module.policy)
         self.restart_checks()
-        if follow := capabilities(run.engine).follow:
+        if follow := capabilities(host.engine).follow:
             # Some engines need the policy object. For example, engine=transformers shares a 4-bit
             # policy's weights instead of copying them.
-            follow(algo.policy)
-        run.offload.move_out()
-        with run.ledger.phase("engine_start"):
-            run.engine.wake()
-        self.sync(run, data, algo)
+            follow(module.policy)
+        host.offload.move_out()
+        with host.ledger.phase("engine_start"):
+            host.engine.wake()
+        self.sync(host, data, module)
 
     def restart_checks(self) -> None:
         """Resets the sync counter, so that `check="first"` verifies the next weight syncs.
@@ -138,7 +152,7 @@ class WeightSync(Callback):
         """
         self.num_syncs = 0
 
-    def sync(self, run: Run, data: RolloutDataModule, algo: PolicyAlgorithm) -> None:
+    def sync(self, host: EngineHost, data: RolloutDataModule, module: SyncedModule) -> None:
         """Wakes the inference engine and copies the trainer's weights to it.
 
         If offloading is enabled, the trainer is moved off the GPU first.
@@ -149,21 +163,21 @@ class WeightSync(Callback):
         """
         check = self.check == "always" or (self.check == "first" and self.num_syncs < CHECKED_SYNCS)
         expected = None
-        if not check and self.check == "first" and algo.mismatch.is_asynchronous:
-            run.offload.bring_back()
-            with run.ledger.phase("weight_sync"):
-                expected = score_probe(algo, data.train_prompts)
-        run.offload.move_out()
-        on_device = run.offload.trainer_on_device
-        with run.ledger.phase("weight_sync"):
-            run.engine.wake()
-            run.engine.load_weights(engine_weights(algo, run.engine.dtype), run.ledger.updates)
-            error = self.compare(run.engine, data, algo, on_device) if check else None
-            if expected is not None and not agrees_roughly(run.engine, expected, algo):
+        if not check and self.check == "first" and module.mismatch.is_asynchronous:
+            host.offload.bring_back()
+            with host.ledger.phase("weight_sync"):
+                expected = score_probe(module, data.train_prompts)
+        host.offload.move_out()
+        on_device = host.offload.trainer_on_device
+        with host.ledger.phase("weight_sync"):
+            host.engine.wake()
+            host.engine.load_weights(engine_weights(module, host.engine.dtype), host.ledger.updates)
+            error = self.compare(host.engine, data, module, on_device) if check else None
+            if expected is not None and not agrees_roughly(host.engine, expected, module):
                 # The quick log-prob check failed. Run the full log-prob comparison, since rounding
                 # may still explain the difference.
                 check = True
-                error = self.compare_logprobs(run.engine, data, algo, on_device, longest=0)
+                error = self.compare_logprobs(host.engine, data, module, on_device, longest=0)
         # A weight sync is counted only after the weights have loaded, so a retry of a failed sync
         # is still verified.
         self.num_syncs += 1
@@ -174,7 +188,7 @@ class WeightSync(Callback):
         self,
         engine: Engine,
         data: RolloutDataModule,
-        algo: PolicyAlgorithm,
+        module: SyncedModule,
         on_device: OnDevice = nullcontext,
     ) -> str | None:
         """Describes how this rank's engine differs from the trainer; None if they match.
@@ -186,20 +200,20 @@ class WeightSync(Callback):
         checksum = engine.checksum()
         if checksum is not None:
             dtype = getattr(torch, engine.dtype)
-            if checksum != weights_checksum(engine_weights(algo, engine.dtype), dtype):
+            if checksum != weights_checksum(engine_weights(module, engine.dtype), dtype):
                 return (
                     "After a weight sync the engine's weights differ from the trainer's: it would"
                     " sample from another policy than the one being trained."
                 )
             return None
         longest = data.max_prompt_tokens + data.params.max_response_tokens
-        return self.compare_logprobs(engine, data, algo, on_device, longest)
+        return self.compare_logprobs(engine, data, module, on_device, longest)
 
     def compare_logprobs(
         self,
         engine: Engine,
         data: RolloutDataModule,
-        algo: PolicyAlgorithm,
+        module: SyncedModule,
         on_device: OnDevice,
         longest: int,
     ) -> str | None:
@@ -207,11 +221,9 @@ class WeightSync(Callback):
 
         Returns None if they agree, like `compare`. See `probe_mismatch`.
         """
-        from rlzoo.engines.diagnosis.causes import probe_mismatch
-
         prompts = data.train_prompts
-        probe = probe_mismatch(
-            algo,
+        probe = causes.probe_mismatch(
+            module,
             engine,
             prompts,
             autocast=False,

@@ -12,6 +12,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.stored import StoredRun
 from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
@@ -201,7 +202,15 @@ def candidate(
     params = SamplingParams()
     ledger = Ledger()
     generator = RolloutGenerator(
-        engine, cfg.reward, tokenizer, params, ledger, bars, cfg.seed, environment, unchecked
+        engine,
+        as_reward(cfg.reward),
+        tokenizer,
+        params,
+        ledger,
+        bars,
+        cfg.seed,
+        environment,
+        unchecked,
     )
     start = generator.ledger.phase("engine_start")
     try:

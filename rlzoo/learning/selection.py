@@ -16,6 +16,13 @@ Selection = Tensor | Sequence[Sequence[int]]
 MAX_SINGLE_SHARE = 0.1
 
 
+def at_indices(values: Tensor, indices: list[int], size: int) -> Tensor:
+    """Returns `size` zeros, with the first `len(indices)` values written at `indices`."""
+    result = values.new_zeros(size)
+    result[indices] = values[: len(indices)]
+    return result
+
+
 def kept_indices(rollouts: Rollouts) -> list[int]:
     """Returns the ascending indices of the rollouts that the sampler has not excluded."""
     if rollouts.sampler_mask is None:

@@ -35,6 +35,8 @@ class Traits(NamedTuple):
     average_rate: float | None = None
     # Whether the teacher is the policy itself, or a copy of it, with hints in its prompt.
     is_own_teacher: bool = False
+    # Whether the gradients stay allocated between updates, and so while the engine generates.
+    keeps_gradients: bool = False
 
 
 class Described(Protocol):

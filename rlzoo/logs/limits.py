@@ -114,7 +114,10 @@ def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
     reuse = getattr(sampler, "reuse", False)
     if reuse == "auto":
         is_unbiased = getattr(sampler, "weighting", None) == "unbiased"
-        return not is_unbiased and getattr(data, "partial_rollout_tokens", None) is None
+        if is_unbiased or getattr(data, "partial_rollout_tokens", None) is not None:
+            return False
+        # A user's own loss may not correct for pilots that older weights have generated.
+        return "first_step" if getattr(data, "has_plain_training", False) else True
     return "first_step" if reuse == "first_step" else bool(reuse)
 
 

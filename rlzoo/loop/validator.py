@@ -9,7 +9,6 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
 from rlzoo.callbacks.validation import Validation, generate_split, split_metrics
-from rlzoo.errors import UserError
 
 if TYPE_CHECKING:
     from rlzoo.callbacks.state import Run
@@ -28,7 +27,7 @@ class Validator:
     Attributes:
         seconds: the duration of the latest validation.
         validated: the suites whose scores are already in the current step's metrics row.
-        test_prompts: the prompts of the test split, once `load_test_prompts` has run.
+        test_prompts: the prompts of the test split, in `trainer.test`.
     """
 
     def __init__(
@@ -86,15 +85,6 @@ class Validator:
         """
         if self.run.ledger.updates > 0:
             self.engine_control.mark_stale()
-
-    def load_test_prompts(self) -> None:
-        """Loads the test split, and raises a UserError if it is empty."""
-        self.test_prompts = self.data.test_prompts()
-        if not self.test_prompts:
-            raise UserError(
-                "trainer.test found no prompts in the data's test split. Give the data module"
-                " `test_path` or `test_fraction`, or use trainer.validate."
-            )
 
     def test(self) -> dict[str, float]:
         """Returns the metrics of the test split. Its responses count as validation responses."""

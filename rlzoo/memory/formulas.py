@@ -144,6 +144,7 @@ class Setting(NamedTuple):
     # The elements of DeepSpeed's buffer for gradients. None means its default, `BUCKET`.
     bucket: int | None = None
     frozen_parameters: int = 0  # parameters of the policy that are frozen even without LoRA
+    keeps_gradients: bool = False  # see `Traits`
 
     @property
     def models(self) -> int:
@@ -415,7 +416,8 @@ def idle_bytes(shape: Shape, setting: Setting) -> float:
 
 def keeps_gradients(setting: Setting) -> bool:
     """Returns whether buffers for gradients may stay allocated while the engine generates."""
-    return setting.ranks > 1 and setting.sharding in ("ddp", "zero2", "zero3")
+    has_buffers = setting.ranks > 1 and setting.sharding in ("ddp", "zero2", "zero3")
+    return has_buffers or setting.keeps_gradients
 
 
 def offloaded_bytes(shape: Shape, setting: Setting) -> float:

@@ -28,7 +28,7 @@ from rlzoo.memory.offload import (
 )
 from rlzoo.memory.routes import route_bytes
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
-from rlzoo.memory.workload import Generation, Hardware, Workload
+from rlzoo.memory.workload import Generation, Hardware, Trainee, Workload
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.dequantization import check_not_requantized, format_name, quantization_of_files
 from rlzoo.models.gpu_specs import Gpu
@@ -43,7 +43,7 @@ from rlzoo.utils.overriding import overrides
 from rlzoo.utils.targets import Node, ancestors, target_of
 
 if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    pass
 
 # The bytes that a process needs besides tensors. On a GPU these are CUDA's context, NCCL, CUDA
 # graphs and a sleeping vLLM; on a CPU, the program's code.
@@ -420,6 +420,7 @@ def training_setting(workload: Workload, model: PreTrainedModel) -> Setting:
         is_mixed=is_mixed,
         bucket=hardware.bucket,
         frozen_parameters=count_frozen(model, workload.frozen_names),
+        keeps_gradients=algo.traits.keeps_gradients,
     )
 
 
@@ -429,7 +430,7 @@ def count_frozen(model: PreTrainedModel, names: frozenset[str]) -> int:
     return sum(weight.numel() for weight in {*named, *weights_beside_decoder(model)})
 
 
-def optimizer_arguments(algo: PolicyAlgorithm) -> dict[str, Any]:
+def optimizer_arguments(algo: Trainee) -> dict[str, Any]:
     return without_partials(algo.optimizer_factory)[1]
 
 
@@ -444,14 +445,14 @@ def without_partials(factory: object) -> tuple[object, dict[str, Any]]:
     return function, keywords | factory.keywords
 
 
-def optimizer_name(algo: PolicyAlgorithm) -> str:
+def optimizer_name(algo: Trainee) -> str:
     """Returns the name of the optimizer's class, or "" if `configure_optimizers` is overridden."""
     if overrides(algo, "configure_optimizers"):
         return ""
     return getattr(without_partials(algo.optimizer_factory)[0], "__name__", "")
 
 
-def optimizer_moments(algo: PolicyAlgorithm) -> int | None:
+def optimizer_moments(algo: Trainee) -> int | None:
     """Returns the bytes of optimizer state per parameter, or None for an unknown optimizer."""
     moments = MOMENTS.get(optimizer_name(algo))
     # AMSGrad keeps a third moment.

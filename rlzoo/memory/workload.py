@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from lightning import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
 
+from rlzoo.learning.traits import Described
 from rlzoo.memory.formulas import Sharding
 from rlzoo.types import NormOf
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import Node, is_kind, target_of
 
 if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+    from rlzoo.logs.limits import AddedResponses
+    from rlzoo.models.origin import Origin
+    from rlzoo.models.source import PolicySource
 
 ZERO_STAGES: dict[int, Sharding] = {1: "zero1", 2: "zero2", 3: "zero3"}
 
@@ -66,11 +69,32 @@ class Generation(NamedTuple):
     pilots: int = 0  # the most pilot responses that the sampler generates at once
 
 
+class Trainee(Described, Protocol):
+    """The code that trains the policy, as far as building a run and its memory depend on it.
+
+    That is a `PolicyAlgorithm`, or a `PlainTraining` for a user's own training code.
+    """
+
+    policy_source: PolicySource
+    policy_origin: Origin
+    has_auto_microbatches: bool
+    tokens_per_microbatch: int
+    routing_replay: bool
+
+    @property
+    def optimizer_factory(self) -> object: ...
+
+    @property
+    def extends_rollouts(self) -> bool: ...
+
+    def estimate_added(self) -> AddedResponses | None: ...
+
+
 class Workload(NamedTuple):
     """Everything about a run that is needed to estimate its memory."""
 
-    # the algorithm object; its models need not be built yet
-    algo: PolicyAlgorithm
+    # The algorithm's models need not be built yet.
+    algo: Trainee
     # The arguments of `load_policy`. Missing ones have their defaults.
     policy_options: Mapping[str, Any]
     hardware: Hardware

@@ -31,7 +31,6 @@ from rlzoo.models.lora.from_peft import (
     adapter_settings,
     adopt_adapters,
     has_adapters,
-    is_peft,
     settings_of_config,
 )
 from rlzoo.models.paths import LOADED_MODEL, model_directory
@@ -49,6 +48,7 @@ from rlzoo.models.quantization import (
     prepare_quantized,
     quantization_of,
 )
+from rlzoo.models.wrappers import is_peft
 from rlzoo.types import PolicyFactory
 from rlzoo.utils.introspection import check_arguments
 

@@ -117,7 +117,12 @@ class RolloutFields:
     weights: Annotated[Tensor | None, PerResponse("float32", fill=1, temporary=True)] = None
     # [N] False on rollouts that the sampler excludes from training. None excludes none.
     sampler_mask: Annotated[Tensor | None, PerResponse("bool", fill=True, temporary=True)] = None
-    # [N] True on the rollouts that are selected for training; set by `training_groups`.
+    # [N] True on the rollouts that count in their group's baseline. It is set only for a user's own
+    # training code, since an algorithm's hooks do not receive the other rollouts.
+    baseline_mask: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = field(
+        default=None, kw_only=True
+    )
+    # [N] True on the rollouts that are selected for training.
     selected: Annotated[Tensor | None, PerResponse("bool", temporary=True)] = None
     # The number of prompt tokens that prefix sharing saves. With prefix sharing, a training pass
     # computes a prompt once for several responses. Set by `prepare_updates`.

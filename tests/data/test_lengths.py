@@ -1,13 +1,16 @@
 """What the engine is told of lengths: by prompt, restored by a resume, the longest first."""
 
+from types import SimpleNamespace
+
 import torch
 
-from rlzoo.callbacks.state import Run
+from rlzoo import as_reward
 from rlzoo.engines.base import Request, Response, Responses, SamplingParams, longest_first
-from rlzoo.logs.ledger import Ledger, Limits
+from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.rollouts.stream import RolloutStream
 from rlzoo.types import Prompt
 
 PROMPTS = [Prompt(f"p{i}", "?", "1", token_ids=(3, 4 + i)) for i in range(3)]
@@ -29,18 +32,19 @@ class Lengthening:
         return responses.groups()
 
 
-def make_run() -> tuple[Run, RolloutGenerator]:
+def make_stream() -> tuple[RolloutStream, RolloutGenerator]:
     ledger, bars = Ledger(), ProgressBars(enabled=False)
     reward = lambda prompts, texts, truncated: [0.0] * len(texts)  # noqa: E731
     params = SamplingParams(1.0, 96)
     generator = RolloutGenerator(
-        Lengthening(), reward, load_tokenizer("tiny"), params, ledger, bars, 0
+        Lengthening(), as_reward(reward), load_tokenizer("tiny"), params, ledger, bars, 0
     )
-    return Run(Limits(), ledger, bars, generator), generator
+    data = SimpleNamespace(differs_from_checkpoint=False)
+    return RolloutStream(data, generator, learner=None, log=None), generator
 
 
 def test_expected_length_is_the_mean_of_the_prompt_or_run():
-    _, generator = make_run()
+    _, generator = make_stream()
     generator.generate(PROMPTS[:2], [2, 1], "pilot", 0)
     assert generator.engine.expected == [96.0, 96.0]  # nothing is known: the limit
     generator.generate(PROMPTS, [1, 1, 2], "train", 0)
@@ -50,10 +54,10 @@ def test_expected_length_is_the_mean_of_the_prompt_or_run():
 
 
 def test_a_resumed_run_expects_what_it_would_have():
-    run, generator = make_run()
+    stream, generator = make_stream()
     generator.generate(PROMPTS, [2, 1, 3], "train", 0)
-    resumed, again = make_run()
-    resumed.load_state_dict(run.state_dict())
+    resumed, again = make_stream()
+    resumed.load_state_dict(stream.state_dict())
     for each in (generator, again):
         each.generate(PROMPTS, [1, 1, 1], "train", 1)
     assert again.engine.expected == generator.engine.expected

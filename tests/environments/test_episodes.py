@@ -15,6 +15,7 @@ import pytest
 import torch
 from hydra.utils import instantiate
 
+from rlzoo import as_reward
 from rlzoo.config.composition import compose_config
 from rlzoo.data.environment import make_environment
 from rlzoo.data.prompts import FilePrompts
@@ -88,7 +89,7 @@ def generate(
     engine = Scripted(answer) if callable(answer) else answer
     params, bars = SamplingParams(1.0, limit, stop=stop), ProgressBars(enabled=False)
     generator = RolloutGenerator(
-        engine, reward, TOKENIZER, params, Ledger(), bars, 0, environment=environment
+        engine, as_reward(reward), TOKENIZER, params, Ledger(), bars, 0, environment=environment
     )
     return generator.generate(prompts, [count], "train", 0)
 

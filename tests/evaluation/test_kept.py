@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+from rlzoo import as_reward
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
@@ -54,7 +55,13 @@ def short(prompts: Any, texts: list[str], truncated: list[bool]) -> torch.Tensor
 def generator(draws: int = 99) -> RolloutGenerator:
     params = SamplingParams(1.0, 12)
     return RolloutGenerator(
-        Mortal(draws), short, TOKENIZER, params, Ledger(), ProgressBars(enabled=False), seed=5
+        Mortal(draws),
+        as_reward(short),
+        TOKENIZER,
+        params,
+        Ledger(),
+        ProgressBars(enabled=False),
+        seed=5,
     )
 
 

@@ -10,6 +10,7 @@ import torch
 from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig
 
 import rlzoo
+from rlzoo import as_reward
 from rlzoo.callbacks import Validation
 from rlzoo.cli.study.evaluation import plan_evaluation
 from rlzoo.config.assembly.memory import fit_memory
@@ -76,7 +77,9 @@ def generate(engine, tokenizer, prompts, limit, environment=None, stream="val"):
     params = SamplingParams(1.0, limit)
     bars = ProgressBars(enabled=False)
     reward = toy_runs.varied
-    generator = RolloutGenerator(engine, reward, tokenizer, params, Ledger(), bars, 0, environment)
+    generator = RolloutGenerator(
+        engine, as_reward(reward), tokenizer, params, Ledger(), bars, 0, environment
+    )
     with closing(generator.reward):
         return generator.generate(prompts, [1] * len(prompts), stream, 0)
 

@@ -17,7 +17,7 @@ LAYERS = (  # whole packages and the modules of the root, from the lowest up
     "data",  # prompts, templates, data sets
     "memory",  # the memory that a run needs
     "config",  # from the command line and conf/ to settings
-    "rollouts",  # the data module, and generation of scored responses
+    "rollouts",  # the data module, and its stream of scored responses
     "strategies",  # how ranks share the model
     "algos",  # the algorithms
     "export",  # a checkpoint as a model directory

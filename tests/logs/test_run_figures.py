@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from rlzoo import as_reward
 from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.evaluation.report.at_end import RunReport
 from rlzoo.logs.ledger import Ledger
@@ -129,7 +130,7 @@ def test_tokens_a_second_are_by_the_slowest_rank_over_all_rounds(clock, monkeypa
     reward = lambda prompts, texts, truncated: [0.0] * len(prompts)  # noqa: E731
     generator = RolloutGenerator(
         SleepyEngine(clock),
-        reward,
+        as_reward(reward),
         load_tokenizer("tiny"),
         SamplingParams(),
         ledger,

@@ -14,10 +14,11 @@ import torch.distributed as dist
 from lightning import Trainer
 from lightning.pytorch.trainer.connectors.logger_connector.result import warning_cache
 
-from rlzoo import GRPO, RolloutDataModule
+from rlzoo import GRPO, GVM, RolloutDataModule
 from rlzoo.logs.loggers import read_rows
 from tests.helpers.forked import Program, Ranks
 from tests.loop.whole_runs import UNIFORM, finish, run, start, summary_of, wait_for
+from tests.rollouts.plain import small_training as own
 
 pytestmark = pytest.mark.vllm
 VLLM = (*UNIFORM, "engine=vllm", "engine.kv_cache_gb=0.25", "limits.max_responses=64")
@@ -138,3 +139,19 @@ def test_one_process_is_not_advised_to_sync_its_metrics(tmp_path, recwarn):
     (scores,) = trainer.validate(GRPO("tiny"), datamodule=data)
     assert "val/reward" in scores
     assert not [warning for warning in recwarn if "sync_dist" in str(warning.message)]
+
+
+@pytest.mark.heavy
+def test_own_loop_and_module_train_on_vllms_rollouts(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    settings = {"engine": "vllm", "engine.kv_cache_gb": 0.25}
+    policy = own.make_policy()
+    data = own.make_data(sampler="gvm", **settings)
+    steps = own.train_in_loop(policy, data, 4)
+    assert data.engine._llm is None
+    module = own.OwnModule()
+    trainer = own.make_trainer(tmp_path, max_steps=4, limit_val_batches=1, callbacks=[GVM()])
+    trainer.fit(module, datamodule=own.make_data(**settings))
+    for trained, trained_steps in ((policy, steps), (module.policy, module.steps)):
+        assert own.largest_gap(trained_steps) < 1e-3
+        assert own.logprob_gap(trained, trained_steps[0][0]) > 1e-2

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rlzoo import GDPO
+from rlzoo import GDPO, as_reward
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts, write_without_media
 from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
@@ -48,7 +48,7 @@ def generator_of(reward, texts=(), stop=()) -> RolloutGenerator:
     params = SamplingParams(1.0, 99, stop=make_stop_strings(stop, TOKENIZER))
     engine = SimpleNamespace(generate=generate)
     return RolloutGenerator(
-        engine, reward, TOKENIZER, params, Ledger(), ProgressBars(enabled=False), 0
+        engine, as_reward(reward), TOKENIZER, params, Ledger(), ProgressBars(enabled=False), 0
     )
 
 

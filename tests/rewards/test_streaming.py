@@ -6,6 +6,7 @@ import time
 import pytest
 import torch
 
+from rlzoo import as_reward
 from rlzoo.engines.base import Request, Response, Responses, SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
@@ -60,7 +61,7 @@ class Recorder:
 def draw(reward, engine: Scripted | None = None, ledger: Ledger | None = None) -> Rollouts:
     generator = RolloutGenerator(
         engine or Scripted(),
-        reward,
+        as_reward(reward),
         TOKENIZER,
         SamplingParams(1.0, 24),
         ledger or Ledger(),

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from rlzoo import as_reward
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.logs.ledger import Ledger
@@ -50,5 +51,5 @@ def drawer_of(engine: TransformersEngine) -> RolloutGenerator:
     )
     params = SamplingParams(1.0, 24)
     return RolloutGenerator(
-        engine, reward, tokenizer, params, Ledger(), ProgressBars(enabled=False), seed=5
+        engine, as_reward(reward), tokenizer, params, Ledger(), ProgressBars(enabled=False), seed=5
     )

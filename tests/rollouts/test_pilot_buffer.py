@@ -9,7 +9,7 @@ import torch
 from lightning import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 
-from rlzoo import GVM
+from rlzoo import GVM, as_reward
 from rlzoo.engines.base import Response, SamplingParams
 from rlzoo.evaluation.report.objective import load_groups
 from rlzoo.logs.ledger import Ledger
@@ -130,7 +130,9 @@ class Troubled:
 def test_pilots_count_in_the_step_that_trains_on_them(tmp_path):
     prompts = [Prompt(f"p{i}", "?", "1", token_ids=(3,)) for i in range(3)]
     settings = (SamplingParams(1.0, 4), Ledger(), ProgressBars(enabled=False), 0)
-    generator = RolloutGenerator(TiedEngine(), Troubled(), load_tokenizer("tiny"), *settings)
+    generator = RolloutGenerator(
+        TiedEngine(), as_reward(Troubled()), load_tokenizer("tiny"), *settings
+    )
     buffer = PilotBuffer()
     buffer.fill(generator.generate(prompts, [3] * 3, "pilot", 0), {"p0": 2, "p1": 1, "p2": 3})
     torch.save(buffer.state_dict(), tmp_path / "state")
@@ -149,7 +151,7 @@ def test_aborted_pilot_gets_the_lowest_reward_of_its_step():
     pilots = replace(recorded_rollouts((2,)), rewards=torch.zeros(2), episodes=episodes)
     buffer = PilotBuffer()
     buffer.fill(pilots, {pilots.prompts[0].id: 2})
-    generator = RolloutGenerator(None, Troubled(), None, None, Ledger(), None, 0)
+    generator = RolloutGenerator(None, as_reward(Troubled()), None, None, Ledger(), None, 0)
     step = buffer.add_to(step, step.prompts, None, generator)
     assert step.rewards.tolist() == [-3.0, 0.0, -3.0, 1.0]
 

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from rlzoo import as_reward
 from rlzoo.data.lazy import as_lazy
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import BaseEngine, Response, SamplingParams, ServerError, has_episodes
@@ -101,7 +102,9 @@ def queue_of(engine, staleness, environment=None, reward=by_length):
     prompts = [Prompt(f"p{i}", f"What is {i}?", "1") for i in range(40)]
     params = SamplingParams(1.0, max(200, engine.longest))
     bars = ProgressBars(enabled=False)
-    generator = RolloutGenerator(engine, reward, TOKENIZER, params, Ledger(), bars, 0, environment)
+    generator = RolloutGenerator(
+        engine, as_reward(reward), TOKENIZER, params, Ledger(), bars, 0, environment
+    )
     queue = RolloutQueue(generator, staleness)
     queue.prompts = template.encode(prompts, TOKENIZER, 2000)
     with closing(generator.reward), closing(environment or io.BytesIO()), closing(queue):

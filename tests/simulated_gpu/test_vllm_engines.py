@@ -47,3 +47,8 @@ def test_reward_model_runs_during_a_compiled_pass(tmp_path, monkeypatch):
 @pytest.mark.heavy
 def test_subclass_trains_a_pretrained_model_in_a_plain_trainer(tmp_path):
     run_program("fit_subclass", tmp_path, SMOLLM)
+
+
+@pytest.mark.heavy
+def test_own_loop_and_module_train_with_vllm(tmp_path):
+    run_program("train_with_own_code", tmp_path)

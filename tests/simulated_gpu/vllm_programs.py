@@ -8,6 +8,7 @@ import os
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from unittest import mock
 
@@ -25,6 +26,7 @@ from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.utils.ranks import exchange_timeout
 from tests.helpers.toy_runs import LAST, train, varied
+from tests.rollouts.plain import small_training as own
 from tests.simulated_gpu.forks import freeze_imports
 
 ENGINE = {"max_num_seqs": 4, "kv_cache_gb": 0.02, "options": {"max_num_batched_tokens": 256}}
@@ -222,6 +224,33 @@ def train_with_lora(folder):
     run = train(folder / "run", 1, engine="vllm", lora={"r": 2}, lr=1e-3, **ENGINE_SETTINGS)
     assert (run.path / LAST).stat().st_size < (TINY / "model.safetensors").stat().st_size / 2
     assert_trained(run.model, "tiny")
+
+
+def train_with_own_code(folder):
+    """The loop trains LoRA adapters, and the module all weights."""
+    from peft import LoraConfig, get_peft_model
+
+    settings = ENGINE_SETTINGS | {"engine": "vllm", "max_response_tokens": 2}
+    settings |= {"prompts_per_epoch": 2, "responses_per_prompt": 4, "responses_per_step": 8}
+    settings["engine.log_file"] = str(folder / "vllm.log")
+    policy = get_peft_model(own.make_policy(), LoraConfig(target_modules=["v_proj"])).cuda()
+    data = own.make_data(sampler="gvm", **settings)
+    for _ in islice(data.rollouts(policy), 2):
+        assert vllm_bytes(asleep=False) == 0 < vllm_bytes(asleep=True)
+        assert data.rollout_metrics["logprob_gap/mean"] < 0.05
+        for name, weight in policy.named_parameters():
+            if "lora_B" in name:
+                torch.nn.init.normal_(weight, std=0.3)
+    assert data.engine._llm is None
+
+    module = own.OwnModule()
+    data = own.make_data(**settings)
+    options = {"accelerator": "cuda", "precision": "bf16-mixed", "limit_val_batches": 1}
+    trainer = own.make_trainer(folder, max_epochs=2, callbacks=[rlzoo.GVM()], **options)
+    trainer.fit(module, datamodule=data)
+    assert len(module.steps) == 2
+    assert data.rollout_metrics["logprob_gap/mean"] < 0.05
+    assert data.engine._llm is None
 
 
 if __name__ == "__main__":

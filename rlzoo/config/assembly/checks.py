@@ -35,6 +35,14 @@ def check_parts(algo: PolicyAlgorithm, data: RolloutDataModule, limits: Limits) 
         check()
 
 
+def check_data_parts(data: RolloutDataModule) -> None:
+    """Runs those of the checks of `check_parts` that need no algorithm."""
+    if data.environment is not None:
+        check_takes_episodes(data.engine)
+    largest_group(data)
+    check_sampler(data, Limits())
+
+
 def part_checks(
     algo: PolicyAlgorithm, data: RolloutDataModule, limits: Limits
 ) -> Iterator[Callable[[], None]]:
@@ -320,20 +328,22 @@ def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None
     )
 
 
-def check_groups(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
-    """Raises a UserError if the sampler's group sizes are infeasible or too small to train on."""
+def largest_group(data: RolloutDataModule) -> int:
+    """Returns the sampler's largest group size. Raises a UserError if its bounds do not work."""
     prompts = data.prompts_per_allocation
     total = data.responses_per_allocation
     least, most = checked_bounds(data.sampler, prompts, total)
-    if data.replay is not None:
-        # `replay=` trains on saved rollouts, whose group sizes do not depend on the sampler. So
-        # there is nothing more to check.
-        return
-    if prompts > 1:
+    if data.replay is None and prompts > 1:
         check_choice(data.sampler, least, most, total / prompts)
-    if algo.extends_rollouts:
-        # Skip the remaining checks, because the algorithm may add responses to groups that are too
-        # small.
+    return most
+
+
+def check_groups(algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
+    """Raises a UserError if the sampler's group sizes are infeasible or too small to train on."""
+    most = largest_group(data)
+    # The groups of `replay=` do not depend on the sampler, and `extend_rollouts` may add responses
+    # to groups that are too small.
+    if data.replay is not None or algo.extends_rollouts:
         return
     least = algo.smallest_group
     if most < least:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
@@ -12,13 +12,10 @@ from rlzoo.data.environment import Environment
 from rlzoo.data.sizes import DataSize
 from rlzoo.data.templates import PromptSource
 from rlzoo.engines.base import Engine
-from rlzoo.memory.workload import Hardware
+from rlzoo.memory.workload import Hardware, Trainee
 from rlzoo.models.gpu_specs import Gpu
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
-
-if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 class Given(NamedTuple):
@@ -27,7 +24,7 @@ class Given(NamedTuple):
     Fields that are None are built from settings.
     """
 
-    algo: PolicyAlgorithm | None = None
+    algo: Trainee | None = None
     # The hardware that the user's Trainer runs on.
     hardware: Hardware | None = None
     # The prompt template with which the algorithm's policy was last trained.

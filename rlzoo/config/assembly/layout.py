@@ -8,7 +8,7 @@ without communicating.
 
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import yaml
 from transformers import PreTrainedModel
@@ -36,6 +36,9 @@ from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
 from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.workload import Workload
 from rlzoo.utils.plain_values import value_at
+
+if TYPE_CHECKING:
+    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 
 
 class Choice(NamedTuple):
@@ -195,7 +198,9 @@ class LayoutSearch:
             prompt=PROMPT_LENGTH * self.workload.max_prompt_tokens,
             mean=RESPONSE_LENGTH * self.workload.max_response_tokens,
         )
-        work = trainer_work(self.workload.algo, self.model, self.inputs, step)
+        # Only rlzoo's algorithms train on several GPUs.
+        algo = cast("PolicyAlgorithm", self.workload.algo)
+        work = trainer_work(algo, self.model, self.inputs, step)
         candidates = []
         for forecast in forecasts:
             generation = step_generation_seconds(forecast, self.gpu)

@@ -47,7 +47,7 @@ from rlzoo.memory.forecast import (
 from rlzoo.memory.inputs import MemoryInputs, memory_inputs
 from rlzoo.memory.resumed import forecast_resumed, has_run_before
 from rlzoo.memory.speed import with_known_speed
-from rlzoo.memory.workload import Generation, Hardware, Workload, configured_hardware
+from rlzoo.memory.workload import Generation, Hardware, Trainee, Workload, configured_hardware
 from rlzoo.models.gpu_specs import Gpu, installed_gpu
 from rlzoo.models.loading import listed_as_frozen, load_config
 from rlzoo.models.paths import local_folder
@@ -57,7 +57,6 @@ from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
 
 if TYPE_CHECKING:
-    from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
     from rlzoo.rollouts.datamodule import RolloutDataModule
 
 log = logging.getLogger(__name__)
@@ -71,7 +70,7 @@ def fit_memory(
     cfg: Settings,
     given: Given = SETTINGS_ONLY,
     size: DataSize | None = None,
-    algo: PolicyAlgorithm | None = None,
+    algo: Trainee | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> Forecast:
     """Estimates a run's memory, and resolves `auto` in its strategy, engine, algorithm and model.
@@ -209,7 +208,7 @@ def with_speed(
     )
 
 
-def use_forecast(forecast: Forecast, algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
+def use_forecast(forecast: Forecast, algo: Trainee, data: RolloutDataModule) -> None:
     """Fills in the "auto" arguments of algorithm and data module from the memory estimate."""
     data.forecast = forecast
     data.tokens_per_microbatch = forecast.tokens
@@ -278,7 +277,7 @@ def describe_workload(cfg: Settings, given: Given = SETTINGS_ONLY) -> Workload:
     return workload._replace(refused_shardings=tuple(obstacles))
 
 
-def frozen_names(algo: PolicyAlgorithm) -> frozenset[str]:
+def frozen_names(algo: Trainee) -> frozenset[str]:
     """Returns the names of the policy's weights that the user has frozen."""
     source = algo.policy_source
     if source.model is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from transformers import PretrainedConfig
 
@@ -93,7 +93,9 @@ def resolve(
         split.check(hardware.devices if hardware.on_gpu else 0, hardware.num_nodes)
     is_limit_automatic = has_automatic_limit(cfg)
     model, size = resolve_data(cfg, given, resumed, assumptions)
-    algo = given.algo
+    # A user's own training code gives a `PlainTraining`. Its settings have no `algo` node, so the
+    # steps below read only the members of a `Trainee` from it.
+    algo = cast("PolicyAlgorithm | None", given.algo)
     policy = None
     if algo is None:
         policy = build_policy_factory(cfg)

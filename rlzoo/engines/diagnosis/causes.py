@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
-from lightning import Trainer
 from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 from transformers import PreTrainedModel
@@ -47,6 +46,7 @@ from rlzoo.models.rounding import (
 )
 from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, collate
+from rlzoo.utils.placement import Placement
 from rlzoo.utils.ranks import all_gather, world
 
 T = TypeVar("T")
@@ -85,16 +85,16 @@ OTHER_POSITIONS = (
 
 
 class TrainedModule(Protocol):
-    """The Lightning module's attributes needed to compare trainer and engine log-probs.
+    """What is needed to compare the policy's log-probs with the engine's.
 
-    These are members of `rlzoo.algos.PolicyAlgorithm`.
+    A `PolicyAlgorithm` has these members, and so does a `PlainLearner`.
     """
 
     policy: PreTrainedModel
     temperature: float
 
     @property
-    def trainer(self) -> Trainer: ...
+    def trainer(self) -> Placement: ...
 
     @property
     def device(self) -> torch.device: ...

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import torch
 
+from rlzoo import as_reward
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Response, SamplingParams
 from rlzoo.environments.agents import Agent
@@ -70,7 +71,9 @@ def play(agent, answer=RIGHT, count=2, questions=1, reward=None, limit=512, row=
     prompts = template.encode(prompts, tokenizer, 4000)
     params = SamplingParams(1.0, limit)
     bars = ProgressBars(enabled=False)
-    generator = RolloutGenerator(engine, reward, tokenizer, params, Ledger(), bars, 0, environment)
+    generator = RolloutGenerator(
+        engine, as_reward(reward), tokenizer, params, Ledger(), bars, 0, environment
+    )
     with closing(environment), closing(generator.reward):
         return generator.generate(prompts, [count] * questions, stream, 0)
 

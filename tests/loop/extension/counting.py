@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
+from rlzoo import as_reward
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import Response, SamplingParams
 from rlzoo.logs.progress import ProgressBars
@@ -53,7 +54,9 @@ class Steps:
         ledger = self.algo.ledger
         params = SamplingParams(1.0, limit)
         bars = ProgressBars(enabled=False)
-        self.inner = RolloutGenerator(Counter(), reward, tokenizer, params, ledger, bars, 0)
+        self.inner = RolloutGenerator(
+            Counter(), as_reward(reward), tokenizer, params, ledger, bars, 0
+        )
         source = SimpleNamespace(template=template)
         data = SimpleNamespace(
             tokenizer=tokenizer, params=params, max_prompt_tokens=40, source=source

@@ -8,6 +8,7 @@ These checks make no extra calls of the class's hooks.
 from typing import NamedTuple
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.utils.placement import placement_of
 
 
 class Mistake(NamedTuple):
@@ -23,7 +24,7 @@ class Mistake(NamedTuple):
 
 
 def warn_of_mistake(algo: PolicyAlgorithm, mistake: Mistake, message: str) -> None:
-    if algo.trainer.global_rank == 0:
+    if placement_of(algo).global_rank == 0:
         algo.warn_once(message, kind=mistake)
 
 

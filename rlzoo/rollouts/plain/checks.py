@@ -1,0 +1,102 @@
+"""Rejects the settings that need an rlzoo algorithm, when a user's own code trains the policy."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, NoReturn
+
+import torch
+from lightning import Trainer
+from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
+
+from rlzoo.config.assembly.checks import check_data_parts
+from rlzoo.engines.capabilities import capabilities
+from rlzoo.errors import UserError
+from rlzoo.utils.ranks import world
+
+if TYPE_CHECKING:
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+
+# The other precisions make Lightning convert the batch, or need a loss scaler.
+PRECISIONS = ("32-true", "bf16-mixed")
+
+
+def needs_algorithm(setting: str, fix: str) -> NoReturn:
+    raise UserError(
+        f"{setting} is not supported with your own LightningModule or training loop. {fix}, or"
+        " train an rlzoo algorithm such as GRPO."
+    )
+
+
+def check_settings(data: RolloutDataModule) -> None:
+    """Runs the checks that need neither the prompts nor the engine."""
+    # A launcher's processes may not have formed a process group yet.
+    num_processes = max(world()[1], int(os.environ.get("WORLD_SIZE", 1)))
+    if num_processes > 1:
+        needs_algorithm(f"Training in {num_processes} processes", "Use one process and one device")
+    settings = {
+        f"max_staleness={data.max_staleness}": data.max_staleness > 0,
+        "prefetch=True (pipeline=one_step)": data.prefetch,
+        f"partial_rollout_tokens={data.partial_rollout_tokens}": data.partial_rollout_tokens,
+        f"replay={data.replay}": data.replay is not None,
+        "offload_trainer=True": data.offload_trainer is True,
+    }
+    for setting, is_set in settings.items():
+        if is_set:
+            needs_algorithm(setting, "Remove it from RolloutDataModule")
+
+
+def check_parts(data: RolloutDataModule) -> None:
+    """Checks the engine, the sampler and the prompts, once the data module has built them."""
+    engine = capabilities(data.engine)
+    if engine.runs_in_own_process:
+        needs_algorithm(
+            f"The engine {engine.class_name}, which runs in another process,",
+            'Set engine="vllm" or engine="transformers"',
+        )
+    if data.has_images:
+        needs_algorithm("Data with images", "Use prompts without images")
+    check_callback(data.sampler)
+    check_data_parts(data)
+
+
+def check_trainer(trainer: Trainer) -> None:
+    if trainer.world_size > 1:
+        needs_algorithm(f"A Trainer with {trainer.world_size} devices", "Set Trainer(devices=1)")
+    strategy = trainer.strategy
+    is_unsharded = isinstance(strategy, SingleDeviceStrategy | DDPStrategy)
+    if not is_unsharded or isinstance(strategy, DeepSpeedStrategy):
+        needs_algorithm(f"The strategy {type(strategy).__name__}", 'Set strategy="auto"')
+    if trainer.precision not in PRECISIONS:
+        needs_algorithm(
+            f'Trainer(precision="{trainer.precision}")', 'Set precision="bf16-mixed" or "32-true"'
+        )
+    if trainer.overfit_batches:  # type: ignore[attr-defined]
+        raise UserError(
+            "Trainer(overfit_batches=...) is not supported, since each step generates new"
+            " responses. To overfit, give RolloutDataModule only a few prompts."
+        )
+    for callback in vars(trainer)["callbacks"]:
+        check_callback(callback)
+
+
+def check_callback(callback: object) -> None:
+    """Rejects a callback that only the training loop of rlzoo's algorithms would call."""
+    name = type(callback).__name__
+    if getattr(callback, "needs_algorithm", False):
+        needs_algorithm(f"rlzoo's callback {name}", "Use Lightning's own callbacks instead")
+    if hasattr(callback, "on_boundary"):
+        needs_algorithm(f"{name}.on_boundary", "Use Lightning's hook on_train_batch_end instead")
+
+
+def check_device(device: torch.device) -> None:
+    if device.type not in ("cpu", "cuda"):
+        raise UserError(
+            f'The policy is on the device "{device}", but rlzoo supports only "cpu" and "cuda".'
+            ' Move it there, or set Trainer(accelerator="cpu").'
+        )
+    if device.type == "cuda" and device.index not in (None, torch.cuda.current_device()):
+        raise UserError(
+            f"The policy is on {device}, but the inference engine uses the current GPU,"
+            f" cuda:{torch.cuda.current_device()}. Call torch.cuda.set_device({device.index})."
+        )

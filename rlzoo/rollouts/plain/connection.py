@@ -1,0 +1,135 @@
+"""Connects a data module to the policy of a user's own LightningModule or PyTorch loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any
+
+from lightning import LightningModule, Trainer
+from torch import nn
+
+from rlzoo.errors import UserError
+from rlzoo.models.source import PolicySource
+from rlzoo.rollouts.plain import checks
+from rlzoo.rollouts.plain.steps import PlainSteps
+
+if TYPE_CHECKING:
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.types import Rollouts
+
+
+def is_plain_module(module: object) -> bool:
+    """Returns whether this is a LightningModule other than an rlzoo algorithm."""
+    is_algorithm = isinstance(getattr(module, "policy_source", None), PolicySource)
+    return isinstance(module, LightningModule) and not is_algorithm
+
+
+class PlainConnection:
+    """Tracks which policy a data module generates for, and sets the data module up for it.
+
+    Attributes:
+        steps: generates the steps of the current policy; None while an rlzoo algorithm trains.
+        waits_for_policy: whether the setup is postponed because the module has no policy yet.
+        saved_stream: the stream's part of a loaded state, until the stream is opened with it.
+    """
+
+    def __init__(self) -> None:
+        self.steps: PlainSteps | None = None
+        self.waits_for_policy = False
+        self.saved_stream: dict[str, Any] | None = None
+
+    @property
+    def is_active(self) -> bool:
+        return self.steps is not None or self.waits_for_policy
+
+    def use_policy(self, policy: nn.Module) -> PlainSteps:
+        if self.steps is None or self.steps.policy is not policy:
+            self.close()
+            self.steps = PlainSteps(policy)
+        return self.steps
+
+    def set_up(self, data: RolloutDataModule, policy: nn.Module) -> None:
+        """Builds the data module's components for a policy, and checks them."""
+        self.close()
+        self.waits_for_policy = False
+        checks.check_settings(data)
+        data.set_up_for(self.use_policy(policy).training)
+        checks.check_parts(data)
+
+    def open(self, data: RolloutDataModule, steps: PlainSteps) -> PlainSteps:
+        if not steps.is_open or self.saved_stream is not None:
+            steps.open(data, self.saved_stream)
+            self.saved_stream = None
+        return steps
+
+    def close(self) -> None:
+        if self.steps is not None:
+            self.steps.close()
+
+    def disconnect(self) -> None:
+        """Forgets the policy, since an rlzoo algorithm takes over the data module."""
+        self.steps = None
+        self.waits_for_policy = False
+        self.saved_stream = None
+
+    def state_dict(self, position: dict[str, Any]) -> dict[str, Any]:
+        """Adds the stream's state to the data module's. An rlzoo algorithm saves it elsewhere."""
+        if self.saved_stream is not None:
+            return position | {"stream": self.saved_stream}
+        return position if self.steps is None else self.steps.state_dict(position)
+
+    # --- in a Trainer -----------------------------------------------------------------------
+
+    def set_up_module(self, data: RolloutDataModule, trainer: Trainer) -> None:
+        checks.check_trainer(trainer)
+        policy = getattr(trainer.lightning_module, "policy", None)
+        if policy is None:
+            # The module may build its policy later, in its own `setup` or in `configure_model`.
+            self.waits_for_policy = True
+        else:
+            self.set_up(data, policy)
+
+    def open_for_module(self, data: RolloutDataModule) -> PlainSteps:
+        """Returns the open steps of the Trainer's module, whose policy must exist by now."""
+        assert data.trainer is not None
+        module = data.trainer.lightning_module
+        policy = getattr(module, "policy", None)
+        if policy is None:
+            raise UserError(
+                f"{type(module).__name__} has no attribute `policy`, so RolloutDataModule has no"
+                " model to generate with. Store your transformers or peft model as self.policy."
+            )
+        if self.waits_for_policy or self.steps is None or self.steps.policy is not policy:
+            self.set_up(data, policy)
+        return self.open(data, self.use_policy(policy))
+
+    # --- without a Trainer ------------------------------------------------------------------
+
+    def iterate(
+        self, data: RolloutDataModule, policy: nn.Module
+    ) -> Generator[Rollouts, None, None]:
+        """Implements `RolloutDataModule.rollouts`.
+
+        Each step connects again if needed, since the data module may have had other uses while this
+        generator was suspended.
+        """
+        try:
+            while True:
+                leave_trainer(data)
+                steps = self.use_policy(policy)
+                if not steps.is_open:
+                    data.setup("fit")
+                yield self.open(data, steps).next()
+        finally:
+            if data.trainer is None:
+                data.teardown("fit")
+
+
+def leave_trainer(data: RolloutDataModule) -> None:
+    """Detaches the data module from the Trainer that has used it before, if any."""
+    if data.trainer is not None and data.trainer.state.status == "running":
+        raise UserError(
+            "RolloutDataModule.rollouts was called while a Trainer is using this data module. Use"
+            " the Rollouts that training_step receives, or create a second RolloutDataModule."
+        )
+    data.trainer = None

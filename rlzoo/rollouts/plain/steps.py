@@ -1,0 +1,172 @@
+"""Hands out a stream's rollout steps to a user's own LightningModule or PyTorch loop.
+
+It takes the place of `rlzoo.loop.RolloutLoop`, which does the same for rlzoo's algorithms.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from lightning import Trainer
+from torch import nn
+
+from rlzoo.config.assembly.plain_training import PlainTraining
+from rlzoo.engines.capabilities import capabilities
+from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
+from rlzoo.engines.torch_modes import plain_torch_mode
+from rlzoo.engines.weight_sync import WeightSync
+from rlzoo.learning.requirements import record_requirements
+from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.progress import ProgressBars
+from rlzoo.rewards.trainer_state import RunLength
+from rlzoo.rollouts.learner import Horizon
+from rlzoo.rollouts.loader import UpdateLoader
+from rlzoo.rollouts.plain.checks import check_device
+from rlzoo.rollouts.plain.learner import PlainLearner, PlainLog
+from rlzoo.samplers.filtering import select_and_weigh
+from rlzoo.utils.placement import WithoutTrainer
+from rlzoo.utils.warn_once import WarnOnce
+
+if TYPE_CHECKING:
+    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.generate import RolloutGenerator
+    from rlzoo.rollouts.stream import RolloutStream
+    from rlzoo.types import Prompt, Rollouts
+
+log = logging.getLogger(__name__)
+
+
+class PlainSteps:
+    """Generates on-policy rollout steps for one policy, with the sampler's selection and weights.
+
+    Each step counts as one update in the ledger, however many optimizer steps the user makes.
+
+    Args:
+        policy: the user's transformers or peft model.
+
+    Attributes:
+        training: describes the user's training to the data module's builder.
+        metrics: the metrics of the latest step, and the costs so far.
+        is_open: True from `open` to `close`.
+    """
+
+    stream: RolloutStream
+    learner: PlainLearner
+    stream_log: PlainLog
+
+    def __init__(self, policy: nn.Module) -> None:
+        self.policy = policy
+        self.training = PlainTraining(policy)
+        self.generator: RolloutGenerator | None = None
+        self.mismatch = MismatchMonitor("auto")
+        self.metrics: dict[str, float] = {}
+        self.warn_once = WarnOnce(log)
+        self.is_open = False
+
+    def open(self, data: RolloutDataModule, saved: dict[str, Any] | None) -> None:
+        """Opens the data module's stream. The engine starts when it is first needed.
+
+        Args:
+            saved: a `state_dict` to resume from. None continues from the last `close`, if any.
+        """
+        trainer = data.trainer
+        model = self.training.policy_source.initial_model()
+        check_device(model.device)
+        if self.generator is None or saved is not None:
+            self.generator = data.make_generator(Ledger(), ProgressBars(enabled=False))
+        generator = self.generator
+        generator.ledger.start()
+        generator.reward.run_length = run_length(trainer, data.steps_per_epoch)
+        callbacks = () if trainer is None else vars(trainer)["callbacks"]
+        weight_sync = next((x for x in callbacks if isinstance(x, WeightSync)), WeightSync())
+        placement = WithoutTrainer() if trainer is None else trainer
+        self.learner = PlainLearner(model, placement, data, generator, weight_sync, self.mismatch)
+        self.stream_log = PlainLog(data.sampler)
+        self.stream = data.open_stream(generator, self.learner, self.stream_log)
+        if saved is not None:
+            generator.ledger.load_state_dict(saved["ledger"])
+            self.stream.load_state_dict(saved)
+            self.mismatch.first = saved["first_gap"]
+        self.stream.skip_lost_steps()
+        self.is_open = True
+
+    def next(self) -> Rollouts:
+        """Returns the next step, generated with the weights that the policy has now."""
+        stream = self.stream
+        with plain_torch_mode(self.learner.device), record_requirements() as requirements:
+            rollouts = stream.next(Horizon())
+            self.learner.check_step(rollouts)
+        if not rollouts.has_verdicts and any(x.name == "verdicts" for x in requirements):
+            self.warn_once(
+                f"{type(stream.data.sampler).__name__} needs to know which responses are correct,"
+                " but the reward gives only a score. Set reward.correct_above to the score that a"
+                " correct response exceeds."
+            )
+        with self.stream_log.recording():
+            select_and_weigh(rollouts, stream.data.sampler)
+        stream.commit_step()
+        # The caller may now change the weights, so they count as a new version.
+        stream.ledger.record_update(None)
+        gap = self.mismatch.metrics() if len(rollouts) else {}
+        self.metrics = self.stream_log.take_metrics() | gap | stream.ledger.row()
+        return rollouts
+
+    def train_loader(self) -> UpdateLoader:
+        """Returns a loader whose batches are the rollout steps of an epoch."""
+        num_steps = self.stream.data.steps_per_epoch
+        return UpdateLoader(lambda: (self.next() for _ in range(num_steps)), num_steps)
+
+    def held_out_loader(self, prompts: Sequence[Prompt]) -> UpdateLoader:
+        """Returns a loader whose one batch is generated with the weights of that moment."""
+        return UpdateLoader(lambda: map(self.held_out, [prompts]), 1)
+
+    def held_out(self, prompts: Sequence[Prompt]) -> Rollouts:
+        """Returns scored responses to validation or test prompts."""
+        stream = self.stream
+        data = stream.data
+        budgets = [data.val_responses] * len(prompts)
+        with plain_torch_mode(self.learner.device):
+            stream.sync_weights()
+            rollouts = stream.generator.generate(
+                prompts, budgets, "val", data.rollout_step, params=data.val_params
+            )
+            self.learner.sleep_engine()
+        self.metrics |= stream.ledger.row()
+        return rollouts
+
+    def close(self) -> None:
+        """Undoes a step that was begun but not handed out, so that the next `open` repeats it."""
+        if not self.is_open:
+            return
+        self.is_open = False
+        self.stream.abandon_step()
+        # After an error in the middle of a step, the engine still holds GPU memory.
+        if capabilities(self.learner.engine).asleep is False:
+            self.learner.sleep_engine()
+
+    def state_dict(self, position: dict[str, Any]) -> dict[str, Any]:
+        """Returns the data module's whole state, as it was after the last step handed out.
+
+        Args:
+            position: the data module's current state without that of the stream.
+        """
+        if self.generator is None:
+            return position
+        stream = self.stream
+        start = stream.step_start
+        if start is not None and not start.is_restored:
+            return start.data_state
+        state = {"ledger": stream.ledger.state_dict(), "first_gap": self.mismatch.first}
+        return (stream.rewound_data_state or position) | {"stream": stream.state_dict() | state}
+
+
+def run_length(trainer: Trainer | None, steps_per_epoch: int) -> RunLength:
+    """Returns the lengths that a reward reads from `trainer_state`, in rollout steps."""
+    totals = []
+    if trainer is not None and trainer.max_steps > 0:
+        totals.append(trainer.max_steps * trainer.accumulate_grad_batches)
+    if trainer is not None and trainer.max_epochs is not None and trainer.max_epochs > 0:
+        totals.append(trainer.max_epochs * steps_per_epoch)
+    return RunLength(1, steps_per_epoch, min(totals, default=None))
