@@ -19,6 +19,7 @@ SECTIONS = {
     "Training and results": "train load TrainedRun compare why",
     "Data": "RolloutDataModule Source loop.supervised.SFTDataModule types.Prompt",
     "Writing an algorithm": "PolicyAlgorithm types.Rollouts types.RolloutBatch types.Credit"
+    " types.collate"
     " learning.losses.LossOutput learning.losses.clipped_surrogate_loss"
     " learning.losses.policy_log_ratio learning.losses.kl_to_reference"
     " learning.advantages.group_advantages rollouts.extension.ResponseGenerator"
@@ -60,7 +61,8 @@ MEMBERS = {  # the methods and properties that users call or override
     "AvgAtK": "update",
     "Explanation": "pushes differences figure save",
     "Rollouts": "correct lengths masks excluded is_stored is_added is_given sources prompt_ids at"
-    " join without_added store",
+    " join without_added store rows",
+    "RolloutDataModule": "rollouts rollout_metrics",
     "Sampler": "choose allocate observe done keep weigh estimates metrics bounds state_dict"
     " load_state_dict",
     "Observation": "num_correct num_responses variances",
