@@ -200,7 +200,9 @@ def measure_peak(guard: MemoryGuard, tokens: int) -> int:
     assert guard.leeway.longest is not None, "only runs with a forecast are rehearsed"
     batch = random_microbatch(guard.algo, tokens, guard.leeway.longest)
     torch.cuda.reset_peak_memory_stats()
-    run_pass(guard.algo, batch)
+    with guard.run.bars.phase("testing GPU memory", tokens, "tokens") as advance:
+        run_pass(guard.algo, batch)
+        advance(tokens)
     return torch.cuda.max_memory_allocated()
 
 

@@ -84,9 +84,10 @@ FOREIGN = (
 def test_raised_limit_continues_the_run_and_keeps_other_files(copy, tmp_path):
     for name in FOREIGN:
         (copy / name).write_text("mine")
-    warm.passed(copy, "ckpt_path=auto")
+    output = warm.passed(copy, "ckpt_path=auto")
+    assert "Resuming after step 1," in output
     assert all((copy / name).read_text() == "mine" for name in FOREIGN)
-    warm.passed(tmp_path / "whole")
+    assert "Resuming" not in warm.passed(tmp_path / "whole", "ckpt_path=auto")
     assert read_rows(copy / "metrics.csv")[1]["val/avg_at_2"]  # it had ended there
     ours, theirs = (
         load_file(run_dir / "policy" / "model.safetensors")

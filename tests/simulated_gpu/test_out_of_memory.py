@@ -13,6 +13,7 @@ import lightning
 import pytest
 import torch
 
+from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop import rehearsal
 from rlzoo.memory.reductions import Reductions
 from tests.helpers import forked, warm
@@ -76,7 +77,9 @@ def test_rehearsal_changes_no_result(tmp_path):
 def train_with_and_without_rehearsal(folder: Path) -> None:
     scale_to_tiny_policy()
     options = (*QUICK, "algo=ppo", "+model.lora.r=4", "+model.lora.dropout=0.1", "lr=1e-2")
-    learn(folder / "with", *options)
+    with mock.patch.object(ProgressBars, "phase", autospec=True, side_effect=ProgressBars.phase):
+        learn(folder / "with", *options)
+        assert "testing GPU memory" in [call.args[1] for call in ProgressBars.phase.call_args_list]
     with mock.patch("rlzoo.loop.lightning.rehearse"):
         learn(folder / "without", *options)
 

@@ -216,6 +216,9 @@ def train_in(
         else:
             fork = checkpoint
         cfg = skip_replaced_weights(cfg, resolved.algo, record)
+        if is_first():
+            step = data_state(state)["rollout_step"]
+            log.info(f"Resuming after step {step:,}, from the checkpoint {checkpoint}.")
     is_resumed = checkpoint is not None and fork is None
     algo, data, callbacks = build(cfg, resolved.algo, resolved.sampler)
     use_forecast(resolved.forecast, algo, data)
