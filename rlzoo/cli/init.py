@@ -19,13 +19,14 @@ SETTINGS = """\
 model: tiny              # or a directory, or a name on the Hugging Face hub
 data: questions.jsonl    # about 5% of the questions are held out for validation
 max_responses: 1024      # the length of the run
+sampler: uniform         # the same number of rollouts for every prompt, as in standard GRPO
 algo: mine.MyAlgorithm
 reward: [math, mine.short]
 reward.parts.short.weight: 0.1
 """
 VARIANTS = """\
 # Run this in the folder of run.yaml: rlzoo study study --seeds 3
-common: [--config, run.yaml, sampler=uniform, val_every=1]
+common: [--config, run.yaml, val_every=1]
 variants:
   GRPO: [algo=grpo]
   Ours: []    # This variant changes nothing, so it has the algorithm of run.yaml.

@@ -67,6 +67,7 @@ def test_settings_are_valid_within_the_folder(project):
         assert Path(cfg.data.path).is_file()
     assert (cfg.algo._target_, cfg.seed) == ("mine.MyAlgorithm", 3)
     assert cfg.reward.parts.short.weight == 0.1
+    assert cfg.sampler._target_.endswith("Uniform")
 
 
 @pytest.fixture
