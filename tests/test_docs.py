@@ -179,6 +179,6 @@ def test_every_invariant_has_a_test():
 
 
 def test_architecture_lists_every_package_once():
-    titles = ("The core", "The other packages")
+    titles = ("Where to start reading", "The other packages")
     cells = [row.split("|")[1] for x in titles for row in rows_of("docs/architecture.md", x)]
     assert sorted(re.findall(r"`([a-z_.]+)/?`", " ".join(cells))) == sorted(LAYERS)
