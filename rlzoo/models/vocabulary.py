@@ -36,6 +36,11 @@ UNUSED = {"mpt": ("logit_scale",)}
 # The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
 # a GPU busy.
 TILE_ELEMENTS = {"cpu": 2**21, "cuda": 2**26}
+# On a GPU, the vocabulary is cut at multiples of this many entries, to fill the blocks in which
+# matrix kernels work.
+TILE_ALIGNMENT = 128
+# Fast tensor core kernels need matrix rows of a multiple of 16 bytes: 8 half-precision values.
+TENSOR_CORE_MULTIPLE = 8
 # The compiled passes are tuned for a tile of this many tokens and vocabulary entries.
 TYPICAL_TILE = (4096, 8192)
 # The logits may be stored for the backward pass if there are at most this many (1 GiB). If there
@@ -184,7 +189,8 @@ class Head(NamedTuple):
     def parts(self, blocks: Sequence[slice]) -> Iterator[tuple[slice, Self]]:
         """Splits the vocabulary into slices; yields each slice with a `Head` for that slice.
 
-        The slices are narrow enough to bound the size of each part and of its tiles.
+        The slices are narrow enough to bound the size of each part and of its tiles. On a GPU, they
+        are also aligned for tensor cores.
 
         Args:
             blocks: the slices of tokens for which tiles will be computed.
@@ -192,7 +198,8 @@ class Head(NamedTuple):
         longest = max((block.stop - block.start for block in blocks), default=1)
         side = max(1, longest, self.weight.shape[1])
         width = max(1, tile_elements(self.weight.device) // side)
-        for columns in slices(len(self.weight), width):
+        split = slices if self.weight.is_cpu else aligned_slices
+        for columns in split(len(self.weight), width):
             yield columns, self.part(columns)
 
     def output(self, hidden: Tensor) -> Tensor:
@@ -340,6 +347,20 @@ def slices(length: int, width: int) -> list[slice]:
     count = math.ceil(length / width)
     ends = [length * i // max(1, count) for i in range(count + 1)]
     return [slice(*pair) for pair in zip(ends, ends[1:], strict=False)]
+
+
+def aligned_slices(length: int, width: int) -> list[slice]:
+    """Cuts range(length) like `slices`, but at multiples of `TILE_ALIGNMENT` if `width` allows it.
+
+    If `length` is not a multiple of `TENSOR_CORE_MULTIPLE`, like GPT-2's 50,257 tokens, the few
+    remaining entries get a slice of their own. Only that narrow slice then needs a slow kernel.
+    """
+    if width < TILE_ALIGNMENT:
+        return slices(length, width)
+    end = length - length % TENSOR_CORE_MULTIPLE
+    groups = slices(math.ceil(end / TILE_ALIGNMENT), width // TILE_ALIGNMENT)
+    aligned = [slice(x.start * TILE_ALIGNMENT, min(x.stop * TILE_ALIGNMENT, end)) for x in groups]
+    return aligned if end == length else [*aligned, slice(end, length)]
 
 
 def tile_elements(device: torch.device) -> int:

@@ -550,6 +550,7 @@
 - [a full GPU ends compilation, Kernel.__call__, is_out_of_memory(error), "False", tests/simulated_gpu/test_compiler_failure.py]
 - [a failed compiler stays among the fast paths, fast_paths.choose_fast_paths, any(all_gather(compiler.has_failed)), "False", tests/simulated_gpu/test_compiler_failure.py]
 - ["the entropy's sum does not follow the largest logit", RunningSoftmax.add, moment + shift * others, moment, tests/models/test_logprobs.py]
+- [the tiles of a GPU are unaligned, Head.parts, "slices if self.weight.is_cpu else aligned_slices", slices, tests/models/test_logprobs.py -k aligned]
 - [all logits stand at once, Head.parts, "max(1, tile_elements(self.weight.device) // side)", len(self.weight), tests/models/test_logprobs.py]
 - ["a frozen head's row of the token itself is left out", hidden_gradient, "own_slope[:, None]", "0 * own_slope[:, None]", tests/models/test_logprobs.py]
 - [gradient norms without the temperature, Head.slope, self.transform.scale / self.temperature, self.transform.scale, tests/models/test_gradnorms.py]

@@ -1,3 +1,6 @@
+import itertools
+import random
+
 import pytest
 import torch
 from torch.utils.flop_counter import FlopCounterMode
@@ -5,7 +8,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from rlzoo.models import logprobs
 from rlzoo.models.gradnorms import head_gradient_norms
 from rlzoo.models.logprobs import response_scores, token_scores
-from rlzoo.models.vocabulary import PLAIN, TILE_ELEMENTS, LogitTransform
+from rlzoo.models.vocabulary import PLAIN, TILE_ELEMENTS, Head, LogitTransform, square_blocks
 from rlzoo.types import collate
 from rlzoo_bench.helpers._live import Live
 from tests.helpers.covering import covering_cases
@@ -75,6 +78,24 @@ def test_tiles_change_neither_scores_nor_gradients(
         assert actual.dtype == expected.dtype
         rounding = 1e-5 if i < 2 or precision == "float32" else 2e-2  # logits are rounded alike
         assert (actual - expected).norm() <= rounding * expected.norm()
+
+
+def test_gpu_tiles_are_aligned_and_cover_the_vocabulary():
+    generator = random.Random(0)
+    for _ in range(100):
+        size = generator.choice([5, 352, 50_257, 151_936, 262_208, generator.randint(1, 300_000)])
+        # The meta device gets the tiles of a GPU.
+        weight = torch.empty(size, generator.choice([64, 896, 2560, 8192]), device="meta")
+        tokens = torch.empty(generator.randint(1, 40_000), device="meta")
+        blocks = generator.choice([square_blocks(tokens), [slice(0, len(tokens))]])
+        columns = [x for x, _ in Head(weight, None, weight.dtype).parts(blocks)]
+        assert (columns[0].start, columns[-1].stop) == (0, size)
+        assert all(left.stop == right.start for left, right in itertools.pairwise(columns))
+        widths = [x.stop - x.start for x in columns]
+        longest = max(weight.shape[1], *(x.stop - x.start for x in blocks))
+        assert 0 < min(widths) <= max(widths) <= TILE_ELEMENTS["cuda"] / longest
+        assert sum(width for width in widths if width % 8) == size % 8
+        assert all(x.start % 128 == 0 for x in columns if x.stop - x.start >= 8)
 
 
 def test_neither_logits_nor_their_gradient_stand_whole(monkeypatch):
