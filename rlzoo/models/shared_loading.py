@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from rlzoo.errors import UserError, one_line
 from rlzoo.logs.machine import MemoryFile, MemoryFileAddress
 from rlzoo.models.malloc import return_freed_memory
-from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.ranks import ExchangeTimeout, all_gather, timeout_advice, world
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +95,7 @@ class SharedLoader:
 
         Raises:
             UserError: `read` has raised it, on this rank or on another one.
+            ExchangeTimeout: the rank that calls `read` takes longer than the strategy's timeout.
         """
         key = f"{self.prefix}/{socket.gethostname()}/{name}"
         if self.store.add(f"{key}/requests", 1) == 1:
@@ -131,14 +132,21 @@ class SharedLoader:
         return loaded, outcome is not None
 
     def wait_for(self, key: str) -> Outcome:
-        """Returns the outcome of `read_and_share`, or None if it takes too long."""
+        """Returns the outcome of `read_and_share`.
+
+        Raises:
+            ExchangeTimeout: it takes too long. If each waiting rank loaded its own copy instead,
+                they could exhaust host memory, and would compete for a disk that is already slow.
+        """
         timeout: timedelta = self.store.timeout  # type: ignore[attr-defined]
         deadline = time.monotonic() + timeout.total_seconds()
         # The store's own `wait` could not be interrupted by a signal.
         while not self.store.check([key]):
             if time.monotonic() > deadline:
-                warn_of_own_copy(TimeoutError(f"another rank has not loaded it within {timeout}"))
-                return None
+                raise ExchangeTimeout(
+                    f"Rank {world()[0]} timed out while waiting for another rank to load the model."
+                    f" {timeout_advice(timeout.total_seconds())}"
+                )
             time.sleep(POLL_SECONDS)
         outcome: Outcome = pickle.loads(bytes.fromhex(self.store.get(key).decode()))
         return outcome

@@ -4,6 +4,7 @@ import copy
 import gc
 import os
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -26,7 +27,7 @@ from rlzoo.models.loading import load_model
 from rlzoo.models.lora.adapters import is_adapter, lora_of
 from rlzoo.models.policy import load_frozen, load_policy
 from rlzoo.models.shared_loading import SharedLoader, load_once, loading_with
-from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.ranks import ExchangeTimeout, all_gather
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.helpers.forked import free_port, on_ranks
 from tests.models.published_layouts import WRITERS
@@ -149,6 +150,21 @@ def test_loader_repeats_the_error_without_reading(alone):
         with pytest.raises(UserError, match=r"model\.path=x is incomplete"):
             loader.load("model", read)
     assert read.call_count == 1
+
+
+def test_slow_loading_times_out_without_a_second_copy(alone):
+    first, second = SharedLoader(), SharedLoader()
+    second.prefix = first.prefix
+    second.store.set_timeout(timedelta(seconds=0.05))
+    read_again = mock.Mock()
+
+    def read_slowly():
+        with pytest.raises(ExchangeTimeout, match=r"to load the model.*strategy\.timeout=0\.05"):
+            second.load("model", read_again)
+
+    first.load("model", read_slowly)
+    first.close()
+    read_again.assert_not_called()
 
 
 class Loaded(Exception):
