@@ -210,6 +210,11 @@ def copy_processor(config: PretrainedConfig, folder: Path, *origins: str | None)
             return
 
 
+def lacks_processor(config: PretrainedConfig, folder: Path) -> bool:
+    """Returns whether a folder holds a vision-language model without any processor file."""
+    return takes_images(config) and not any((folder / name).is_file() for name in PROCESSOR_FILES)
+
+
 def generation_fault(config: GenerationConfig | None) -> str | None:
     """Returns why transformers refuses to save a generation config, or None if it does not.
 

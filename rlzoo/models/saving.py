@@ -36,6 +36,7 @@ from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.model_files import (
     NamedWeights,
     copy_processor,
+    lacks_processor,
     write_generation_config,
     write_model,
 )
@@ -107,7 +108,10 @@ def save_policy(
         base_files = find_base(policy, origin.get("model"))
         description = Description(policy, tokenizer, generation, origin.get("template"), base_files)
         with staged(adapter_folder.parent, folders) as (new_folder, new_adapter, new_base):
-            write_directory(description, finite(merged, folder), weights.merged_dtype, new_folder)
+            checked = finite(merged, folder)
+            config = write_directory(description, checked, weights.merged_dtype, new_folder)
+            if lacks_processor(config, new_folder):
+                warn_of_missing_processor(policy.name_or_path)
             if adapters:
                 write_template(new_folder, description.template, weights.quantization)
                 name = stored_base(description, compared, folders)
@@ -124,6 +128,15 @@ def save_policy(
             raise reason from error
         raise
     exhaust(base)
+
+
+def warn_of_missing_processor(base: str) -> None:
+    log.warning(
+        "The saved model has a vision tower but no image processor, because no"
+        f" preprocessor_config.json or processor_config.json was found for {base or 'its base'}."
+        " If you are offline, these files may be missing from the hub's cache. To use"
+        " AutoProcessor, copy them from the original model into the saved folder."
+    )
 
 
 def exhaust(weights: NamedWeights) -> None:
@@ -143,8 +156,11 @@ def finite(weights: NamedWeights, folder: Path) -> Iterator[tuple[str, Tensor]]:
 
 def write_directory(
     description: Description, weights: NamedWeights, dtype: torch.dtype, folder: Path
-) -> None:
+) -> PretrainedConfig:
     """Writes a complete model to a new folder, and checks that transformers can load it.
+
+    Returns:
+        The config that was written.
 
     Raises:
         UserError: see `finish_config`.
@@ -163,6 +179,7 @@ def write_directory(
         check = partial(loading_fault, folder, model_class(model), config)
     finish_config(folder, config, check)
     match_permissions(folder, "config.json")
+    return config
 
 
 def finish_config(folder: Path, config: PretrainedConfig, check: Callable[[], str | None]) -> None:

@@ -77,7 +77,7 @@ CASES = covering_cases(
     "fp8_mixture-full-name-save",
 )
 @pytest.mark.parametrize("layout, training, origin, route", CASES)
-def test_saved_model_replaces_its_base(layout, training, origin, route, bases, tmp_path):
+def test_saved_model_replaces_its_base(layout, training, origin, route, bases, tmp_path, caplog):
     base = bases(layout)
     lora = {"r": 2} if layout == "without_prefix" else LORA
     policy = str(base) if origin == "name" else load(base).float()
@@ -104,6 +104,8 @@ def test_saved_model_replaces_its_base(layout, training, origin, route, bases, t
     assert (out / "preprocessor_config.json").exists() == (
         base / "preprocessor_config.json"
     ).exists()
+    # Of the bases with a vision tower, only this one has no processor files.
+    assert caplog.text.count("no image processor") == (layout == "nested_by_prefix")
     for kind in (own_class(base), transformers.AutoModelForCausalLM):
         assert_same_logprobs(load_completely(kind, out), algo.policy)
     assert_same_logprobs(load_model(str(out), dtype=torch.float32), algo.policy)
@@ -157,6 +159,15 @@ def test_language_model_that_a_program_took_out_is_saved(route, tmp_path):
     else:
         export(checkpoint_of(algo, tmp_path / "last.ckpt"), out)
     assert_same_logprobs(load_completely(own_class(out), out), algo.policy)
+
+
+def test_missing_processor_files_get_one_warning(bases, tmp_path, caplog):
+    without_processor = shutil.ignore_patterns("*processor_config.json")
+    base = shutil.copytree(bases("nested"), tmp_path / "base", ignore=without_processor)
+    algo = GRPO(str(base), lora=LORA)
+    algo.configure_model()
+    algo.save_pretrained(tmp_path / "out")
+    assert caplog.text.count("no image processor") == 1 and str(base) in caplog.text
 
 
 def test_tower_in_4_bits_is_left_out_with_a_warning(bases, tmp_path, caplog):
