@@ -92,7 +92,10 @@ class Offload(NoOffload):
         self.algo = algo
         self.engine = engine
         self.is_sharded = trainer_hardware(algo.trainer).sharding != "ddp"
-        self.state = HostShards() if self.is_sharded else HostState()
+        self.state: HostShards | HostState = HostState()
+        if self.is_sharded:
+            # FSDP owns the `HostShards`, so that it can free their buffers before it saves.
+            self.state = getattr(algo.trainer.strategy, "host_shards", None) or HostShards()
         # This is True even if the rank had nothing to move, so that all engines sleep together.
         self.is_offloaded = False
         self.warn_once = WarnOnce(log)

@@ -19,7 +19,9 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.optim import Optimizer
 from transformers import PreTrainedModel
 
+from rlzoo.memory.host_shards import HostShards
 from rlzoo.models.gather import DTYPES, local_shard, move_buffers
+from rlzoo.models.malloc import return_freed_memory
 from rlzoo.models.shared_loading import SharedLoader, loading_with
 from rlzoo.strategies.single_files import load_file_weights, read_single_file
 from rlzoo.utils.introspection import check_arguments, checked
@@ -71,6 +73,8 @@ class FSDP(ModelParallelStrategy):
         super().__init__(tensor_parallel_size=1, timeout=self.timeout)
         # The loader exists from `setup_environment` until the models are sharded.
         self.loader: SharedLoader | None = None
+        # `offload_trainer` keeps the optimizer's states here while the engine generates.
+        self.host_shards = HostShards()
 
     def setup_environment(self) -> None:
         set_private(self, "_data_parallel_size", self.num_nodes * self.num_processes, "Lightning")
@@ -113,6 +117,19 @@ class FSDP(ModelParallelStrategy):
             self.loader.close()
             self.loader = None
         super().teardown()
+
+    def free_host_memory(self) -> None:
+        """Frees the offload buffers, to make room for the copies that a save puts in host memory.
+
+        The next offload allocates new buffers. States that are offloaded right now stay valid.
+        """
+        self.host_shards.host_buffers.clear()
+        return_freed_memory()
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Returns a CPU copy of this rank's weights. Lightning calls it first in every save."""
+        self.free_host_memory()
+        return super().lightning_module_state_dict()
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Returns the optimizer state to save, without initializing an unused optimizer.

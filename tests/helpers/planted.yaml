@@ -81,6 +81,7 @@
 - ["added responses: VinePPO ignores the reward", step_advantages, "values.new_tensor([reward])", "values.new_zeros(1)", tests/oracles/test_authors.py]
 
 # rlzoo/callbacks
+- [the best weights are gathered beside the offload buffers, Checkpoint.dump_weights, trainer.strategy.free_host_memory(), pass, tests/simulated_gpu/test_sharded_offload.py -k frees_the]
 - [a checkpoint claims a file that is still being written, Checkpoint.flush, "if hasattr(part, 'written'):\n    part.written()", "if hasattr(part, 'written'):\n    pass", tests/data/test_rollout_files.py]
 - [what is no longer kept stays, Checkpoint.publish, path.name not in kept, "False", tests/models/test_checkpoints.py]
 - [only rank 0 calls the hooks for the best weights, Checkpoint.dump_weights, weights = module.state_dict(), "return {}", tests/callbacks/test_best_weights.py]
@@ -664,6 +665,7 @@
 - [degenerate prompts are not replaced, Dynamic.done, prompt_id not in self._unanimous, "True", tests/rollouts/test_datamodule.py]
 
 # rlzoo/strategies
+- [FSDP saves beside its offload buffers, FSDP.lightning_module_state_dict, self.free_host_memory(), pass, tests/simulated_gpu/test_sharded_offload.py -k frees_the]
 - [a checkpoint under FSDP steps an unused Adam, FSDP.optimizer_state, optimizer.state.clear(), pass, tests/strategies/test_fsdp_optimizer.py]
 - [a resume under FSDP has a step of an unused Adam, FSDP.load_checkpoint, optimizer.state.clear(), pass, tests/strategies/test_fsdp_optimizer.py]
 - [a critic's head stays in float32 under ZeRO-3, deepspeed.match_sharded_dtype, sharded is None, "True", tests/simulated_gpu/test_bfloat16_norms.py]

@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 from unittest import mock
 
 import pytest
@@ -30,7 +30,13 @@ from tests.loop.out_of_memory import column, fail, saved_reductions
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.commands import run_forked
 from tests.simulated_gpu.replays import TRAINING, save_start
-from tests.simulated_gpu.short_runs import SMALL_VLLM, by_parity, scale_to_tiny_policy, short_rows
+from tests.simulated_gpu.short_runs import (
+    SMALL_VLLM,
+    by_parity,
+    learn,
+    scale_to_tiny_policy,
+    short_rows,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +183,48 @@ def while_offloaded(save: Callable[..., None]) -> Callable[..., None]:
         save(trainer, *args, **kwargs)
 
     return move_and_save
+
+
+class CountsHostBuffers(Callback):
+    """Records whether the offload buffers exist after each validation, and during each save."""
+
+    events: ClassVar[list[tuple[str, bool]]] = []
+
+    def on_validation_end(self, trainer: Trainer, algo: Any) -> None:
+        self.record("validation", algo)
+
+    def on_save_checkpoint(self, trainer: Trainer, algo: Any, checkpoint: dict[str, Any]) -> None:
+        self.record("checkpoint" if "optimizer_states" in checkpoint else "best weights", algo)
+
+    def record(self, event: str, algo: Any) -> None:
+        self.events.append((event, bool(algo.loop.run.offload.state.host_buffers)))
+
+
+def by_position(completion_ids: list[list[int]], **_: Any) -> list[float]:
+    """Returns rewards that differ in every group, so that no update is skipped."""
+    return [float(i % 2) for i in range(len(completion_ids))]
+
+
+def test_fsdp_frees_the_offload_buffers_before_each_save(tmp_path):
+    run_on_simulated_gpu(save_after_offloading, tmp_path)
+
+
+def save_after_offloading(folder: Path) -> None:
+    scale_to_tiny_policy()
+    learn(
+        folder,
+        *("strategy=fsdp", "offload_trainer=true", "callbacks.export=null", "val_every=1"),
+        # Only the first step has the smallest step number, so the second saves no best weights.
+        *("callbacks.checkpoint.monitor=rollout_step", "callbacks.checkpoint.mode=min"),
+        *("callbacks.checkpoint.every=1", f"reward={__name__}.by_position"),
+        f"+callbacks.buffers._target_={__name__}.CountsHostBuffers",
+    )
+    events = CountsHostBuffers.events
+    # The validation of each step offloads the trainer, and the step's saves follow it.
+    assert events[-5:] == [
+        *(("validation", True), ("best weights", False), ("checkpoint", False)),
+        *(("validation", True), ("checkpoint", False)),
+    ], events
 
 
 # --- running out of memory, and a program's Trainer -----------------------------------------------
