@@ -54,6 +54,7 @@ from rlzoo.memory.forecast import (
     queue_note,
     routes_note,
 )
+from rlzoo.memory.host import host_memory_error, host_note
 from rlzoo.memory.loading import loading_note
 from rlzoo.memory.offload import CannotOffload
 from rlzoo.memory.speed import GenerationWork, float32_experts_factor, responses_at_once
@@ -89,6 +90,7 @@ class Plan(NamedTuple):
     added: AddedResponses | None = None
     # The error messages that would stop the run at start-up. `PlanChecks` collects them.
     refusals: Sequence[str] = ()
+    lacks_host_memory: bool = False  # whether one of the refusals is about host memory
     unchecked: Sequence[str] = ()
     # The GPU layouts (ways to distribute the run over GPUs) that fit into memory, fastest first.
     # Their hours are estimated for the median of the assumed response lengths.
@@ -140,6 +142,9 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
         checks.unchecked.append("whether the data has images (model.images=true counts them)")
     refusals += checks.refusals
     plan = estimate(resolved, model, assumed, mean_lengths)
+    if error := host_memory_error(resolved.forecast, assumed.host_bytes):
+        refusals.append(error)
+        plan = plan._replace(lacks_host_memory=True)
     return plan._replace(passes=passes, refusals=refusals, unchecked=checks.unchecked)
 
 
@@ -270,6 +275,7 @@ def answer(cfg: DictConfig, plan: Plan) -> Iterator[str]:
     for refusal in plan.refusals:
         yield f"The run would be refused: {refusal}"
     fits = "The memory would suffice." if plan.refusals else "It fits."
+    fits = "The GPU memory would suffice." if plan.lacks_host_memory else fits
     fits = fits if servers is None or servers.fits else "The trainer fits."
     yield fits if phase is None else explain(DoesNotFit(forecast, phase))
     yield from layout_answer(plan.layouts, forecast, plan.middle_hours)
@@ -367,7 +373,7 @@ def memory_notes(forecast: Forecast) -> Iterator[str]:
         yield batch_note(forecast, forecast.inputs.step)
     host_notes = (loading_note, queue_note, routes_note, average_note, quantization_note)
     notes = (note(forecast.inputs) for note in host_notes)
-    yield from filter(None, notes)
+    yield from filter(None, [*notes, host_note(forecast)])
     for assumption in assumptions(forecast.inputs):
         subject = "Memory and hours are" if assumption == UNKNOWN_TEACHER else "Memory is"
         yield f"{subject} with {assumption}."

@@ -386,19 +386,6 @@ def check_memory(forecast: Forecast) -> None:
         raise DoesNotFit(forecast, phase)
 
 
-def check_host_memory(forecast: Forecast, hardware: Hardware) -> None:
-    """Raises a UserError if host memory cannot hold what this machine's ranks offload."""
-    needed = hardware.devices * forecast.offloaded
-    if needed and needed > machine_bytes():
-        is_sharded = forecast.inputs.setting.sharding != "ddp"
-        spread = "more machines" if is_sharded else "strategy=fsdp on several GPUs"
-        raise UserError(
-            f"The engine needs the GPU's memory, so the trainer moves {gb(needed)} GB to host"
-            f" memory (offload_trainer), but this machine has {gb(machine_bytes())}. Use a machine"
-            f" with more memory, a smaller model, or {spread}."
-        )
-
-
 def exceeding_phase(forecast: Forecast, limit: float | None = None) -> str | None:
     """Returns the first phase that needs more than `limit` bytes, or None if all fit.
 

@@ -433,6 +433,30 @@ def offloaded_bytes(shape: Shape, setting: Setting) -> float:
     return sum(parts.values()) - parts["gradients"] - scales
 
 
+def saved_weights(shape: Shape, setting: Setting, copies_ties: bool) -> float:
+    """Returns the bytes of the weights in an FSDP checkpoint, summed over all ranks.
+
+    They include the frozen weights of a LoRA run, but no reference model or teacher.
+
+    Args:
+        copies_ties: whether a tied output head is copied separately from the embedding.
+    """
+    heads = int(shape.tied and copies_ties)
+    if setting.critic and not shape.tied:
+        heads -= 1  # The critic has no output head.
+    weights = setting.ranks * module_states(shape, setting)["weights"]
+    return weights + heads * shape.head * setting.bytes_per_weight
+
+
+def saved_optimizer(shape: Shape, setting: Setting) -> float:
+    """Returns the bytes of the optimizer's states in an FSDP checkpoint, summed over all ranks."""
+    size = setting.ranks * module_states(shape, setting)["optimizer"]
+    if setting.critic and not shape.tied and setting.adapters is None:
+        # The critic has no output head.
+        size -= shape.head * setting.moments * setting.bytes_per_weight / 4
+    return size
+
+
 def planning(shape: Shape, setting: Setting, layers: Activations, tokens: int) -> float:
     """Returns the extra bytes needed to compute gradient norms for the GVM sampler.
 

@@ -28,7 +28,7 @@ from rlzoo.memory.offload import (
 )
 from rlzoo.memory.routes import route_bytes
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, GenerationWork, segment_length
-from rlzoo.memory.workload import Generation, Hardware, Trainee, Workload
+from rlzoo.memory.workload import Generation, Hardware, Saves, Trainee, Workload
 from rlzoo.models.cpu import MIN_WIDTH
 from rlzoo.models.dequantization import check_not_requantized, format_name, quantization_of_files
 from rlzoo.models.gpu_specs import Gpu
@@ -196,6 +196,7 @@ class MemoryInputs(NamedTuple):
     refused_shardings: tuple[Sharding, ...] = ()  # see `Workload`
     can_share_engine: bool = True  # whether the run allows tensor parallelism
     can_recompute: bool = True  # whether the model supports gradient checkpointing
+    saves: Saves = Saves()
 
     @property
     def longest_generated(self) -> int:
@@ -251,6 +252,7 @@ def memory_inputs(
         auto_recompute=workload.policy_options.get("gradient_checkpointing") == "auto",
         refused_shardings=workload.refused_shardings,
         can_recompute=model.supports_gradient_checkpointing,
+        saves=workload.hardware.saves,
     )
     if stored := quantization_of_files(model.config):
         options = workload.policy_options

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from lightning import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrategy
 
@@ -24,6 +25,15 @@ if TYPE_CHECKING:
 ZERO_STAGES: dict[int, Sharding] = {1: "zero1", 2: "zero2", 3: "zero3"}
 
 
+class Saves(NamedTuple):
+    """What a run's checkpoint callbacks write."""
+
+    weights: bool = False  # whether the run saves checkpoints at all
+    optimizer: bool = False  # whether its checkpoints include the optimizer's states
+    # Whether rlzoo's `Checkpoint` also gathers the best-scoring weights into a single file.
+    best_weights: bool = False
+
+
 class Hardware(NamedTuple):
     """The devices of a Trainer, and how it uses them."""
 
@@ -39,6 +49,7 @@ class Hardware(NamedTuple):
     is_integrated: bool = False  # whether the GPU shares the host's memory
     bucket: int | None = None  # DeepSpeed's `reduce_bucket_size`, if it is set
     device_ids: tuple[int, ...] = ()  # Empty means the first `devices` of the machine.
+    saves: Saves = Saves()
 
     @property
     def accelerator(self) -> str:
@@ -128,6 +139,18 @@ def trainer_hardware(trainer: Trainer) -> Hardware:
         saves_asynchronously=saves_asynchronously(trainer),
         bucket=bucket_size(zero),
         device_ids=tuple(trainer.device_ids),
+        saves=callback_saves(trainer.checkpoint_callbacks),
+    )
+
+
+def callback_saves(callbacks: Iterable[object]) -> Saves:
+    """Returns what Lightning's `ModelCheckpoint`s and rlzoo's subclass `Checkpoint` write."""
+    checkpoints = [x for x in callbacks if isinstance(x, ModelCheckpoint)]
+    saving = [x for x in checkpoints if x.save_top_k or x.save_last]
+    return Saves(
+        weights=bool(saving),
+        optimizer=any(not x.save_weights_only for x in saving),
+        best_weights=any(getattr(x, "keep_best", 0) for x in saving),
     )
 
 
@@ -172,6 +195,18 @@ def sharding_of(cfg: Node) -> Sharding:
     return sharding(target_of(cfg["strategy"]), cfg["strategy"].get("stage", 0))
 
 
+def configured_saves(cfg: Node) -> Saves:
+    """Returns what `callbacks.checkpoint` writes."""
+    node = value_at(cfg, "callbacks.checkpoint")
+    if not node:
+        return Saves()
+    # A callback object that the user passed is in `instance`; see `rlzoo.config.local.node`.
+    if (callback := getattr(target_of(node), "instance", None)) is not None:
+        return callback_saves([callback])
+    keeps_best = bool(node.get("monitor")) and node.get("keep_best") != 0
+    return Saves(weights=True, optimizer=True, best_weights=keeps_best)
+
+
 def configured_hardware(cfg: Node) -> Hardware:
     """Returns the hardware that a config describes.
 
@@ -191,4 +226,5 @@ def configured_hardware(cfg: Node) -> Hardware:
         sharding=sharding_of(cfg),
         offload=offloads_optimizer(options, bool(cfg["strategy"].get("offload"))),
         bucket=bucket_size(options),
+        saves=configured_saves(cfg),
     )

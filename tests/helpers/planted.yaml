@@ -453,6 +453,8 @@
 - [FSDP sums gradients as it stores weights, trainer_traffic, 4 * trained, 2 * trained, tests/memory/test_step_time.py]
 - [DeepSpeed's bucket shrinks with the model, formulas.exchange, "setting.device == 'cpu'", "True", tests/memory/test_step_time.py]
 - [only pilots take time for norms, norm_passes, work.pilots or work.responses, work.pilots, tests/cli/test_plan.py -k norms]
+- [every machine copies the whole checkpoint, host.host_memory, checkpoint / setting.nodes, checkpoint, tests/memory/test_host_forecast.py]
+- [offload and checkpoint are added up, HostMemory.required, "max(self.offloaded, self.checkpoint)", self.offloaded + self.checkpoint, tests/memory/test_host_forecast.py]
 - [auto shards where DDP fits, LayoutSearch.choose, "not self.ddp_fits", "True", tests/memory/test_layout_choice.py]
 - [auto takes a strategy that the start refuses, LayoutSearch.allowed, "sharding not in self.obstacles", "True", tests/memory/test_layout_choice.py]
 - [a resumed run chooses its layout anew, keeps_layout, "cfg.get('resume', 'exact') == 'exact'", "False", tests/memory/test_layout_choice.py]

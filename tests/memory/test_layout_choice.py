@@ -32,6 +32,7 @@ from tests.memory.forecasts import LARGE
 # Few long responses, which several GPUs decode much faster than one
 FEW = ("datamodule.responses_per_step=64", "datamodule.max_response_tokens=8192")
 NODES = "trainer.num_nodes=8"
+TWO_NODES = "trainer.num_nodes=2"
 TIMEOUT = 7200
 ZERO3 = {"_target_": "os.system", "stage": 3}
 
@@ -129,6 +130,9 @@ CASES = {  # A model, its settings, its machine, the layout, and a part of the r
     "set_strategy": ("7B", (*FEW, "strategy=fsdp"), {}, ("fsdp", 4), "a step an estimated"),
     "zero1": ("7B", (*FEW, "strategy=deepspeed_zero1"), {}, ("zero1", 1), "ZeRO-1"),
     "seven_gpus": ("7B", (*FEW, "trainer.devices=7"), {}, ("zero2", 1), "no power of two"),
+    # Loading takes 30 GB, and FSDP's checkpoint 46 GB on each machine.
+    "small_host": ("7B", (*FEW, TWO_NODES), {"host_bytes": 44e9}, ("zero2", 4), "DDP does not"),
+    "no_host_fits": ("7B", (*FEW, "strategy=fsdp"), {"host_bytes": 44e9}, ("fsdp", 4), "a step"),
     "no_deepspeed": ("7B", (), {"has_deepspeed": False}, ("fsdp", 1), "not installed"),
     "own_step": ("7B", (f"algo._target_={__name__}.OwnStep",), {}, ("fsdp", 1), "training_step"),
     "optimizer": (
@@ -150,7 +154,7 @@ REFUSED = {
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("small", "few_responses", "tools", "own_step")
+@pytest.mark.sweep("small", "few_responses", "tools", "own_step", "small_host")
 @pytest.mark.parametrize("case", CASES)
 def test_auto_takes_a_layout_that_fits(case, large):
     name, settings, machine, expected, reason = CASES[case]

@@ -2,7 +2,6 @@
 
 import itertools
 import math
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -15,6 +14,7 @@ from rlzoo.config.assembly.memory import with_speed
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory import forecast as forecasts
+from rlzoo.memory.host import check_host_memory
 from rlzoo.memory.resumed import forecast_resumed
 from rlzoo.memory.speed import HOST_BANDWIDTH
 from rlzoo.memory.workload import configured_hardware
@@ -184,12 +184,10 @@ def test_program_on_a_cpu_cannot_offload(tmp_path):
         trainer.fit(GRPO("tiny"), datamodule=data)
 
 
-def test_machine_needs_room_for_the_trainers_of_all_ranks(model, monkeypatch):
-    monkeypatch.setattr(forecasts, "machine_bytes", lambda: 24e9)
-    forecast = foreseen(model, *LORA, total=CARD)
-    forecasts.check_host_memory(forecast, SimpleNamespace(devices=1))
+def test_machine_needs_room_for_the_trainers_of_all_ranks(model):
+    check_host_memory(foreseen(model, *LORA, total=CARD), 24e9)
     with pytest.raises(UserError, match="moves 31.4 GB to host memory.*has 24.0"):
-        forecasts.check_host_memory(forecast, SimpleNamespace(devices=2))
+        check_host_memory(foreseen(model, *LORA, "trainer.devices=2", total=CARD), 24e9)
 
 
 @pytest.mark.parametrize("offload", [False, True])

@@ -29,6 +29,7 @@ from rlzoo.memory.forecast import (
     step_generation_seconds,
 )
 from rlzoo.memory.formulas import Sharding
+from rlzoo.memory.host import host_memory
 from rlzoo.memory.inputs import SLACK, MemoryInputs, with_tensor_parallel
 from rlzoo.memory.layouts import Candidate, Layout, layout_of
 from rlzoo.memory.loading import loading_bytes
@@ -98,20 +99,27 @@ class LayoutSearch:
         return [x for x in map(forecast_memory, inputs) if size or has_run(x)]
 
     def fits(self, forecast: Forecast) -> bool:
-        offloaded = self.workload.hardware.devices * forecast.offloaded
-        return exceeding_phase(forecast) is None and offloaded <= self.machine.host_bytes
+        fits_host = host_memory(forecast).required <= self.machine.host_bytes
+        return exceeding_phase(forecast) is None and fits_host
 
     def fitting(self, shardings: Iterable[Sharding], size: int | None) -> list[Forecast]:
         """Returns the memory estimates of those GPU layouts that fit into memory.
 
-        A layout is skipped if loading would exhaust host memory, unless nothing else fits.
+        A layout is skipped if it may exhaust host memory, as in loading, unless nothing else fits.
 
         Args:
             size: the number of GPUs per engine. None tries every number that `auto` may choose.
         """
         forecasts = [x for x in self.forecasts(shardings, size) if self.fits(x)]
-        loadable = [x for x in forecasts if not fills_host(x.inputs, self.machine.host_bytes)]
-        return loadable or forecasts
+        host_bytes = self.machine.host_bytes
+        loadable = [x for x in forecasts if not fills_host(x.inputs, host_bytes)] or forecasts
+        return [x for x in loadable if host_memory(x).peak <= host_bytes] or loadable
+
+    def fitting_gpus(self, shardings: Iterable[Sharding], size: int | None) -> list[Forecast]:
+        """Returns the estimates of the layouts that fit the GPUs and need the least host memory."""
+        forecasts = [x for x in self.forecasts(shardings, size) if exceeding_phase(x) is None]
+        least = min((host_memory(x).required for x in forecasts), default=0)
+        return [x for x in forecasts if host_memory(x).required == least]
 
     def allowed(self, shardings: Iterable[Sharding]) -> list[Sharding]:
         return [sharding for sharding in shardings if sharding not in self.obstacles]
@@ -142,8 +150,11 @@ class LayoutSearch:
         engine = self.inputs.engine
         size = None if engine.is_parallel_auto else engine.parallel
         shards = has_auto_strategy and not self.ddp_fits
-        forecasts = self.fitting(self.allowed(SHARDED), size) if shards else []
-        forecasts = forecasts or self.fitting([self.inputs.setting.sharding], size)
+        sharded = self.allowed(SHARDED) if shards else []
+        configured = [self.inputs.setting.sharding]
+        forecasts = self.fitting(sharded, size) or self.fitting(configured, size)
+        # If only host memory is short, `check_host_memory` reports that for the closest layout.
+        forecasts = forecasts or self.fitting_gpus(sharded or configured, size)
         if not forecasts:
             return self.leanest(size) if shards else Choice(layout_of(self.inputs), [])
         candidates = self.timed(forecasts)

@@ -37,13 +37,13 @@ from rlzoo.logs.machine import machine_bytes
 from rlzoo.memory.forecast import (
     TENSOR_PARALLEL,
     Forecast,
-    check_host_memory,
     check_memory,
     device_bytes,
     forecast_memory,
     forecast_phases,
     replace_auto,
 )
+from rlzoo.memory.host import check_host_memory
 from rlzoo.memory.inputs import MemoryInputs, memory_inputs
 from rlzoo.memory.resumed import forecast_resumed, has_run_before
 from rlzoo.memory.speed import with_known_speed
@@ -86,6 +86,8 @@ def fit_memory(
         DoesNotFit: `check_memory` finds that the run does not fit. This is not raised if a user's
             function builds the policy and only `model=` names the model, because its adapters and
             precision are then unknown. Nor is it if a resumed run has fitted on such devices.
+        UserError: `check_host_memory` finds too little host memory. A resumed run, or one whose
+            adapters and precision are unknown, only gets a warning.
     """
     workload = describe_workload(cfg, given if algo is None else given._replace(algo=algo))
     trust = cfg.model.trust_remote_code
@@ -97,8 +99,8 @@ def fit_memory(
         log.info(line)
     inputs = read_inputs(workload, model, machine)
     forecast = forecast_memory(inputs) if resumed is None else forecast_resumed(inputs, resumed)
-    check_host_memory(forecast, workload.hardware)
     is_known = given.algo is None or given.algo.policy_source.path is not None
+    check_host_memory(forecast, machine.host_bytes, may_reject=is_known and resumed is None)
     if is_known and not has_run_before(forecast, resumed or {}):
         check_memory(forecast)
     setting = forecast.inputs.setting

@@ -1,0 +1,136 @@
+"""Estimates the host memory that a machine needs during training, and checks it at startup.
+
+The offloaded trainer and an FSDP save never hold host memory at the same time, because FSDP frees
+the offload buffers before it saves. The estimate is therefore the larger of the two, and not their
+sum. The processes' own code and data are not counted. For loading, see `loading.py`.
+"""
+
+import logging
+from typing import NamedTuple
+
+from rlzoo.errors import UserError
+from rlzoo.memory import formulas
+from rlzoo.memory.forecast import MIN_PART, Forecast, gb
+from rlzoo.utils.cluster import is_first
+
+log = logging.getLogger(__name__)
+
+
+class HostMemory(NamedTuple):
+    """The bytes of host memory that all ranks of a machine use together."""
+
+    offloaded: float  # the trainer, while the engine generates
+    checkpoint: float  # the copy of this machine's shards that an FSDP checkpoint is written from
+    best_weights: float  # the unsharded weights that FSDP gathers on the first machine
+    # An upper bound on what stays in host memory throughout: routes, queued responses and an
+    # averaged teacher.
+    persistent: float
+
+    @property
+    def required(self) -> float:
+        """The bytes that the run needs in any case.
+
+        The best weights are left out, since they are saved only if the monitored metric is logged.
+        So is `persistent`, since responses may be much shorter than their limit.
+        """
+        return max(self.offloaded, self.checkpoint)
+
+    @property
+    def peak(self) -> float:
+        """The most bytes that the run may need."""
+        return max(self.required, self.best_weights) + self.persistent
+
+
+def host_memory(forecast: Forecast) -> HostMemory:
+    """Estimates the host memory of the machine that needs the most."""
+    inputs = forecast.inputs
+    shape = inputs.shape
+    setting = inputs.setting
+    saves = inputs.saves
+    checkpoint = 0.0
+    best_weights = 0.0
+    # On a CPU, the shards are in host memory already and are written without a copy.
+    if setting.sharding == "fsdp" and setting.device == "cuda":
+        if saves.weights:
+            checkpoint += formulas.saved_weights(shape, setting, copies_ties=True)
+        if saves.optimizer:
+            checkpoint += formulas.saved_optimizer(shape, setting)
+        if saves.best_weights:
+            best_weights = formulas.saved_weights(shape, setting, copies_ties=False)
+    devices = setting.ranks // setting.nodes
+    responses = devices * (inputs.routes + inputs.queued)
+    return HostMemory(
+        offloaded=devices * forecast.offloaded,
+        checkpoint=checkpoint / setting.nodes,
+        best_weights=best_weights,
+        persistent=responses + formulas.host_average(shape, setting),
+    )
+
+
+def check_host_memory(forecast: Forecast, host_bytes: float, may_reject: bool = True) -> None:
+    """Raises a UserError if a run cannot fit into host memory, and warns if it may not.
+
+    Args:
+        host_bytes: the memory of a machine, or the limit of its job or container.
+        may_reject: False turns the error into a warning.
+    """
+    error = host_memory_error(forecast, host_bytes)
+    if error and may_reject:
+        raise UserError(error)
+    if host_memory(forecast).peak > host_bytes and is_first():
+        shortage = (
+            f"{describe_peak(forecast)} This machine has {gb(host_bytes)} GB. Raise the job's"
+            " memory limit, or use a machine with more memory."
+        )
+        log.warning(f"The run may be killed for lack of host memory. {error or shortage}")
+
+
+def host_memory_error(forecast: Forecast, host_bytes: float) -> str | None:
+    """Returns why a run cannot fit into host memory, or None if it may fit.
+
+    A run with an unknown optimizer may always fit, since the size of its states is only assumed.
+    """
+    memory = host_memory(forecast)
+    setting = forecast.inputs.setting
+    if memory.required <= host_bytes or forecast.inputs.is_estimate:
+        return None
+    if memory.checkpoint > memory.offloaded:
+        return (
+            f"strategy=fsdp copies {gb(memory.checkpoint)} GB to host memory when it saves a"
+            f" checkpoint, but this machine has {gb(host_bytes)} GB. Raise the job's memory limit,"
+            f" or use more machines than trainer.num_nodes={setting.nodes}."
+        )
+    spread = "strategy=fsdp on several GPUs" if setting.sharding == "ddp" else "more machines"
+    return (
+        f"The engine needs the GPU's memory, so the trainer moves {gb(memory.offloaded)} GB to host"
+        f" memory (offload_trainer), but this machine has {gb(host_bytes)} GB. Use a machine with"
+        f" more memory, a smaller model, or {spread}."
+    )
+
+
+def describe_peak(forecast: Forecast) -> str:
+    """Returns a sentence on the peak of host memory, and on what it consists of."""
+    memory = host_memory(forecast)
+    temporary = {
+        "the offloaded trainer": memory.offloaded,
+        "saving a checkpoint": memory.checkpoint,
+        "saving the best weights": memory.best_weights,
+    }
+    inputs = forecast.inputs
+    persistent = {
+        "routes (algo.routing_replay)": inputs.routes,
+        "queued responses (max_staleness)": inputs.queued,
+        "the averaged teacher": formulas.host_average(inputs.shape, inputs.setting),
+    }
+    largest = max(temporary, key=temporary.__getitem__)
+    parts = {
+        largest: temporary[largest],
+        " and ".join(name for name, size in persistent.items() if size): memory.persistent,
+    }
+    uses = ", plus ".join(f"{gb(size)} GB for {name}" for name, size in parts.items() if size)
+    return f"During training, a machine needs up to {gb(memory.peak)} GB of host memory: {uses}."
+
+
+def host_note(forecast: Forecast) -> str:
+    """Returns the plan's note on the peak of host memory, or "" if that is negligible."""
+    return describe_peak(forecast) if host_memory(forecast).peak >= MIN_PART else ""

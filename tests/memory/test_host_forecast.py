@@ -1,0 +1,116 @@
+"""The host memory check, `auto` and the plan count what a run's FSDP saves copy."""
+
+import random
+
+import pytest
+from lightning import Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from transformers import Qwen3MoeConfig
+
+from rlzoo.callbacks import Checkpoint
+from rlzoo.cli import plan
+from rlzoo.config import local
+from rlzoo.config.assembly import memory
+from rlzoo.engines.base import empty_model
+from rlzoo.errors import UserError
+from rlzoo.memory.forecast import forecast_phases
+from rlzoo.memory.host import check_host_memory, host_memory, host_note
+from rlzoo.memory.workload import Saves, configured_saves, trainer_hardware
+from tests.config.composed import compose
+from tests.memory.forecasts import LARGE, foreseen
+
+pytestmark = pytest.mark.slow
+
+FSDP = ("trainer=gpu8", "strategy=fsdp")
+
+
+@pytest.fixture(scope="module")
+def forecast():
+    return foreseen(empty_model(LARGE["7B"]), *FSDP)
+
+
+def test_host_memory_is_the_largest_copy(forecast):
+    generator = random.Random(0)
+    inputs = forecast.inputs
+    for _ in range(40):
+        nodes = generator.choice([1, 2, 8])
+        is_tied, has_lora, offloads = (generator.random() < 0.5 for _ in range(3))
+        saves = generator.choice([Saves(), Saves(True), Saves(True, True), Saves(True, True, True)])
+        shape = inputs.shape._replace(tied=is_tied)
+        setting = inputs.setting._replace(ranks=8 * nodes, nodes=nodes)
+        trained = shape.parameters
+        weights = 4 * trained
+        if has_lora:
+            trained = 10**7
+            weights = 2 * shape.parameters + 4 * trained
+            setting = setting._replace(adapters=trained, bytes_per_weight=2)
+        changed = inputs._replace(shape=shape, setting=setting, saves=saves, tokens=4096)
+        changed = changed._replace(auto_recompute=False)
+        estimate = host_memory(forecast_phases(changed, offloads))
+        tied_head = is_tied * shape.head * setting.bytes_per_weight
+        copied = saves.weights * (weights + tied_head) + saves.optimizer * 8 * trained
+        required = max(copied, offloads * 8 * trained) / nodes
+        assert estimate.required == pytest.approx(required)
+        assert estimate.peak == pytest.approx(max(required, saves.best_weights * weights))
+
+
+@pytest.mark.parametrize("change", [{"sharding": "ddp"}, {"sharding": "zero3"}, {"device": "cpu"}])
+def test_only_fsdp_on_gpus_copies_its_checkpoint(change, forecast):
+    inputs = forecast.inputs._replace(setting=forecast.inputs.setting._replace(**change))
+    assert host_note(forecast._replace(inputs=inputs, offloaded=0)) == ""
+
+
+def test_saves_follow_the_settings():
+    def saves(*overrides):
+        return configured_saves(compose(*overrides))
+
+    assert saves() == Saves(True, True, True)
+    assert saves("callbacks.checkpoint.keep_best=0") == saves("algo=sft") == Saves(True, True)
+    assert saves("callbacks.checkpoint=null") == Saves()
+    node = local.node(Checkpoint("run"), "checkpoint")
+    assert configured_saves({"callbacks": {"checkpoint": node}}) == Saves(True, True, True)
+
+
+def test_saves_follow_the_trainers_callbacks(tmp_path):
+    def saves(*callbacks, **options):
+        trainer = Trainer(accelerator="cpu", callbacks=[*callbacks], logger=False, **options)
+        return trainer_hardware(trainer).saves
+
+    assert saves() == saves(Checkpoint(tmp_path, keep_best=0)) == Saves(True, True)
+    assert saves(Checkpoint(tmp_path)) == Saves(True, True, True)
+    assert saves(ModelCheckpoint(save_weights_only=True)) == Saves(weights=True)
+    assert saves(enable_checkpointing=False) == saves(ModelCheckpoint(save_top_k=0)) == Saves()
+
+
+def test_new_run_is_rejected_and_resumed_run_warned(tmp_path, monkeypatch, caplog):
+    LARGE["1.5B"].save_pretrained(tmp_path)
+    monkeypatch.setattr(memory, "device_bytes", lambda _: 85e9)
+    monkeypatch.setattr(memory, "machine_bytes", lambda: 15e9)
+    settings = ("model=hf", f"model.path={tmp_path}", *FSDP, "engine=transformers")
+    message = "strategy=fsdp copies 19.5 GB to host memory when it saves a checkpoint"
+    with pytest.raises(UserError, match=f"{message}.*has 15.0 GB.*trainer.num_nodes=1"):
+        memory.fit_memory(compose(*settings))
+    memory.fit_memory(compose(*settings, "callbacks.checkpoint=null"))
+    assert "host memory" not in caplog.text
+    memory.fit_memory(compose(*settings), resumed={"seed": 0})
+    assert message in caplog.text
+
+
+def test_uncertain_needs_only_warn(forecast, caplog):
+    required = host_memory(forecast).required
+    check_host_memory(forecast, required)
+    assert not caplog.text
+    check_host_memory(forecast._replace(inputs=forecast.inputs._replace(is_estimate=True)), 1e9)
+    assert "may be killed" in caplog.text
+    moe = empty_model(Qwen3MoeConfig(num_hidden_layers=2))
+    replayed = foreseen(moe, *FSDP, "algo.routing_replay=true")
+    check_host_memory(replayed, host_memory(replayed).required)
+    assert f"plus {8 * replayed.inputs.routes / 1e9:.1f} GB for routes" in caplog.text
+
+
+def test_plan_counts_the_checkpoint(monkeypatch):
+    monkeypatch.setattr(plan, "HOST_BYTES", 80e9)
+    text = "\n".join(plan.plan_lines(compose("model=qwen25_math_7b", *FSDP, "plan=h100")))
+    assert "would be refused: strategy=fsdp copies 91.4 GB" in text
+    assert "The GPU memory would suffice." in text
+    assert "needs up to 91.4 GB of host memory: 91.4 GB for saving a checkpoint." in text
