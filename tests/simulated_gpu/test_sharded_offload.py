@@ -23,6 +23,7 @@ from rlzoo.memory import offload
 from rlzoo.memory.host_shards import HostShards
 from rlzoo.models.checkpoints import full_weights
 from rlzoo.models.gather import full_shape, local_shard
+from rlzoo_bench.training import memory as memory_bench
 from tests.helpers import forked, warm
 from tests.helpers.torchrun import variables_of_rank
 from tests.helpers.toy_runs import LAST
@@ -225,6 +226,15 @@ def save_after_offloading(folder: Path) -> None:
         *(("validation", True), ("best weights", False), ("checkpoint", False)),
         *(("validation", True), ("checkpoint", False)),
     ], events
+
+
+@pytest.mark.heavy
+@pytest.mark.linux
+@pytest.mark.skipif(torch.backends.cuda.is_built(), reason="needs the simulated GPUs")
+def test_host_memory_of_fsdp_saves_matches_the_estimate(capsys):
+    memory_bench.main(["--saves", "full", "--width", "384", "--layers", "4"])
+    ratios = json.loads(capsys.readouterr().out.splitlines()[-1])
+    assert ratios == pytest.approx(dict.fromkeys(ratios, 1), rel=0.15) and len(ratios) == 3
 
 
 # --- running out of memory, and a program's Trainer -----------------------------------------------

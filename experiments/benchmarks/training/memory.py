@@ -1,11 +1,15 @@
 """Memory of weights, gradients and optimizer states on each rank, under each strategy.
 
     rlzoo bench memory [--ranks 2] [--width 256] [--layers 8] [--precision 32-true]
+    rlzoo bench memory --saves full lora ppo --width 512 --layers 4
 
 Counts the bytes of tensors that live in each process (storages, each once) at three moments of an
 optimizer step with AdamW, not resident memory, which holds code and freed blocks too: once training
 is set up, when the gradient is complete, and after the step. Their differences are compared with
 ZeRO's formula, `rlzoo.memory.formulas.states`.
+
+With `--saves`, it instead compares the host memory of FSDP's saves on two simulated GPUs with the
+estimate, `rlzoo.memory.host.host_memory`.
 """
 
 from __future__ import annotations
@@ -35,9 +39,11 @@ from rlzoo.memory.formulas import PARTS, Sharding, states
 from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.types import BatchRow, Update, collate
+from rlzoo_bench.training._host_saves import compare_saves
 
 # The parser lists these keys of `strategies` without importing PyTorch.
 STRATEGIES = ("ddp", "fsdp", "zero1", "zero2", "zero3")
+SAVE_CASES = ("full", "lora", "ppo")
 BUCKET = {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}  # elements: next to none
 
 
@@ -227,12 +233,16 @@ def main(argv: list[str]) -> None:
     parser.add_argument("--layers", type=int, default=8)
     parser.add_argument("--precision", default="32-true", help="32-true or bf16-mixed")
     parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, help="default: all")
+    parser.add_argument("--saves", nargs="+", choices=SAVE_CASES, help="measure FSDP's saves")
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--strategy", help=argparse.SUPPRESS)
     parser.add_argument("--folder", help=argparse.SUPPRESS)
     arguments = parser.parse_args(argv)
     if arguments.rank is not None:
         on_rank(arguments)
+        return
+    if arguments.saves:
+        compare_saves(arguments.saves, arguments.width, arguments.layers)
         return
     half = arguments.precision == "bf16-mixed"
     possible = [name for name in strategies() if name.startswith("zero") or not half]
