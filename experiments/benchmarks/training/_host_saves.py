@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from lightning import LightningModule, Trainer
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
@@ -58,7 +59,9 @@ def begin_measurement() -> None:
 
 def host_bytes() -> float:
     """Returns this rank's peak host memory since the last `reset_process_peak`."""
-    return process_peak() - torch.cuda.memory_allocated()
+    # Mapped files, such as libraries, are left out because the system may evict them at any time.
+    mapped_files: int = getattr(psutil.Process().memory_info(), "shared", 0)
+    return process_peak() - mapped_files - torch.cuda.memory_allocated()
 
 
 class MeasuredSaves(Checkpoint):
