@@ -142,8 +142,8 @@ def plan_run(cfg: DictConfig, mean_lengths: Sequence[float] = MEAN_LENGTHS) -> P
         checks.unchecked.append("whether the data has images (model.images=true counts them)")
     refusals += checks.refusals
     plan = estimate(resolved, model, assumed, mean_lengths)
-    if error := host_memory_error(resolved.forecast, assumed.host_bytes):
-        refusals.append(error)
+    if shortage := host_memory_error(resolved.forecast, assumed.host_bytes):
+        refusals.append(shortage)
         plan = plan._replace(lacks_host_memory=True)
     return plan._replace(passes=passes, refusals=refusals, unchecked=checks.unchecked)
 

@@ -130,7 +130,7 @@ def save_policy(
     exhaust(base)
 
 
-def warn_of_missing_processor(base: str) -> None:
+def warn_of_missing_processor(base: str | None) -> None:
     log.warning(
         "The saved model has a vision tower but no image processor, because no"
         f" preprocessor_config.json or processor_config.json was found for {base or 'its base'}."
