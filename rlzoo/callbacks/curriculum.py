@@ -44,6 +44,8 @@ class Curriculum(Callback):
         highest: index of the highest level that is trained on.
     """
 
+    needs_algorithm = True
+
     def __init__(
         self,
         threshold: ShareAbove0 = 0.7,

@@ -35,6 +35,12 @@ if TYPE_CHECKING:
     from rlzoo.memory.offload import NoOffload
     from rlzoo.rollouts.datamodule import RolloutDataModule
 
+BROKEN_WEIGHTS_ADVICE = (
+    "If the run has just started, set model.path or init_from to other weights. Otherwise resume"
+    " the last checkpoint with a lower algo.optimizer.lr or trainer.gradient_clip_val. In half"
+    " precision, try model.dtype=float32."
+)
+
 
 class EngineHost(Protocol):
     """The engine, the ledger that times its syncs, and the offloading that makes room for it."""
@@ -52,7 +58,7 @@ class SyncedModule(causes.TrainedModule, Protocol):
     mismatch: MismatchMonitor
 
 
-def refuse_broken(policy: nn.Module) -> None:
+def refuse_broken(policy: nn.Module, advice: str = BROKEN_WEIGHTS_ADVICE) -> None:
     """Raises a UserError, on every rank, if weights of the policy are NaN or infinite."""
     rank_names = all_gather(broken_weights(stored_weights(policy).items()))
     names = sorted({name for rank in rank_names for name in rank})
@@ -60,10 +66,7 @@ def refuse_broken(policy: nn.Module) -> None:
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         dtype = str(next(policy.parameters()).dtype).removeprefix("torch.")
         raise UserError(
-            f"The policy's weights are not finite ({dtype}): {', '.join(names[:3])}{more}."
-            " If the run has just started, set model.path or init_from to other weights. Otherwise"
-            " resume the last checkpoint with a lower algo.optimizer.lr or"
-            " trainer.gradient_clip_val. In half precision, try model.dtype=float32."
+            f"The policy's weights are not finite ({dtype}): {', '.join(names[:3])}{more}. {advice}"
         )
 
 

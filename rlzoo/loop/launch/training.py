@@ -216,9 +216,7 @@ def train_in(
         else:
             fork = checkpoint
         cfg = skip_replaced_weights(cfg, resolved.algo, record)
-        if is_first():
-            step = data_state(state)["rollout_step"]
-            log.info(f"Resuming after step {step:,}, from the checkpoint {checkpoint}.")
+        report_resume(checkpoint, state)
     is_resumed = checkpoint is not None and fork is None
     algo, data, callbacks = build(cfg, resolved.algo, resolved.sampler)
     use_forecast(resolved.forecast, algo, data)
@@ -247,6 +245,12 @@ def train_in(
     if is_first():
         export = loop.find(Export)
         finish(cfg, loop.run, data.rollout_step, None if export is None else export.fault)
+
+
+def report_resume(checkpoint: Path, state: dict[str, Any]) -> None:
+    if is_first():
+        step = data_state(state)["rollout_step"]
+        log.info(f"Resuming after step {step:,}, from the checkpoint {checkpoint}.")
 
 
 def build(

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from typing import TYPE_CHECKING, NoReturn
 
 import torch
 from lightning import Trainer
+from lightning.pytorch.loops import fetchers
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 
 from rlzoo.config.assembly.checks import check_data_parts
@@ -99,4 +101,50 @@ def check_device(device: torch.device) -> None:
         raise UserError(
             f"The policy is on {device}, but the inference engine uses the current GPU,"
             f" cuda:{torch.cuda.current_device()}. Call torch.cuda.set_device({device.index})."
+        )
+
+
+def check_is_model(policy: object) -> None:
+    if not isinstance(policy, torch.nn.Module):
+        raise UserError(
+            f"RolloutDataModule.rollouts needs a loaded model, but got {policy!r}. Load one with"
+            " transformers, or with rlzoo.models.policy.load_policy."
+        )
+
+
+def check_has_trainer(data: RolloutDataModule) -> Trainer:
+    """Returns the Trainer that asks for a data loader."""
+    if data.trainer is None:
+        raise UserError(
+            "The data loaders of RolloutDataModule need a Trainer. Pass datamodule=data to"
+            " trainer.fit or trainer.validate, or iterate over data.rollouts(policy)."
+        )
+    return data.trainer
+
+
+def check_not_prefetched() -> None:
+    """Raises a UserError if a Trainer is reading `data.rollouts` as its data loader.
+
+    Lightning reads one batch ahead from a loader without a length, so every step but the first
+    would be off-policy. The iterator may be wrapped, as in `islice`, so only the stack shows this.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__") == fetchers.__name__:
+            fetcher = frame.f_locals.get("self")
+            if getattr(fetcher, "prefetch_batches", 0) and getattr(fetcher, "length", 0) is None:
+                raise UserError(
+                    "data.rollouts(policy) can't be a Trainer's data loader, because Lightning"
+                    " would generate each step before the previous one has trained. Call"
+                    " trainer.fit(module, datamodule=data) instead."
+                )
+        frame = frame.f_back
+
+
+def check_same_sampler(saved_name: str, sampler: object) -> None:
+    name = type(sampler).__name__
+    if name != saved_name:
+        raise UserError(
+            f"The checkpoint was trained with the sampler {saved_name}, but this run has {name}. To"
+            f" resume, pass {saved_name} as a callback, or as the data module's sampler."
         )

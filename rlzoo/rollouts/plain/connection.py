@@ -91,8 +91,7 @@ class PlainConnection:
 
     def open_for_module(self, data: RolloutDataModule) -> PlainSteps:
         """Returns the open steps of the Trainer's module, whose policy must exist by now."""
-        assert data.trainer is not None
-        module = data.trainer.lightning_module
+        module = checks.check_has_trainer(data).lightning_module
         policy = getattr(module, "policy", None)
         if policy is None:
             raise UserError(
@@ -115,6 +114,7 @@ class PlainConnection:
         """
         try:
             while True:
+                checks.check_not_prefetched()
                 leave_trainer(data)
                 steps = self.use_policy(policy)
                 if not steps.is_open:

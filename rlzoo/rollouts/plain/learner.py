@@ -13,6 +13,7 @@ from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.causes import spread
 from rlzoo.engines.diagnosis.mismatch import LogprobCheck, MismatchMonitor
 from rlzoo.engines.diagnosis.sampling import TokenSample, is_truncated, refuse_drafts
+from rlzoo.engines.weight_sync import WeightSync, refuse_broken
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches
 from rlzoo.logs.details import details
 from rlzoo.memory.offload import NoOffload
@@ -24,12 +25,16 @@ from rlzoo.rollouts.gradient_norms import response_norms
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-    from rlzoo.engines.weight_sync import WeightSync
     from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.rollouts.generate import RolloutGenerator
     from rlzoo.samplers.base import Sampler
     from rlzoo.types import RolloutBatch, Rollouts
     from rlzoo.utils.placement import Placement
+
+DIVERGED = (
+    "Check that your loss is finite, lower the learning rate, or clip the gradients. If the weights"
+    " are in half precision, try float32."
+)
 
 
 class PlainLearner:
@@ -76,6 +81,7 @@ class PlainLearner:
         """Does nothing, since the user's code reads the step's index from its rollouts."""
 
     def send_weights(self) -> None:
+        refuse_broken(self.policy, DIVERGED)
         if self.has_started:
             self.weight_sync.sync(self, self.data, self)
         else:

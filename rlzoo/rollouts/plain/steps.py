@@ -63,6 +63,8 @@ class PlainSteps:
         self.mismatch = MismatchMonitor("auto")
         self.metrics: dict[str, float] = {}
         self.warn_once = WarnOnce(log)
+        # The data module's state from before the step that was handed out last.
+        self.previous_state: dict[str, Any] | None = None
         self.is_open = False
 
     def open(self, data: RolloutDataModule, saved: dict[str, Any] | None) -> None:
@@ -84,7 +86,8 @@ class PlainSteps:
         placement = WithoutTrainer() if trainer is None else trainer
         self.learner = PlainLearner(model, placement, data, generator, weight_sync, self.mismatch)
         self.stream_log = PlainLog(data.sampler)
-        self.stream = data.open_stream(generator, self.learner, self.stream_log)
+        earlier = getattr(self, "stream", None)
+        self.stream = data.open_stream(generator, self.learner, self.stream_log, earlier=earlier)
         if saved is not None:
             generator.ledger.load_state_dict(saved["ledger"])
             self.stream.load_state_dict(saved)
@@ -106,6 +109,8 @@ class PlainSteps:
             )
         with self.stream_log.recording():
             select_and_weigh(rollouts, stream.data.sampler)
+        assert stream.step_start is not None
+        self.previous_state = stream.step_start.data_state
         stream.commit_step()
         # The caller may now change the weights, so they count as a new version.
         stream.ledger.record_update(None)
@@ -134,6 +139,9 @@ class PlainSteps:
             )
             self.learner.sleep_engine()
         self.metrics |= stream.ledger.row()
+        # No sampler filters these, but a loss that is written for training should accept them.
+        rollouts.selected = rollouts.baseline_mask = ~rollouts.excluded
+        rollouts.weights = rollouts.selected.float()
         return rollouts
 
     def close(self) -> None:
@@ -149,6 +157,9 @@ class PlainSteps:
     def state_dict(self, position: dict[str, Any]) -> dict[str, Any]:
         """Returns the data module's whole state, as it was after the last step handed out.
 
+        If a Trainer has not finished that step, as after an error in `training_step`, Lightning
+        will repeat its batch. The state is then the one from before the step.
+
         Args:
             position: the data module's current state without that of the stream.
         """
@@ -158,8 +169,22 @@ class PlainSteps:
         start = stream.step_start
         if start is not None and not start.is_restored:
             return start.data_state
-        state = {"ledger": stream.ledger.state_dict(), "first_gap": self.mismatch.first}
+        if self.previous_state is not None and is_within_batch(stream.data.trainer):
+            return self.previous_state
+        state = {
+            "ledger": stream.ledger.state_dict(),
+            "first_gap": self.mismatch.first,
+            "sampler": type(stream.data.sampler).__name__,
+        }
         return (stream.rewound_data_state or position) | {"stream": stream.state_dict() | state}
+
+
+def is_within_batch(trainer: Trainer | None) -> bool:
+    """Returns whether a Trainer has begun a training batch without finishing it."""
+    if trainer is None:
+        return False
+    progress = trainer.fit_loop.epoch_loop.batch_progress.current
+    return progress.ready > vars(progress)["processed"]
 
 
 def run_length(trainer: Trainer | None, steps_per_epoch: int) -> RunLength:

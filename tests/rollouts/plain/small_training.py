@@ -70,6 +70,7 @@ class OwnModule(LightningModule):
 
     def validation_step(self, rollouts, batch_idx):
         self.log("val/gap", logprob_gap(self.policy, rollouts), batch_size=len(rollouts))
+        self.log("val/loss", policy_gradient_loss(self.policy, rollouts), batch_size=len(rollouts))
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), LR, momentum=0.5)

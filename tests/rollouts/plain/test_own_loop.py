@@ -183,6 +183,25 @@ def test_engine_with_other_weights_is_detected(first_lost_sync, monkeypatch):
     assert data.rollout_metrics.get("updates", 0) == first_lost_sync
 
 
+def test_diverged_weights_are_named():
+    policy = make_policy()
+    with pytest.raises(UserError, match="weights are not finite.*your loss"):
+        for _ in islice(make_data().rollouts(policy), 2):
+            policy.model.norm.weight.data.fill_(torch.nan)
+
+
+def test_calls_that_need_a_policy_or_a_trainer_say_so():
+    data = make_data()
+    with pytest.raises(UserError, match="needs a loaded model"):
+        data.rollouts("tiny")
+    with pytest.raises(UserError, match="need a Trainer"):
+        data.train_dataloader()
+    with pytest.raises(UserError, match="no state before"):
+        data.state_dict()
+    data.load_state_dict({"rollout_step": 3})
+    assert data.state_dict() == {"rollout_step": 3}
+
+
 def test_sampler_logs_to_the_metrics_and_is_told_of_missing_verdicts(caplog):
     class Logging(GVM):
         def observe(self, observation):

@@ -1,9 +1,11 @@
 """`trainer.fit(module, datamodule=data)` with a LightningModule that is no rlzoo algorithm."""
 
+from itertools import islice
+
 import pytest
 import torch
 from lightning import Callback, LightningModule
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 
 import rlzoo.callbacks
 from rlzoo import FSDP, GRPO, GVM, PODS, Auto, Dynamic
@@ -106,6 +108,47 @@ def test_checkpoint_after_an_error_repeats_the_failed_step(failing_call, tmp_pat
         fit(ModelCheckpoint(tmp_path, "error", save_on_exception=True, every_n_epochs=0))
     resumed = fit(ckpt_path=tmp_path / "error.ckpt")
     assert distance(resumed.policy, whole.policy) == 0
+
+
+@pytest.mark.sweep("1")
+@pytest.mark.parametrize("failing_step", [0, 1, 2, 3])
+def test_checkpoint_after_an_error_in_training_repeats_the_step(failing_step, tmp_path):
+    class Failing(OwnModule):
+        def training_step(self, rollouts, batch_idx):
+            assert rollouts.rollout_step != failing_step
+            return super().training_step(rollouts, batch_idx)
+
+    def fit(module, *callbacks, **options):
+        trainer = make_trainer(
+            tmp_path, max_steps=4, enable_checkpointing=bool(callbacks), callbacks=[*callbacks]
+        )
+        trainer.fit(module, datamodule=make_data(sampler=GVM(reuse=True)), **options)
+        return module
+
+    with pytest.raises(AssertionError):
+        fit(Failing(), OnExceptionCheckpoint(tmp_path, "error"))
+    resumed = fit(OwnModule(), ckpt_path=tmp_path / "error.ckpt")
+    assert distance(resumed.policy, fit(OwnModule()).policy) == 0
+
+
+def test_resume_with_another_sampler_is_rejected(tmp_path):
+    trainer = make_trainer(tmp_path, max_steps=1, callbacks=[GVM()])
+    trainer.fit(OwnModule(), datamodule=make_data())
+    trainer.save_checkpoint(tmp_path / "gvm.ckpt")
+    with pytest.raises(UserError, match="sampler GVM, but this run has Uniform"):
+        make_trainer(tmp_path, max_steps=2).fit(
+            OwnModule(), datamodule=make_data(), ckpt_path=tmp_path / "gvm.ckpt"
+        )
+
+
+def test_trainer_must_get_the_data_module(tmp_path):
+    module = OwnModule()
+    with pytest.raises(UserError, match="datamodule=data"):
+        make_trainer(tmp_path, max_steps=2).fit(
+            module, islice(make_data().rollouts(module.policy), 2)
+        )
+    with pytest.raises(UserError, match="GVM needs a RolloutDataModule"):
+        make_trainer(tmp_path, max_steps=2, callbacks=[GVM()]).fit(module, [0])
 
 
 def test_gvm_sets_budgets_in_its_hook_and_every_sync_can_be_checked(tmp_path, monkeypatch):
