@@ -19,7 +19,7 @@ import pytest
 
 import rlzoo
 import rlzoo.algos
-from rlzoo.config.places import is_within
+from rlzoo.config.component_allowlist import is_within
 from rlzoo_bench.versions.readability import OPTIONAL
 from tests.helpers.layers import LAYERS
 

@@ -23,7 +23,7 @@ import rlzoo.api.ask
 import rlzoo.export.__main__
 from rlzoo.cli.study.drift import measure_drift
 from rlzoo.config.folder import conf_dir
-from rlzoo.config.stored import StoredRun, resumed_settings
+from rlzoo.config.import_guard import StoredRun, resumed_settings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS
 from rlzoo.logs.run_settings import read_settings

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from transformers import GenerationConfig, PreTrainedTokenizerBase, StoppingCriteria
 
-from rlzoo.config.stored import StoredRun
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.data.chats import has_image_parts, is_answer, read_question
 from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.tables import InvalidRow

@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from rlzoo.config.stored import parse_with_untrusted
+from rlzoo.config.import_guard import parse_with_untrusted
 from rlzoo.errors import UserError
 from rlzoo.utils.garbage import large_imports
 

@@ -43,7 +43,7 @@ from rlzoo.config.config_file import chosen_groups
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.other_libraries import explain
-from rlzoo.config.program import configured_by, split_settings
+from rlzoo.config.python_overrides import configured_by, split_settings
 from rlzoo.config.schema import check_run_paths, check_settings
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.sources import expand_sources

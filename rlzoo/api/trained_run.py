@@ -18,7 +18,7 @@ from huggingface_hub import HfApi
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.config import local
-from rlzoo.config.stored import StoredRun
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import resume_files
 from rlzoo.logs.status import has_ended, has_final_policy

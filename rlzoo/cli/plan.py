@@ -26,7 +26,7 @@ from rlzoo.cli.plan_layouts import LayoutHours, layout_answer, layout_rows, link
 from rlzoo.cli.plan_tables import format_hours, memory_rows, table, work_rows
 from rlzoo.cli.plan_work import Work, count_work, uncounted_validations
 from rlzoo.cli.server_plan import plan_servers, server_notes
-from rlzoo.config.assembly.given import Assumptions, Given
+from rlzoo.config.assembly.build_inputs import Assumptions, Given
 from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.memory import estimate_layouts
 from rlzoo.config.assembly.resolve import Resolved, resolve

@@ -23,7 +23,7 @@ from rlzoo.cli.trial_callback import Trial, say
 from rlzoo.cli.trial_report import signal_lines
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_time import run_hours, time_lines
-from rlzoo.config.assembly.given import SETTINGS_ONLY, Given
+from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Given
 from rlzoo.config.assembly.memory import fit_memory
 from rlzoo.config.assembly.resolve import resolve_data
 from rlzoo.config.assembly.sizes import count_prompts, find_sampler, limit_own_responses

@@ -25,7 +25,7 @@ from rlzoo.config.choices import (
 )
 from rlzoo.config.composition import compose_in_program
 from rlzoo.config.names import full_name
-from rlzoo.config.program import set_values, split_settings
+from rlzoo.config.python_overrides import set_values, split_settings
 from rlzoo.config.schema import check_groups
 from rlzoo.config.source_nodes import reward_keys
 from rlzoo.config.sources import expand_sources

@@ -46,7 +46,7 @@ from rlzoo.config.texts import text as text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
 from rlzoo.models.stored_paths import RunLocation
-from rlzoo.rewards.deciding import deciding_parts
+from rlzoo.rewards.correctness_source import deciding_parts
 from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.targets import is_node, target_of
 

@@ -19,7 +19,7 @@ from rlzoo.config.choices import data_choice, is_data_name, is_rows, is_source, 
 from rlzoo.config.composition import compose_in_program, setting_groups, update_old_keys
 from rlzoo.config.names import all_keys, full_name, to_container
 from rlzoo.config.origins import record_keys, user_settings
-from rlzoo.config.program import set_values, split_settings
+from rlzoo.config.python_overrides import set_values, split_settings
 from rlzoo.config.source_nodes import REWARDS, is_mixture
 from rlzoo.config.source_overrides import CHOICES
 from rlzoo.errors import UserError

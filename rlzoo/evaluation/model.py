@@ -13,7 +13,7 @@ from omegaconf import DictConfig
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.config.assembly.rewards import as_reward
-from rlzoo.config.stored import StoredRun
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.data.environment import Environment
 from rlzoo.engines.base import Engine, SamplingParams
 from rlzoo.engines.capabilities import capabilities

@@ -13,7 +13,7 @@ from rlzoo.data.rollout_files import answer_spans, read_rollouts
 from rlzoo.evaluation.responses import SuiteResponses, on_first_rank
 from rlzoo.evaluation.scores import response_files
 from rlzoo.rewards.math.plain import MathVerifyPool
-from rlzoo.rewards.math.written import as_written
+from rlzoo.rewards.math.scientific_notation import as_written
 from rlzoo.rewards.pool import workers_for
 from rlzoo.types import Rollouts
 

@@ -24,12 +24,12 @@ from rlzoo.config.comparison import summary
 from rlzoo.config.digests import model_digests
 from rlzoo.config.effects import Caller
 from rlzoo.config.environment_class import is_agent_node
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.config.names import to_container
 from rlzoo.config.origins import is_set_by_user, user_settings
 from rlzoo.config.records import make_record, without_policy
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.settings import add_settings, freeze
-from rlzoo.config.stored import StoredRun
 from rlzoo.data.environment import Environment, context_tokens, make_environment
 from rlzoo.data.lazy import check_same_on_ranks, has_images
 from rlzoo.data.log import without_data_log

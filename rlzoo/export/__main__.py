@@ -5,7 +5,7 @@ import os
 import sys
 from pathlib import Path
 
-from rlzoo.config.stored import parse_with_untrusted
+from rlzoo.config.import_guard import parse_with_untrusted
 from rlzoo.errors import UserError
 from rlzoo.utils.garbage import large_imports
 

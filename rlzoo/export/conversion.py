@@ -13,7 +13,7 @@ from transformers import (
     PreTrainedTokenizerBase,
 )
 
-from rlzoo.config.stored import StoredRun
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError, one_line
 from rlzoo.export.card import summary_at, write_card

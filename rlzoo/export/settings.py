@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.config.settings import to_yaml
-from rlzoo.config.stored import StoredRun
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import stored_settings
 from rlzoo.models.checkpoints import read_state, run_state

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlzoo.learning.pieces import NO_CUTS, Cuts, Entry, cut_row, rollout_of
+from rlzoo.learning.episode_splitting import NO_CUTS, Cuts, Entry, cut_row, rollout_of
 from rlzoo.types import Credit, EmptyStepBatch, RolloutBatch, Rollouts, collate
 from rlzoo.types.conversion import converts_tensors
 from rlzoo.types.discrete import mark_discrete

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from rlzoo.errors import UserError
+from rlzoo.learning.episode_splitting import Entry, Piece, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.microbatching import microbatches
-from rlzoo.learning.pieces import Entry, Piece, cuts_of, entry_rows, rollout_of
 from rlzoo.types import NoSuchScore, RolloutBatch, Rollouts, collate
 from rlzoo.types.conversion import as_float32, as_numbers, describe_result
 from rlzoo.utils.ranks import all_gather, world

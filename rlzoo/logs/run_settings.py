@@ -2,7 +2,7 @@
 
 People share run directories, so stored settings are not trusted. Commands read them through
 `stored_settings`, which imports nothing that they name. To import and build the objects, use
-`rlzoo.config.stored.StoredRun`.
+`rlzoo.config.import_guard.StoredRun`.
 
 A file that is passed to `--config` is not read here. It is trusted like the command line, even if
 it is a run's `config.yaml`.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from lightning import Trainer
 
 from rlzoo import __version__
-from rlzoo.config.corrections import source_digest
+from rlzoo.config.cross_version_prompts import source_digest
 from rlzoo.loop.checks import hook_checks
 from rlzoo.loop.epochs import restore_epochs
 from rlzoo.memory.resumed import memory_choice

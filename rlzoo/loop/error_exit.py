@@ -34,9 +34,9 @@ from rlzoo.loop.epochs import is_update_applied
 from rlzoo.loop.stops import wait_until_saved
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.models.gather import not_finite
-from rlzoo.utils.attendance import attendance
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.overriding import overrides
+from rlzoo.utils.rank_failure_sync import attendance
 from rlzoo.utils.ranks import agree_on_error, all_gather, begin_attendance, raise_errors_of_others
 
 if TYPE_CHECKING:

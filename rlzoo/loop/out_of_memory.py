@@ -24,7 +24,7 @@ from transformers import PreTrainedModel
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError, first_line, is_out_of_memory
 from rlzoo.memory.offload import Offload, check_supported, could_wake_engine
-from rlzoo.memory.reductions import (
+from rlzoo.memory.oom_fallbacks import (
     Leeway,
     Reductions,
     combine,

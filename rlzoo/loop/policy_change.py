@@ -21,9 +21,9 @@ from rlzoo.learning.auto_lr import (
     is_nearly_deterministic,
     target_share,
 )
+from rlzoo.learning.episode_splitting import Entry, entry_rows
 from rlzoo.learning.group_schedules import set_peak_lr
 from rlzoo.learning.optimization import peak_lr
-from rlzoo.learning.pieces import Entry, entry_rows
 from rlzoo.learning.scoring import count_tokens, scoring_batches
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.loop.out_of_memory import Repeat, run_once

@@ -9,10 +9,10 @@ from lightning import Trainer
 
 from rlzoo.compatibility.records import record_of_hyperparameters
 from rlzoo.config.assembly.initial_weights import is_init_from_replaced
-from rlzoo.config.assembly.released import keep_released_arguments, keep_released_lr
+from rlzoo.config.assembly.legacy_defaults import keep_released_arguments, keep_released_lr
 from rlzoo.config.assembly.run_record import algorithm_node, check_differences, trainer_record
 from rlzoo.config.comparison import compare
-from rlzoo.config.corrections import describe_data_files
+from rlzoo.config.cross_version_prompts import describe_data_files
 from rlzoo.config.descriptions import Describer
 from rlzoo.config.digests import INITIAL_WEIGHTS
 from rlzoo.config.effects import Caller

@@ -31,7 +31,7 @@ from rlzoo.logs.run_folder import (
 )
 from rlzoo.logs.status import STATUS_FILE, read_status
 from rlzoo.loop.launch.run_dir import lock_folder, unlock
-from rlzoo.memory import reductions
+from rlzoo.memory import oom_fallbacks
 from rlzoo.models.checkpoints import data_state, last_checkpoint, read_state, run_state
 from rlzoo.utils.own_files import move_into, move_own, next_earlier_name
 from rlzoo.utils.ranks import all_gather, sharing_errors
@@ -93,7 +93,7 @@ class RunFolders:
         if not is_continued:
             moved = [run_dir / name for name in run_files(run_dir)]
             refuse_moved_inputs(run_dir, moved, fit_inputs(trainer))
-            set_run_aside(run_dir, keep=[reductions.FILE])
+            set_run_aside(run_dir, keep=[oom_fallbacks.FILE])
             return False
         if step < saved_step(run_dir):
             set_later_steps_aside(run_dir, step)

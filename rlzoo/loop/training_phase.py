@@ -11,7 +11,7 @@ from rlzoo.learning.microbatching import batch_tokens
 if TYPE_CHECKING:
     from rlzoo.callbacks.state import Run
     from rlzoo.loop.out_of_memory import MemoryGuard
-    from rlzoo.memory.reductions import Reductions
+    from rlzoo.memory.oom_fallbacks import Reductions
     from rlzoo.types import Update
 
 

@@ -12,10 +12,13 @@ from rlzoo.compatibility.rewards import announce_choice
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import RewardBySource
-from rlzoo.rewards.deciding import is_guess
+from rlzoo.rewards.correctness_source import is_guess
 from rlzoo.rewards.declaration import declared, is_verifier
-from rlzoo.rewards.lazy_policies import try_lazy_policies
-from rlzoo.rewards.made_up import (
+from rlzoo.rewards.math.references import unusable_reference
+from rlzoo.rewards.math.verifier import MathReward
+from rlzoo.rewards.parts import leading_number, strict_match
+from rlzoo.rewards.reward_hacking_checks import try_lazy_policies
+from rlzoo.rewards.smoke_checks import (
     GROUP_SIZES,
     made_up_table,
     only_ranks,
@@ -23,9 +26,6 @@ from rlzoo.rewards.made_up import (
     try_groups,
     try_part,
 )
-from rlzoo.rewards.math.references import unusable_reference
-from rlzoo.rewards.math.verifier import MathReward
-from rlzoo.rewards.parts import leading_number, strict_match
 from rlzoo.rewards.weighted import ScoreTable, WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.types.sources import naming_source

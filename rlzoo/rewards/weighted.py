@@ -18,7 +18,7 @@ from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict, is_correct, is_grade
 from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable
 from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
-from rlzoo.rewards.deciding import deciding_parts
+from rlzoo.rewards.correctness_source import deciding_parts
 from rlzoo.rewards.declaration import declared, is_verifier
 from rlzoo.rewards.failures import counted_scores, failure_column
 from rlzoo.rewards.inputs import (

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from rlzoo.learning.episode_splitting import Entry, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.microbatching import microbatches
-from rlzoo.learning.pieces import Entry, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.scoring import scoring_batches
 from rlzoo.models.attention import is_packed
 from rlzoo.models.gather import gathered_in_place, run_as_forward

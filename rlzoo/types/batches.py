@@ -295,8 +295,8 @@ class EmptyStepBatch(RolloutBatch):
     `compute_advantages` has not run, so the names of the targets that the loss reads are unknown.
     All weights are 0 as well.
 
-    `rlzoo.loop.rehearsal` also uses this class for its microbatches of random tokens, whose weights
-    are 1.
+    `rlzoo.loop.memory_fit_check` also uses this class for its microbatches of random tokens, whose
+    weights are 1.
     """
 
     def __getattr__(self, name: str) -> Tensor:

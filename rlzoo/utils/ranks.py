@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 
 from rlzoo.errors import UserError, describe_raised, is_out_of_memory
-from rlzoo.utils.attendance import attendance
+from rlzoo.utils.rank_failure_sync import attendance
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from rlzoo.cli.plan import plan_run
 from rlzoo.config.assembly.resolve import resolve
 from rlzoo.config.assembly.run_config import recorded_lr
 from rlzoo.config.choices import algorithm_choice
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.loop.supervised import SFT
 from rlzoo.models.defaults import default_lr

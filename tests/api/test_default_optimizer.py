@@ -10,7 +10,7 @@ from rlzoo import GRPO
 from rlzoo.config import subclasses
 from rlzoo.config.assembly.algorithm import build_algorithm
 from rlzoo.config.choices import algorithm_choice
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 
 # Imported before a test patches a function that this module would then keep.

@@ -20,7 +20,7 @@ from rlzoo.config.composition import algorithm_file, compose_config
 from rlzoo.config.config_file import sum_rewards
 from rlzoo.config.effects import declared_effects
 from rlzoo.config.folder import conf_dir
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.reward_presets import remove_added_presets
 from rlzoo.config.schema import check_settings, wrong_kind
 from rlzoo.config.signatures import signature_of

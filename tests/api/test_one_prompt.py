@@ -13,7 +13,7 @@ import rlzoo
 from rlzoo.algos import GRPO
 from rlzoo.callbacks.export import Export
 from rlzoo.config.assembly.templates import choose_template
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.export import export

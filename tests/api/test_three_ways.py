@@ -14,10 +14,10 @@ import rlzoo
 from rlzoo import GSPO, PPO, RolloutDataModule
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.assembly.connection import connect
-from rlzoo.config.assembly.released import restore_omitted_settings
+from rlzoo.config.assembly.legacy_defaults import restore_omitted_settings
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.composition import algorithm_file, compose_config, compose_node
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.loop.launch import training
 from rlzoo.models.policy import load_policy

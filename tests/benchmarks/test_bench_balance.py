@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from rlzoo.errors import UserError
-from rlzoo.rollouts.shares import Slice
+from rlzoo.rollouts.rank_assignment import Slice
 from rlzoo_bench.training import balance as bench
 
 pytestmark = pytest.mark.slow  # benches are commands outside of the default tests

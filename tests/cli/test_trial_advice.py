@@ -8,7 +8,7 @@ from omegaconf import OmegaConf
 from rlzoo.cli.trial_advice import Syntax, advice, advice_lines, best_template
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import Basis, Signal
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 
 WELL = Signal(64, 8, 6, 0.4, 1.0, 20.0, 31)
 POOR = Signal(64, 8, 0, 0.0, 1.0, 200.0, 0)

@@ -10,7 +10,7 @@ from rlzoo.compatibility.defaults import (
     keep_released_defaults,
     keep_released_sizes,
 )
-from rlzoo.config.assembly.released import keep_released_arguments
+from rlzoo.config.assembly.legacy_defaults import keep_released_arguments
 from rlzoo.config.composition import compose_in_program, hydra_config
 from rlzoo.config.config_file import repeated_settings
 from rlzoo.config.records import Record

@@ -10,9 +10,9 @@ from hydra.utils import get_object
 
 import rlzoo
 from rlzoo.compatibility import MODULES, OldNameWarning, present_name
-from rlzoo.config import places
+from rlzoo.config import component_allowlist
 from rlzoo.config.composition import hydra_config
-from rlzoo.config.stored import StoredRun
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.errors import UserError
 from tests.compatibility.record import imports
 from tests.compatibility.releases import RELEASED
@@ -76,10 +76,10 @@ def test_stored_agent_is_checked_as_an_agent():
 @pytest.mark.parametrize(
     "place, allowed",
     [
-        (places.REWARD, {"rewards"}),
-        (places.TEMPLATE, {"data"}),
-        (places.SOURCE, {"data", "tasks"}),
-        (places.ENVIRONMENT, {"environments", "agents"}),
+        (component_allowlist.REWARD, {"rewards"}),
+        (component_allowlist.TEMPLATE, {"data"}),
+        (component_allowlist.SOURCE, {"data", "tasks"}),
+        (component_allowlist.ENVIRONMENT, {"environments", "agents"}),
     ],
 )
 def test_stored_runs_may_call_the_same_packages(place, allowed):

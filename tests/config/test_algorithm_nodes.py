@@ -21,7 +21,7 @@ from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.composition import compose_config
 from rlzoo.config.default_values import as_defaults, is_default
 from rlzoo.config.folder import conf_dir
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import VARIADIC, constructor_signature

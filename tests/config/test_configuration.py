@@ -11,7 +11,7 @@ from rlzoo.config.composition import hydra_config, near_matches, quoted_homes
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import all_keys
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.errors import UserError
 
 FILES = {

@@ -10,7 +10,7 @@ from rlzoo.config.algorithm_nodes import class_files, class_node
 from rlzoo.config.composition import compose_config
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import full_name, is_misspelt
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.signatures import signature_of
 
 

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 from rlzoo.cli.evaluate import command_overrides, configuration
 from rlzoo.config.composition import compose_config
 from rlzoo.config.origins import Origin, is_set_by_user, origin_of
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.sources import expand_sources
 from rlzoo.errors import UserError
 from tests.helpers import warm

@@ -7,7 +7,7 @@ from omegaconf import OmegaConf
 import rlzoo
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.config.sources import expand_sources
 from rlzoo.errors import UserError

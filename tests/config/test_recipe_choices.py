@@ -8,7 +8,7 @@ from rlzoo.config.composition import PARTS, complete_arguments, compose_config, 
 from rlzoo.config.config_file import with_saved_settings
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.recipes import read_layers, recipe_warnings
 from rlzoo.config.sweeps import JobLoader
 from rlzoo.errors import UserError

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.errors import UserError
 from rlzoo.utils.cluster import TORCHRUN
 

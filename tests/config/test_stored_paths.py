@@ -13,8 +13,8 @@ from rlzoo.callbacks.export import Export
 from rlzoo.config.comparison import compare
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.config.records import Record
-from rlzoo.config.stored import StoredRun
 from rlzoo.evaluation.model import find_model
 from rlzoo.evaluation.report.__main__ import main as report
 from rlzoo.export.__main__ import main as export

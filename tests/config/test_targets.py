@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 from rlzoo.algos import GRPO
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.data.environment import make_environment
 from rlzoo.engines.transformers.engine import TransformersEngine

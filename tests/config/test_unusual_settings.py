@@ -17,7 +17,7 @@ from rlzoo.config.composition import UnknownKeys, compose_config
 from rlzoo.config.config_file import expand_config_file, repeated_settings
 from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.placeholders import num_validated
-from rlzoo.config.program import set_values
+from rlzoo.config.python_overrides import set_values
 from rlzoo.config.records import make_record
 from rlzoo.errors import UserError
 from rlzoo.evaluation import runner

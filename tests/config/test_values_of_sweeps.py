@@ -18,7 +18,7 @@ from omegaconf import OmegaConf
 from rlzoo.config import other_libraries
 from rlzoo.config.composition import complete_arguments, compose_config, hydra_config
 from rlzoo.config.config_file import expand_config_file, text
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.config.settings import freeze
 from rlzoo.config.suite_files import expand_suite_files

@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from rlzoo.config.assembly.templates import choose_template
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError

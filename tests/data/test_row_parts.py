@@ -10,7 +10,7 @@ import pytest
 import torch
 from omegaconf import OmegaConf
 
-from rlzoo.config.assembly.given import Given
+from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.parts import build_source
 from rlzoo.data.lazy import hash_prompts, index_prompts, prompt_changes
 from rlzoo.data.prompts import FilePrompts

@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from rlzoo.config.folder import conf_dir
-from rlzoo.rewards.math.written import as_written
+from rlzoo.rewards.math.scientific_notation import as_written
 from tests.evaluation.evaluations import passed
 from tests.helpers import warm
 

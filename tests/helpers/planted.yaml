@@ -124,7 +124,7 @@
 
 # rlzoo/compatibility
 - [a resumed run takes the new defaults for half precision, released_arguments, "recorded.get(name, released) == released", "False", tests/algos/base/test_correction.py -k released_one_neither]
-- [a name counts more than the column that is read, guess_reward, "reads_answer or any(map(TESTS.fullmatch, columns))", "False", tests/rewards/test_deciding.py]
+- [a name counts more than the column that is read, guess_reward, "reads_answer or any(map(TESTS.fullmatch, columns))", "False", tests/rewards/test_correctness_source.py]
 - [the value of an old key is lost, update_settings, "target[new.rpartition('.')[2]] = value", pass, tests/compatibility/test_released.py]
 
 # rlzoo/config
@@ -570,7 +570,7 @@
 - [an outage of a reward counts as a wrong answer, ScoreTable.ungraded_mask, self.excluded.any(), "False", tests/rewards/test_ungraded.py -k leave_out]
 - [padding is taken for the end of a text, Classifier.score, "token is not None and token not in ends", "token is not None", tests/rewards/test_classifier.py]
 - [files of a program stay for the next one, sandbox.run_once, not outcome.is_clean, "False", tests/rewards/test_code.py]
-- [the first function decides which responses are correct, deciding_parts, deciding or list(named) or list(candidates or rewards), list(rewards), tests/rewards/test_deciding.py]
+- [the first function decides which responses are correct, deciding_parts, deciding or list(named) or list(candidates or rewards), list(rewards), tests/rewards/test_correctness_source.py]
 - [a failure counts as 0, worst_score, "numbers.min() if weight > 0 else numbers.max()", "0.0", tests/rewards/test_reward_isolation.py]
 - [a closing tag is cut off, without_stop, "end if closes else start", start, tests/rewards/test_reward_isolation.py]
 - [a score of 1 in 10 is full, judge.read_score, "float(best or 1)", "1", tests/rewards/judges/test_judge.py]
@@ -663,7 +663,7 @@
 - ["oversampling: surplus groups train", Dynamic.keep, "is_mixed.cumsum(0) <= self._num_needed", "True", tests/samplers/test_oversampling.py]
 - ["oversampling: a step has no margin", Dynamic.num_spare_prompts, mean + std, mean, tests/samplers/test_oversampling.py]
 - ["oversampling: queued steps share their spare prompts", BudgetPosition.spare_prompts, "self.order.others(used, sources, self.upcoming_step, sampler)", "self.order.others(used, sources, self.rollout_step, sampler)", tests/samplers/test_oversampling.py]
-- [a released run gets another split over ranks, RolloutGenerator.request, "split_over_ranks(*sizes, self.splits_long_groups)", "split_over_ranks(*sizes)", tests/rollouts/test_shares.py]
+- [a released run gets another split over ranks, RolloutGenerator.request, "split_over_ranks(*sizes, self.splits_long_groups)", "split_over_ranks(*sizes)", tests/rollouts/test_rank_assignment.py]
 - [degenerate prompts are not replaced, Dynamic.done, prompt_id not in self._unanimous, "True", tests/rollouts/test_datamodule.py]
 
 # rlzoo/strategies
@@ -723,4 +723,4 @@
 - [a response outgrows the model's context, shortened_limit, "return context - len(prompt.token_ids)", "return context - len(prompt.token_ids) + 1", tests/evaluation/test_response_limits.py]
 - [the best loss of a sweep's job is its highest, best_score, "-1 if choose_mode(column, mode or 'auto') == 'min' else 1", "1", tests/config/test_multirun.py]
 - [a resume on the same devices follows a new estimate, forecast_resumed, "has_run_before(forecast, resumed) or exceeding_phase(forecast) is None", "exceeding_phase(forecast) is None", tests/memory/test_forecast.py -k same_devices]
-- [a changed setting of the data counts as a correction, allow_corrections, "[x for x in compare(before, now) if may_change_prompts(x)]", "[]", tests/config/test_corrections.py -k only_changes]
+- [a changed setting of the data counts as a correction, allow_corrections, "[x for x in compare(before, now) if may_change_prompts(x)]", "[]", tests/config/test_cross_version_prompts.py -k only_changes]

@@ -12,7 +12,7 @@ import rlzoo
 from rlzoo import GRPO, PPO, PolicyAlgorithm, RolloutDataModule
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.assembly.initial_weights import why_init_from_is_needed
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.subclasses import keep_only_set_arguments
 from rlzoo.errors import UserError
 from rlzoo.loop.checks.mistakes.hook_names import HOOKS, misnamed_hooks

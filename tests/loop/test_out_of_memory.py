@@ -13,13 +13,13 @@ from torch.distributed.tensor import DTensor
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError, is_out_of_memory
-from rlzoo.loop.rehearsal import (
+from rlzoo.loop.memory_fit_check import (
     pending_state_bytes,
     random_microbatch,
     run_pass,
     stepped_parameters,
 )
-from rlzoo.memory.reductions import FILE, Leeway, Reductions, read_reductions, write_reductions
+from rlzoo.memory.oom_fallbacks import FILE, Leeway, Reductions, read_reductions, write_reductions
 from tests.helpers import warm
 from tests.helpers.forked import Ranks
 from tests.helpers.toy_runs import varied

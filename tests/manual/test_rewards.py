@@ -100,7 +100,8 @@ def test_further_keys_of_a_part_are_arguments(reader):
 
 def test_no_example_calls_a_lazy_response_correct(reader):
     logs = {x.parent.name: x.read_text() for x in reader.folder.glob("outputs/*/log.txt")}
-    lazy = {name for name, text in logs.items() if "WARNING rlzoo.rewards.lazy_policies" in text}
+    warning = "WARNING rlzoo.rewards.reward_hacking_checks"
+    lazy = {name for name, text in logs.items() if warning in text}
     assert logs and not lazy
 
 

@@ -21,7 +21,7 @@ from transformers import (
 from rlzoo import GRPO
 from rlzoo.cli.plan import memory_notes
 from rlzoo.config.assembly import memory
-from rlzoo.config.assembly.given import Given
+from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.memory import describe_workload, fit_memory
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
@@ -30,7 +30,7 @@ from rlzoo.memory import forecast as forecasts
 from rlzoo.memory.activations import layers_of, measure_activations
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.formulas import shape_of
-from rlzoo.memory.reductions import leeway_of
+from rlzoo.memory.oom_fallbacks import leeway_of
 from rlzoo.memory.resumed import forecast_resumed, memory_choice
 from rlzoo.memory.speed import GenerationWork, responses_at_once
 from rlzoo.memory.workload import Hardware

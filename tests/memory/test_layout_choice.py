@@ -9,7 +9,7 @@ import pytest
 
 from rlzoo import GRPO
 from rlzoo.cli import plan
-from rlzoo.config.assembly.given import Assumptions, Given
+from rlzoo.config.assembly.build_inputs import Assumptions, Given
 from rlzoo.config.assembly.memory import (
     describe_workload,
     read_inputs,
@@ -21,7 +21,7 @@ from rlzoo.loop.checks import layout as loop_layout
 from rlzoo.loop.out_of_memory import MemoryGuard
 from rlzoo.memory.forecast import exceeding_phase, forecast_memory, step_generation_seconds
 from rlzoo.memory.layouts import Candidate, Layout, choose, layout_of
-from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.oom_fallbacks import Reductions
 from rlzoo.memory.resumed import forecast_resumed
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.gpu_specs import GPUS

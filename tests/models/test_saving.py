@@ -14,7 +14,7 @@ import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.algos.base.pretrained import policy_origin
 from rlzoo.callbacks import Export
-from rlzoo.config.stored import StoredRun
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.errors import UserError
 from rlzoo.export import export
 from rlzoo.export.conversion import complete_origin

@@ -11,8 +11,8 @@ from rlzoo.evaluation.responses import answer_prompts
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.judges.judge import visible_text
-from rlzoo.rewards.made_up import made_up_table
 from rlzoo.rewards.math.majority_vote import MajorityVote
+from rlzoo.rewards.smoke_checks import made_up_table
 from rlzoo.types import Prompt
 from tests.environments.agents.scripted import RIGHT, ScriptedEngine, play, say
 from tests.environments.tool_chats import CALL

@@ -21,8 +21,8 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.queue import QueuedStep, RolloutQueue
+from rlzoo.rollouts.rank_assignment import share_whole_groups
 from rlzoo.rollouts.shared_engine import RunningCalls
-from rlzoo.rollouts.shares import share_whole_groups
 from rlzoo.types import Prompt
 from rlzoo.utils.ranks import rank_status
 from tests.environments.agents.scripted import TOKENIZER, ask, say

@@ -25,7 +25,7 @@ GPU_FILES = (
     "rlzoo/engines/servers/weight_transfer.py",
     "rlzoo/engines/vllm/gpu.py",
     "rlzoo/loop/engine_memory.py",
-    "rlzoo/loop/rehearsal.py",
+    "rlzoo/loop/memory_fit_check.py",
     "rlzoo/memory/host_state.py",
     "rlzoo/memory/host_shards.py",
     "rlzoo/memory/offload.py",

@@ -104,7 +104,7 @@ def advice_names_what_limits_the_engine(folder: Path) -> None:
 
 def sharded_rehearsal_explains_a_full_gpu(folder: Path) -> None:
     error = torch.OutOfMemoryError("CUDA out of memory")
-    with short_rows(), mock.patch("rlzoo.loop.rehearsal.run_pass", side_effect=error):
+    with short_rows(), mock.patch("rlzoo.loop.memory_fit_check.run_pass", side_effect=error):
         outcome = warm.run(folder, *STEP, *QUICK, "strategy=fsdp")
     assert outcome.code and "the rehearsal of an update" in outcome.output, outcome.output
 

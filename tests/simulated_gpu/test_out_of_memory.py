@@ -14,8 +14,8 @@ import pytest
 import torch
 
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.loop import rehearsal
-from rlzoo.memory.reductions import Reductions
+from rlzoo.loop import memory_fit_check
+from rlzoo.memory.oom_fallbacks import Reductions
 from tests.helpers import forked, warm
 from tests.helpers.torchrun import variables_of_rank
 from tests.loop.out_of_memory import (
@@ -216,7 +216,7 @@ def train_on_unequal_cards(rank: int, port: int, sharding: str, run_dir: Path) -
     if is_small:
         set_capacity(0.7 * forecast_bytes(run_dir.with_name("large")))
     errors = []
-    run_pass = rehearsal.run_pass
+    run_pass = memory_fit_check.run_pass
 
     def record_error(*arguments):
         try:
@@ -225,6 +225,6 @@ def train_on_unequal_cards(rank: int, port: int, sharding: str, run_dir: Path) -
             errors.append(str(error))
             raise
 
-    rehearsal.run_pass = record_error
+    memory_fit_check.run_pass = record_error
     learn(run_dir, *options)
     assert bool(errors) == (is_small and sharding == "ddp")

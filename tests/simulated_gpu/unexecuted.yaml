@@ -13,8 +13,8 @@ They follow a failure of CUDA, NCCL or vLLM, which no stand-in has.:
   - "rlzoo/engines/servers/weight_transfer.py::sync_client.Client._post:"
   - "rlzoo/engines/servers/weight_transfer.py::send_by_nccl: raise"
   - "rlzoo/engines/vllm/engine.py::VLLMEngine.wake: log.warning"
-  - "rlzoo/loop/rehearsal.py::fits: raise"
-  - "rlzoo/loop/rehearsal.py::reserve_states: raise #"
+  - "rlzoo/loop/memory_fit_check.py::fits: raise"
+  - "rlzoo/loop/memory_fit_check.py::reserve_states: raise #"
   - "rlzoo/memory/offload.py::Offload.release: log.warning"
 
 The forecast refuses these settings first.:

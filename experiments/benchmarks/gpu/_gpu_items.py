@@ -28,7 +28,7 @@ from rlzoo.engines.vllm.options import lacks_suffix_package
 from rlzoo.errors import UserError
 from rlzoo.loop import RolloutLoop
 from rlzoo.memory.offload import Offload
-from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.oom_fallbacks import Reductions
 from rlzoo.models.allocator import has_expandable_segments
 from rlzoo.models.loading import load_config
 from rlzoo.models.policy import load_policy

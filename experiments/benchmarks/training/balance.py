@@ -46,9 +46,9 @@ import torch
 from torch import Tensor
 
 from rlzoo.errors import check_at_least
+from rlzoo.learning.episode_splitting import rollout_of
 from rlzoo.learning.microbatching import assign_microbatches, balance
-from rlzoo.learning.pieces import rollout_of
-from rlzoo.rollouts.shares import Slice, split_over_ranks
+from rlzoo.rollouts.rank_assignment import Slice, split_over_ranks
 from rlzoo.samplers.base import round_to_total
 from rlzoo.samplers.gvm import GVM, gvm_weights
 

@@ -17,6 +17,7 @@ import io
 import json
 import logging
 import os
+import pkgutil
 import re
 import shlex
 import subprocess
@@ -85,12 +86,13 @@ def checked_settings(command: str, *arguments: str) -> Outcome:
     from omegaconf import OmegaConf
 
     from rlzoo.cli.evaluate import command_overrides, configuration
-    from rlzoo.config.program import configured_by
     from rlzoo.loop.launch.inputs import check_start
     from rlzoo.loop.launch.preflight import warn_unused
     from rlzoo.run import expand_arguments
     from rlzoo.utils.plain_values import leaves
 
+    # The module that defines it was renamed after 0.10.0, but every version imports it here.
+    configured_by = pkgutil.resolve_name("rlzoo.api.train:configured_by")
     if command == "evaluate":
         cfg = configuration(command_overrides(arguments))
     else:

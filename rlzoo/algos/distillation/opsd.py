@@ -12,7 +12,7 @@ from rlzoo.algos.base.protocols import NO_TEACHER
 from rlzoo.algos.distillation.base import Distillation
 from rlzoo.algos.distillation.teacher_passes import TeacherInput, sequences_by_teacher
 from rlzoo.errors import UserError
-from rlzoo.learning.pieces import Entry, pieces_of
+from rlzoo.learning.episode_splitting import Entry, pieces_of
 from rlzoo.learning.requirements import learns_from
 from rlzoo.learning.scoring import write_scores
 from rlzoo.learning.traits import Traits

@@ -13,8 +13,8 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.config.import_guard import StoredRun
 from rlzoo.config.placeholders import is_supervised
-from rlzoo.config.stored import StoredRun
 from rlzoo.data.environment import context_tokens, make_environment
 from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.rollout_files import read_rollouts

@@ -10,7 +10,7 @@ from typing import Any
 
 from transformers import PretrainedConfig
 
-from rlzoo.config.assembly.given import SETTINGS_ONLY, Given
+from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Given
 from rlzoo.config.assembly.parts import build_source
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.settings import Settings, add_settings

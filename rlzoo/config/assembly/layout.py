@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import yaml
 from transformers import PreTrainedModel
 
-from rlzoo.config.assembly.given import Assumptions, Given
+from rlzoo.config.assembly.build_inputs import Assumptions, Given
 from rlzoo.config.assembly.layout_limits import SHARDED, engine_features, strategy_obstacles
 from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import AUTO_STRATEGY

@@ -13,7 +13,7 @@ import torch
 from transformers import PreTrainedModel
 
 from rlzoo.config.assembly.algorithm import build_algorithm
-from rlzoo.config.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.config.assembly.layout import (
     LayoutSearch,
     has_auto_strategy,

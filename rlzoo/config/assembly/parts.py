@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.config.assembly.given import SETTINGS_ONLY, Given
+from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Given
 from rlzoo.config.assembly.rewards import as_reward, reward_by_source
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.settings import Settings

@@ -18,7 +18,7 @@ from rlzoo.config.assembly.algorithm import (
     build_policy_factory,
     update_policy_factory,
 )
-from rlzoo.config.assembly.given import SETTINGS_ONLY, Assumptions, Given
+from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.learning_rate import resolve_lr
 from rlzoo.config.assembly.memory import described_sampler, estimate_memory, fit_memory

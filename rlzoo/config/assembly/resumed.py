@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import Any
 
 from rlzoo.compatibility.defaults import keep_released_defaults
-from rlzoo.config.assembly.released import (
+from rlzoo.config.assembly.legacy_defaults import (
     restore_discount,
     restore_lr,
     restore_omitted_settings,
     restore_optimizer,
     restore_sampler_settings,
 )
+from rlzoo.config.import_guard import resumed_settings
 from rlzoo.config.origins import user_settings
 from rlzoo.config.records import Record
 from rlzoo.config.reward_presets import remove_added_presets
 from rlzoo.config.settings import Settings
-from rlzoo.config.stored import resumed_settings
 from rlzoo.models.checkpoints import data_state, run_state
 from rlzoo.utils.plain_values import value_at
 

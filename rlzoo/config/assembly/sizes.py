@@ -11,7 +11,7 @@ from typing import Any
 
 from transformers import PretrainedConfig
 
-from rlzoo.config.assembly.given import SETTINGS_ONLY, Given
+from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Given
 from rlzoo.config.assembly.parts import build_environment, build_source, build_tokenizer
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.placeholders import (

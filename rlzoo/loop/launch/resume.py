@@ -8,7 +8,7 @@ from typing import Any
 from omegaconf import DictConfig
 
 from rlzoo.compatibility.records import read_released_weights, upgrade_command_record
-from rlzoo.config.assembly.given import Given
+from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.memory import describe_workload
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.assembly.run_record import check_differences

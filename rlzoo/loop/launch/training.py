@@ -32,18 +32,18 @@ from rlzoo.callbacks.step_table import StepTable
 from rlzoo.callbacks.validation import Validation
 from rlzoo.config.answers import adapt_to_rewards
 from rlzoo.config.assembly.algorithm import build_algorithm
+from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.checks import check_parts, staleness_obstacle
-from rlzoo.config.assembly.given import Given
 from rlzoo.config.assembly.initial_weights import skip_replaced_weights
-from rlzoo.config.assembly.memory import use_forecast
-from rlzoo.config.assembly.parts import build_parts, build_tokenizer
-from rlzoo.config.assembly.released import (
+from rlzoo.config.assembly.legacy_defaults import (
     keep_released_arguments,
 )
+from rlzoo.config.assembly.memory import use_forecast
+from rlzoo.config.assembly.parts import build_parts, build_tokenizer
 from rlzoo.config.assembly.resolve import Prepare, Resolved, resolve
 from rlzoo.config.assembly.resumed import keep_recorded_settings
 from rlzoo.config.assembly.run_record import command_record
-from rlzoo.config.corrections import allow_corrections
+from rlzoo.config.cross_version_prompts import allow_corrections
 from rlzoo.config.names import to_container
 from rlzoo.config.origins import user_settings
 from rlzoo.config.placeholders import is_supervised
@@ -88,7 +88,7 @@ from rlzoo.loop.launch.run_dir import (
 )
 from rlzoo.loop.launch.summary import has_final_files, summarize, write_report_page
 from rlzoo.loop.run_folders import saved_step
-from rlzoo.memory import reductions
+from rlzoo.memory import oom_fallbacks
 from rlzoo.memory.forecast import forecast_line, measured_line, write_forecast
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models.checkpoints import data_state, full_weights, run_state
@@ -234,7 +234,7 @@ def train_in(
     trainer = build_trainer(cfg, [*callbacks, *others, loop], purge_step(cfg, state))
     if is_first() and not is_resumed:
         # A restart uses the smaller settings that the failed start found when memory ran out.
-        keep = [] if cfg.ckpt_path is None else [reductions.FILE]
+        keep = [] if cfg.ckpt_path is None else [oom_fallbacks.FILE]
         set_run_aside(run_dir, TRACKER_FILES, keep)
     # Release the loaded checkpoint, which is memory-mapped from its file. While it is mapped,
     # deleting the file would free no disk space.

@@ -14,7 +14,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.compatibility.checkpoints import upgrade_data_state
-from rlzoo.config.corrections import unexplained_changes
+from rlzoo.config.cross_version_prompts import unexplained_changes
 from rlzoo.data.chats import read_messages
 from rlzoo.data.lazy import (
     Array,

@@ -12,7 +12,7 @@ from rlzoo.rewards.base import Scores, Verdict, is_correct
 from rlzoo.rewards.concurrency import OfLastCall
 from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.math.extraction import boxed_answer, encode_answer, final_answers, shorten
-from rlzoo.rewards.math.written import as_written
+from rlzoo.rewards.math.scientific_notation import as_written
 from rlzoo.rewards.pool import WorkerPool, workers_for
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked

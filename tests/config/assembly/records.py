@@ -8,7 +8,7 @@ from rlzoo.config.assembly.run_record import command_record
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.comparison import compare
 from rlzoo.config.effects import ALLOW, Caller
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.records import Record
 from rlzoo.config.schema import check_settings
 from tests.helpers import warm

@@ -8,7 +8,7 @@ import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.config.assembly.resolve import resolve
 from rlzoo.config.choices import algorithm_choice
-from rlzoo.config.program import configured_by
+from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.samplers import Uniform
 from tests.api.plain_trainers import plain_trainer

@@ -8,7 +8,7 @@ import pytest
 from transformers import GPT2Config
 
 from rlzoo import RolloutDataModule
-from rlzoo.config.assembly.given import Given
+from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.resolve import resolve_data
 from rlzoo.config.assembly.sizes import resolve_sizes
 from rlzoo.config.choices import option_names

@@ -10,7 +10,7 @@ from omegaconf import OmegaConf
 from transformers import LlamaConfig, LlavaConfig
 
 from rlzoo.config.assembly import images as assembly
-from rlzoo.config.assembly.given import Given
+from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.composition import compose_config
 from rlzoo.data.lazy import hash_prompts

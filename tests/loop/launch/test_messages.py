@@ -40,7 +40,7 @@ MODULES = {  # whose messages other commands print too, or alone
         ("rollouts/generate.py", "engines/servers/http.py", "engines/servers/vllm_server.py"),
         "evaluate",
     ),
-    **dict.fromkeys(("config/stored.py", "api/trained_run.py"), "evaluate"),
+    **dict.fromkeys(("config/import_guard.py", "api/trained_run.py"), "evaluate"),
     "cli/curate": "curate",
 }
 TRAINING = re.compile(r"rlzoo run|\btraining\b", re.IGNORECASE)  # a message about its settings

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from rlzoo.rewards.base import Verdict
-from rlzoo.rewards.made_up import made_up_table, set_text
+from rlzoo.rewards.smoke_checks import made_up_table, set_text
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 

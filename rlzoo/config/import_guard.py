@@ -21,8 +21,8 @@ from typing import Any
 
 from rlzoo.compatibility import present_name
 from rlzoo.config import local
+from rlzoo.config.component_allowlist import AGENT, ENVIRONMENT_CLASS, TOOL, Place, place_of
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.places import AGENT, ENVIRONMENT_CLASS, TOOL, Place, place_of
 from rlzoo.errors import UserError, describe_raised, is_user_code
 from rlzoo.logs.run_settings import (
     escaped,

@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from rlzoo.models.checkpoints import read_state, run_state
 from rlzoo.rollouts import generate
-from rlzoo.rollouts.shares import LONG_SLICE, RESPONSE_SLICES, Slice, split_over_ranks
+from rlzoo.rollouts.rank_assignment import LONG_SLICE, RESPONSE_SLICES, Slice, split_over_ranks
 from rlzoo.types import Prompt
 from tests.helpers.released import FIXTURES
 from tests.rollouts.generators import drawer_of

@@ -11,7 +11,7 @@ from lightning import Callback
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.compatibility import find_data_state
-from rlzoo.config.corrections import (
+from rlzoo.config.cross_version_prompts import (
     allow_corrections,
     describe_data_files,
     source_digest,

@@ -20,7 +20,7 @@ from rlzoo.loop.engine_memory import will_not_wake
 from rlzoo.loop.out_of_memory import Failure, MemoryGuard, free_cached_memory
 from rlzoo.memory.inputs import MOMENTS
 from rlzoo.memory.offload import Offload
-from rlzoo.memory.reductions import Reductions
+from rlzoo.memory.oom_fallbacks import Reductions
 from rlzoo.memory.workload import trainer_hardware
 from rlzoo.models.gather import full_shape, replaced_forward
 from rlzoo.models.loading import longest_sequence
