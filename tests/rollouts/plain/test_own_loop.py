@@ -14,6 +14,7 @@ from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
 from rlzoo.models.paths import TINY
+from rlzoo.rollouts.plain.learner import PlainLearner
 from tests.helpers import toy_runs
 from tests.rollouts.plain.small_training import (
     LR,
@@ -111,20 +112,22 @@ def test_leaving_the_loop_releases_the_engine_and_loses_no_step(monkeypatch):
     assert responses_of(steps) == responses_of(whole)
 
 
-@pytest.mark.sweep("4")
-@pytest.mark.parametrize("failing_call", [1, 2, 4, 5])
-def test_interrupted_step_is_repeated_and_counted(failing_call, monkeypatch):
+@pytest.mark.sweep("check_step-4")
+@pytest.mark.parametrize("failing_call", [1, 2, 4])
+@pytest.mark.parametrize("method", ["generate", "check_step"])
+def test_interrupted_step_is_repeated_and_counted(method, failing_call, monkeypatch):
     whole = train_in_loop(make_policy(), make_data(sampler="gvm"), 4, lr=0)
-    generate = TransformersEngine.generate
+    owner = TransformersEngine if method == "generate" else PlainLearner
+    original = getattr(owner, method)
     calls = []
 
     def interrupt_once(*arguments):
-        calls.append(generate(*arguments))
+        calls.append(original(*arguments))
         if len(calls) == failing_call:
             raise KeyboardInterrupt
         return calls[-1]
 
-    monkeypatch.setattr(TransformersEngine, "generate", interrupt_once)
+    monkeypatch.setattr(owner, method, interrupt_once)
     data = make_data(sampler="gvm")
     policy = make_policy()
     steps = []
