@@ -20,6 +20,7 @@ from rlzoo.models.gather import (
     is_partitioned,
     load_full_state,
 )
+from rlzoo.models.gradient_checkpointing import enable_checkpointing, is_checkpointing
 from rlzoo.models.loading import (
     explain_errors,
     freeze_listed,
@@ -96,8 +97,8 @@ def set_checkpointing(policy: PreTrainedModel, enable: bool | Literal["auto"], s
     """
     if enable == "auto":
         enable = torch.cuda.is_available() and policy.supports_gradient_checkpointing
-    if enable and not policy.is_gradient_checkpointing:
-        explain_errors(source, policy.gradient_checkpointing_enable)
+    if enable and not is_checkpointing(policy):
+        explain_errors(source, lambda: enable_checkpointing(policy))
 
 
 def load_frozen(

@@ -19,6 +19,7 @@ from rlzoo.errors import UserError
 from rlzoo.models import loaded
 from rlzoo.models.checks import AUTO
 from rlzoo.models.gather import is_partitioned
+from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.images import expect_images
 from rlzoo.models.loading import (
     explain_errors,
@@ -319,7 +320,7 @@ class PolicySource:
         return {
             "dtype": str(loaded.weight_dtype(model)).removeprefix("torch."),
             "attention": AUTO if attention == "sdpa" else attention,
-            "gradient_checkpointing": model.is_gradient_checkpointing or "auto",
+            "gradient_checkpointing": is_checkpointing(model) or "auto",
             "trust_remote_code": has_remote_code(model),
             "init_from": None,
             "lora": adapter_settings(model) if has_adapters(model) else self.lora,

@@ -2,6 +2,7 @@
 
 import torch
 
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import BatchRow, collate
 
@@ -25,7 +26,7 @@ def scores_and_gradient(model, checkpointing=False, rows=None):
     rows = batch() if rows is None else rows
     model.train()
     if checkpointing:
-        model.gradient_checkpointing_enable()
+        enable_checkpointing(model)
     scores = response_scores(model, rows, 0.7)
     (scores.logprobs * rows.response_mask).sum().backward()
     gradient = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])

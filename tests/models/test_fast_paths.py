@@ -8,6 +8,7 @@ import torch
 
 from rlzoo.models import attention, logprobs
 from rlzoo.models.attention import is_packed, shares_prompts
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.models.logprobs import token_scores, use_tiles
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import TILE_ELEMENTS, LogitTransform
@@ -95,7 +96,7 @@ def test_weights_that_are_not_finite_switch_nothing_off():
 @pytest.mark.parametrize("reentrant", [False, True])
 def test_check_leaves_no_trace(reentrant, tmp_path):
     policy = load_policy(str(saved(tmp_path, "llama")), lora={"r": 4, "dropout": 0.5}).train()
-    policy.gradient_checkpointing_enable({"use_reentrant": reentrant})
+    enable_checkpointing(policy, {"use_reentrant": reentrant})
     for name, parameter in policy.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(parameter, std=0.1)

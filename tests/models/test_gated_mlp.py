@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from rlzoo.models.gated_mlp import recompute_activations
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo_bench.families._tiny_models import tiny_model
 from rlzoo_bench.helpers._live import Live
@@ -29,7 +30,7 @@ def test_results_are_exactly_those_of_llama(dtype, autocast, targets, checkpoint
     if targets:
         add_lora(policy, {"r": 4, "target_modules": targets})
     if checkpointing:
-        policy.gradient_checkpointing_enable()
+        enable_checkpointing(policy)
     ids = torch.arange(3, 27).view(2, 12)
 
     def results():

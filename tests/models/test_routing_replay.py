@@ -11,6 +11,7 @@ from rlzoo.engines.transformers import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.models import routing_replay
 from rlzoo.models.attention import is_packed, shares_prompts
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.models.logprobs import response_scores, shared_lengths
 from rlzoo.models.policy import check_when_placed
 from rlzoo.models.routers import expert_counts
@@ -125,7 +126,7 @@ def test_gradients_equal_a_naive_pass(family, attention, checkpointing):
     policy = as_policy(deepcopy(naive), attention)
     assert is_packed(policy) == shares_prompts(policy) == (attention == "auto")
     if checkpointing != "stored":
-        policy.gradient_checkpointing_enable({"use_reentrant": checkpointing == "reentrant"})
+        enable_checkpointing(policy, {"use_reentrant": checkpointing == "reentrant"})
     microbatches = [planted_rows(seed) for seed in range(2)]
     # Both forward passes precede the backward pass, so each must remember its own routes.
     actual = [

@@ -7,6 +7,7 @@ import torch
 from lightning.pytorch.plugins import MixedPrecision
 
 from rlzoo.memory.formulas import Setting, casts, shape_of
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo_bench.families._tiny_models import tiny_model
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.activations import CASES, HIGHEST, LOWEST, ratio, save_model
@@ -51,7 +52,7 @@ def check_casts() -> None:
 
 def peak_of_pass(model: torch.nn.Module, recompute: bool) -> int:
     if recompute:
-        model.gradient_checkpointing_enable()
+        enable_checkpointing(model)
     for weight in model.parameters():
         weight.grad = torch.zeros_like(weight)
     before = torch.cuda.memory_allocated()

@@ -18,6 +18,7 @@ from rlzoo.engines.vllm import VLLMEngine
 from rlzoo.loop.engine_memory import helpful_settings
 from rlzoo.memory.inputs import reward_model_bytes
 from rlzoo.models.allocator import USE_EXPANDABLE
+from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.policy import load_policy
 from rlzoo.rewards.classifier import Classifier
 from rlzoo.types import Prompt
@@ -92,7 +93,7 @@ def impossible_settings_are_refused(folder: Path) -> None:
 
 
 def auto_turns_checkpointing_on(folder: Path) -> None:
-    assert load_policy("tiny", gradient_checkpointing="auto").is_gradient_checkpointing
+    assert is_checkpointing(load_policy("tiny", gradient_checkpointing="auto"))
 
 
 def advice_names_what_limits_the_engine(folder: Path) -> None:

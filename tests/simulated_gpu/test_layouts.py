@@ -14,6 +14,7 @@ from lightning import Trainer
 from rlzoo import FSDP, GRPO, RolloutDataModule
 from rlzoo.memory.inputs import SLACK
 from rlzoo.models.checkpoints import read_state, run_state
+from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.policy import load_policy
 from tests.helpers import forked
 from tests.helpers.torchrun import variables_of_rank
@@ -133,5 +134,5 @@ def fit_on_a_rank(rank, port, folder, epoch, size, recompute):
     with short_rows():
         trainer.fit(algo, datamodule=data, ckpt_path=folder / "1.ckpt" if epoch > 1 else None)
     assert data.engine._llm.llm_engine.vllm_config.parallel_config.tensor_parallel_size == 2
-    assert algo.policy.is_gradient_checkpointing and trainer.global_step == epoch
+    assert is_checkpointing(algo.policy) and trainer.global_step == epoch
     trainer.save_checkpoint(folder / f"{epoch}.ckpt")

@@ -33,6 +33,7 @@ from rlzoo.errors import UserError
 from rlzoo.models import logprobs
 from rlzoo.models.checks import pack_if_supported
 from rlzoo.models.fast_paths import FastPath, Switches, choose_fast_paths
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.vocabulary import MAX_STORED_LOGITS, TILE_ELEMENTS, use_float32_output
@@ -121,7 +122,7 @@ def small_7b(num_layers: int, lora: bool) -> PreTrainedModel:
     pack_if_supported(policy, "packed", "The model")
     if lora:
         add_lora(policy, {"r": 16 // SCALE})
-    policy.gradient_checkpointing_enable({"use_reentrant": False})
+    enable_checkpointing(policy, {"use_reentrant": False})
     use_float32_output(policy.get_output_embeddings(), True)
     torch.nn.Module.cuda(policy).train()
     return policy

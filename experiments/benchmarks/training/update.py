@@ -41,6 +41,7 @@ from rlzoo.algos import GRPO
 from rlzoo.errors import check_at_least
 from rlzoo.loop.updates import begin_step, compute_advantages, make_updates, training_groups
 from rlzoo.models.checks import packing_obstacle
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.types import Prompt, Rollouts
 from rlzoo_bench.families._tiny_models import tiny_model
 from rlzoo_bench.helpers._slots import slots_counted
@@ -102,7 +103,7 @@ def policy(checkpointing: bool) -> PreTrainedModel:
     reason = packing_obstacle(made)
     assert reason is None, reason
     if checkpointing:
-        made.gradient_checkpointing_enable()
+        enable_checkpointing(made)
     return made
 
 
