@@ -32,6 +32,7 @@ from rlzoo.memory.oom_fallbacks import (
     read_reductions,
     write_reductions,
 )
+from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.lora.adapters import lora_of
 from rlzoo.models.policy import set_checkpointing
 from rlzoo.models.quantization import quantization_of
@@ -162,7 +163,7 @@ class MemoryGuard:
     @property
     def lacks_checkpointing(self) -> bool:
         policy = self.algo.policy
-        return policy.supports_gradient_checkpointing and not policy.is_gradient_checkpointing
+        return policy.supports_gradient_checkpointing and not is_checkpointing(policy)
 
     @property
     def can_checkpoint(self) -> bool:
