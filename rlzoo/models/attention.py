@@ -214,6 +214,26 @@ def attention_of(policy: PreTrainedModel) -> str | None:
     return config._attn_implementation if isinstance(config, PretrainedConfig) else None
 
 
+def decoder_attention(config: PretrainedConfig, attention: str) -> str | dict[str, str]:
+    """Returns an `attn_implementation` that applies `attention` only to the language model.
+
+    Given a plain name, transformers would also switch the vision and audio towers. They do not
+    train, and may not support that backend.
+    """
+    text = config.get_text_config()
+    parts = {key: getattr(config, key, None) for key in config.sub_configs}
+    keys = [
+        key for key, part in parts.items() if part is not None and part.get_text_config() is text
+    ]
+    # The empty key stands for the model as a whole.
+    return dict.fromkeys(["", *keys], attention) if keys else attention
+
+
+def set_attention(model: PreTrainedModel, attention: str) -> None:
+    """Switches the language model to another attention backend. Towers keep their own."""
+    model.set_attn_implementation(decoder_attention(model.config, attention))
+
+
 def is_packed(policy: PreTrainedModel) -> bool:
     return attention_of(policy) in (PACKED, SHARED_PROMPTS)
 

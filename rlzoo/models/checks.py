@@ -20,7 +20,7 @@ from transformers import PreTrainedModel
 from transformers.integrations import hub_kernels
 
 from rlzoo.errors import UserError, one_line
-from rlzoo.models.attention import PACKED, SHARED_PROMPTS, use_flash_attention
+from rlzoo.models.attention import PACKED, SHARED_PROMPTS, set_attention, use_flash_attention
 from rlzoo.models.gather import as_forward, trial_passes
 from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.kernel_defaults import kernel_defaults
@@ -306,7 +306,7 @@ def packing_obstacle(policy: PreTrainedModel) -> str | None:
         reason = switch_to_packing(policy)
     use_flash_attention(policy, True)
     if reason is not None:
-        policy.set_attn_implementation(previous)
+        set_attention(policy, previous)
     return reason
 
 
@@ -340,7 +340,7 @@ def switch_to_packing(policy: PreTrainedModel) -> str | None:
     reason = None
     for attention, prompts in ((SHARED_PROMPTS, shared), (PACKED, None)):
         try:
-            policy.set_attn_implementation(attention)
+            set_attention(policy, attention)
             embeddings = policy.get_input_embeddings()
             with trial_passes(policy), changed_output(embeddings, with_nan_first):
                 hidden = packed_hidden(policy, rows, lengths, (row, position), prompts)
@@ -362,11 +362,11 @@ def switch_to_packing(policy: PreTrainedModel) -> str | None:
 def replaced_attention(policy: PreTrainedModel, attention: str) -> Iterator[None]:
     """Switches a model to another attn_implementation inside the context."""
     previous = policy.config._attn_implementation
-    policy.set_attn_implementation(attention)
+    set_attention(policy, attention)
     try:
         yield
     finally:
-        policy.set_attn_implementation(previous)
+        set_attention(policy, previous)
 
 
 def with_nan_first(embeddings: Tensor) -> Tensor:

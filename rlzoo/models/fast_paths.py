@@ -22,6 +22,7 @@ from rlzoo.models.attention import (
     PACKED,
     SHARED_PROMPTS,
     attention_of,
+    set_attention,
     use_block_attention,
     use_flash_attention,
 )
@@ -186,7 +187,7 @@ class Switches:
                 attention = "sdpa" if model._supports_sdpa else "eager"
             elif FastPath.SHARED_PROMPTS not in paths:
                 attention = PACKED
-            model.set_attn_implementation(attention)
+            set_attention(model, attention)
 
 
 class Comparison:

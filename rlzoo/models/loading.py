@@ -22,6 +22,7 @@ from transformers import (
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 
 from rlzoo.errors import UnreadableCheckpoint, UserError, one_line
+from rlzoo.models.attention import decoder_attention
 from rlzoo.models.dequantization import (
     check_format,
     check_not_requantized,
@@ -231,7 +232,7 @@ def load_model(
     options: dict[str, Any] = {
         "config": config,
         "dtype": dtype,
-        "attn_implementation": attention,
+        "attn_implementation": None if attention is None else decoder_attention(config, attention),
         "trust_remote_code": trust_remote_code,
     }
     if stored is not None:

@@ -170,10 +170,10 @@ def unsharded_tower(model: PreTrainedModel) -> Any:
     This is the model's backbone without its language and audio models.
     """
     backbone: Any = backbone_of(model)
-    attention = "sdpa" if backbone._supports_sdpa else "eager"
     with torch.device("meta"), without_partitioning():
+        # With None, each part gets its own default attention backend.
         tower = model_class(backbone)._from_config(
-            plain_config(model), dtype=weight_dtype(model), attn_implementation=attention
+            plain_config(model), dtype=weight_dtype(model), attn_implementation=None
         )
     decoder = tower.get_decoder()
     for name, child in [*tower.named_children()]:

@@ -13,7 +13,7 @@ from rlzoo.data.vision.files import find_image
 from rlzoo.data.vision.processor import processor_of
 from rlzoo.data.vision.tower import Tower
 from rlzoo.errors import UserError, one_line
-from rlzoo.models.attention import PACKED, is_packed, shares_prompts
+from rlzoo.models.attention import PACKED, is_packed, set_attention, shares_prompts
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, random_tokens, replaced_attention
 from rlzoo.models.cpu import has_slow_mkl, is_wide, use_onednn
 from rlzoo.models.gather import run_as_forward
@@ -125,7 +125,7 @@ def choose_packing(model: PreTrainedModel, batch: RolloutBatch, precision: Preci
     """
     padded = "sdpa" if model._supports_sdpa else "eager"
     if has_image_blocks(model.config):
-        model.set_attn_implementation(padded)
+        set_attention(model, padded)
         return
 
     def logprobs() -> Tensor:
@@ -148,7 +148,7 @@ def choose_packing(model: PreTrainedModel, batch: RolloutBatch, precision: Preci
             fault = next(filter(None, all_gather(find_fault())), None)
             if fault is None:
                 return
-            model.set_attn_implementation(fallback)
+            set_attention(model, fallback)
             if world()[0] == 0:
                 change = "do not share prompts" if fallback == PACKED else "are padded"
                 log.warning(f"Rows of {type(model).__name__} with images {change}: {fault}.")

@@ -32,7 +32,7 @@ from rlzoo.engines.transformers.kv_cache import (
 )
 from rlzoo.engines.transformers.states import StateCache, has_states
 from rlzoo.errors import UserError, is_out_of_memory
-from rlzoo.models.attention import PACKED, SHARED_PROMPTS, sdpa
+from rlzoo.models.attention import PACKED, SHARED_PROMPTS, sdpa, set_attention
 from rlzoo.models.checks import ExpectedLogprobs, head_logprobs, probe_ids, rlzoo_logprobs
 from rlzoo.models.cpu import LARGE_LAYER, has_avx2, is_wide, onednn_product, onednn_supports
 from rlzoo.models.images import ImageBackbone, image_pass
@@ -397,10 +397,10 @@ def choose_decoder(model: PreTrainedModel, pad_token_id: int) -> type[CachedDeco
     kind = StateDecoder if has_states(model.config) else CachedDecoder
     original = model.config._attn_implementation
     if original in REPLACED_ATTENTIONS and model._can_set_attn_implementation():
-        model.set_attn_implementation(ATTENTION)
+        set_attention(model, ATTENTION)
         if is_cache_correct(model, pad_token_id, kind):
             return kind
-        model.set_attn_implementation(original)
+        set_attention(model, original)
     if is_cache_correct(model, pad_token_id, kind):
         return kind
     log.warning(
