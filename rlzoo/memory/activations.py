@@ -25,11 +25,12 @@ from rlzoo.errors import one_line
 from rlzoo.memory.distinct_layers import DistinctLayers
 from rlzoo.memory.formulas import Activations, Setting, Shape
 from rlzoo.memory.gpu_kernels import as_on_gpu
-from rlzoo.models.attention import PACKED, use_block_attention
+from rlzoo.models.attention import PACKED, set_attention, use_block_attention
 from rlzoo.models.checks import AUTO, replaced_attribute, takes_row_starts, without_kernel_packages
 from rlzoo.models.cpu import is_wide
 from rlzoo.models.fused import ROTARY, families_of, fuse_layers
 from rlzoo.models.gated_mlp import recompute_activations
+from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import (
     disable_noise,
@@ -164,7 +165,7 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
         add_adapters(model, {**layers.lora, "target_modules": running}, setting)
     remove_values(model)
     if setting.recompute:
-        enable_checkpointing(model, setting)
+        recompute_layers(model, setting)
     distinct.skip_repeated()
     measure = functools.partial(measure_rows, model, distinct, setting, gradient, layers.longest)
     with fast_paths(model, setting):
@@ -173,9 +174,9 @@ def measure_model(layers: Layers, setting: Setting, gradient: bool) -> Activatio
             # Any error means that packing is not supported, as in
             # `rlzoo.models.checks.switch_to_packing`.
             with suppress(Exception):
-                model.set_attn_implementation(PACKED)
+                set_attention(model, PACKED)
                 return measure()
-            model.set_attn_implementation(padded)
+            set_attention(model, padded)
         return measure()
 
 
@@ -230,13 +231,13 @@ def add_adapters(model: PreTrainedModel, lora: Mapping[str, Any], setting: Setti
             layer.cast_input_dtype_enabled = setting.compute_dtype != "autocast"
 
 
-def enable_checkpointing(model: PreTrainedModel, setting: Setting) -> None:
+def recompute_layers(model: PreTrainedModel, setting: Setting) -> None:
     # Returns two context managers for gradient checkpointing: one for the forward pass, one for the
     # recomputation.
     def contexts() -> tuple[AbstractContextManager[None], ...]:
         return nullcontext(), device_kernels(setting)
 
-    model.gradient_checkpointing_enable({"use_reentrant": False, "context_fn": contexts})
+    enable_checkpointing(model, {"use_reentrant": False, "context_fn": contexts})
 
 
 @contextmanager
