@@ -135,7 +135,7 @@ class TrainedRun:
 
     @run_property
     def model(self) -> PreTrainedModel:
-        """The trained model, as transformers loads it."""
+        """The trained model, as transformers loads it, but without kernels from the hub."""
         from transformers import AutoConfig
 
         from rlzoo.models.images import auto_class
@@ -147,7 +147,7 @@ class TrainedRun:
             str(path), lambda: AutoConfig.from_pretrained(path, trust_remote_code=trust)
         )
         model: PreTrainedModel = auto_class(config, images=True).from_pretrained(
-            path, trust_remote_code=trust
+            path, trust_remote_code=trust, use_kernels=False
         )
         model.eval()
         return model
