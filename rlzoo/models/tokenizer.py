@@ -129,6 +129,20 @@ def check_has_tokenizer(directory: Path) -> None:
         )
 
 
+def auto_tokenizer(
+    directory: str | Path, trust_remote_code: bool = False
+) -> PreTrainedTokenizerBase:
+    """Loads a tokenizer with AutoTokenizer, from its files in transformers' own format.
+
+    Mistral's releases also have a `tekken.json`, which AutoTokenizer prefers if mistral-common is
+    installed. The resulting class ignores the chat template, and lacks methods that rlzoo needs.
+    """
+    tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+        directory, trust_remote_code=trust_remote_code, mistral_format=False
+    )
+    return tokenizer
+
+
 def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTrainedTokenizerBase:
     """Loads a directory's tokenizer, and makes sure that it agrees with its `tokenizer.json`.
 
@@ -136,9 +150,7 @@ def read_tokenizer(directory: str, trust_remote_code: bool = False) -> PreTraine
     LlamaTokenizerFast with a byte-level vocabulary loses every space (DeepSeek-R1-Distill-Llama in
     a local directory, deepseek-math-7b).
     """
-    tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
-        directory, trust_remote_code=trust_remote_code
-    )
+    tokenizer = auto_tokenizer(directory, trust_remote_code)
     is_custom = type(tokenizer).__module__.startswith("transformers_modules.")
     file = None if is_custom else model_file(directory, "tokenizer.json")
     if file is None:

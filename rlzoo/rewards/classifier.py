@@ -12,13 +12,13 @@ from typing import Any, Literal
 import torch
 from jinja2 import TemplateError
 from torch import Tensor, nn
-from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
+from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from rlzoo.errors import UserError, is_out_of_memory
 from rlzoo.models.gather import without_partitioning
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import PREFILL_TOKENS, explain_errors, longest_sequence, prefill_batches
-from rlzoo.models.tokenizer import without_special_tokens
+from rlzoo.models.tokenizer import auto_tokenizer, without_special_tokens
 from rlzoo.rewards.concurrency import raise_if_abandoned
 from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.types import Prompt
@@ -106,9 +106,7 @@ class Classifier:
         source = f"reward.model={model}"
         model = expanduser(model)
         with without_partitioning():
-            tokenizer = load_part(
-                source, lambda: AutoTokenizer.from_pretrained(model, trust_remote_code=False)
-            )
+            tokenizer = load_part(source, lambda: auto_tokenizer(model))
             loaded: Any = load_part(
                 source,
                 lambda: AutoModelForSequenceClassification.from_pretrained(
@@ -303,10 +301,7 @@ class LoadedClassifier(Classifier):
                 " reward=rlzoo.rewards.classifier.LoadedClassifier(model, tokenizer=tokenizer)."
             )
         if tokenizer is None:
-            tokenizer = load_part(
-                f"reward={path}",
-                lambda: AutoTokenizer.from_pretrained(path, trust_remote_code=False),
-            )
+            tokenizer = load_part(f"reward={path}", lambda: auto_tokenizer(path))
         self.only_response = only_response
         self.batch_size = batch_size
         # Copy the user's tokenizer, because `use_model` changes its truncation side.

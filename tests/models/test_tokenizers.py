@@ -1,5 +1,6 @@
 """Tokenizers of model directories, and the text of responses."""
 
+import base64
 import json
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerFast
 from rlzoo.errors import UserError
 from rlzoo.models import loading as hub
 from rlzoo.models.tokenizer import (
+    auto_tokenizer,
     eos_token_ids,
     load_tokenizer,
     read_tokenizer,
@@ -101,3 +103,30 @@ def test_response_without_special_tokens_is_unchanged() -> None:
         assert response_text(tokenizer, torch.tensor([*ids, 1])) == before
     ids = torch.tensor(tokenizer("x be 1.</think> x").input_ids)
     assert response_text(tokenizer, ids).replace(" ", "") == "xbe1.</think>x"
+
+
+@pytest.fixture
+def mistral(llama: Path) -> Path:
+    """A release of Mistral, which has its vocabulary in a format of its own too."""
+    vocabulary = [
+        {"rank": i, "token_bytes": base64.b64encode(bytes([i])).decode(), "token_str": None}
+        for i in range(256)
+    ]
+    settings = {"pattern": r"\S+|\s+", "version": "v3", "num_vocab_tokens": 256}
+    settings |= {"default_vocab_size": 356, "default_num_special_tokens": 100}
+    (llama / "tekken.json").write_text(json.dumps({"config": settings, "vocab": vocabulary}))
+    config = json.loads((llama / "tokenizer_config.json").read_text())
+    config["tokenizer_class"] = "TokenizersBackend"
+    (llama / "tokenizer_config.json").write_text(json.dumps(config))
+    (llama / "config.json").write_text(json.dumps({"model_type": "ministral3"}))
+    return llama
+
+
+@pytest.mark.vllm  # vLLM brings mistral-common, without which transformers ignores tekken.json.
+def test_tekken_file_does_not_choose_the_tokenizer(mistral: Path) -> None:
+    assert type(AutoTokenizer.from_pretrained(mistral)).__name__ == "MistralCommonBackend"
+    assert isinstance(auto_tokenizer(mistral), PreTrainedTokenizerFast)
+    expected = Tokenizer.from_file(str(mistral / "tokenizer.json")).encode(TEXT).ids
+    tokenizer = load_tokenizer(str(mistral))
+    chat = [{"role": "user", "content": TEXT}]
+    assert tokenizer.apply_chat_template(chat)["input_ids"] == expected
