@@ -49,7 +49,7 @@ def hf_overrides(config: PretrainedConfig, model: PreTrainedModel) -> Settings:
         model: the trainer's model.
     """
     text_config = config.get_text_config()
-    settings = yarn_context(text_config)
+    settings = yarn_context(text_config) | query_scaling(text_config)
     if text_config.model_type in SETTINGS:
         settings |= SETTINGS[text_config.model_type](text_config)
     overrides = differing_settings(settings, text_config.to_dict())
@@ -93,6 +93,19 @@ def yarn_context(config: PretrainedConfig) -> Settings:
     if rope.get("rope_type") != "yarn" or "original_max_position_embeddings" not in rope:
         return {}
     return {"max_position_embeddings": longest_sequence(config)}
+
+
+def query_scaling(config: PretrainedConfig) -> Settings:
+    """Returns an override with which vLLM scales the queries beyond the original context length.
+
+    Ministral 3 does this. transformers has the scale among the RoPE parameters, but vLLM only reads
+    it from a key of Mistral's own config format.
+    """
+    rope = getattr(config, "rope_parameters", None) or {}
+    if not (beta := rope.get("llama_4_scaling_beta")):
+        return {}
+    context = rope["original_max_position_embeddings"]
+    return {"llama_4_scaling": {"beta": beta, "original_max_position_embeddings": context}}
 
 
 def architectures(config: PretrainedConfig, model: PreTrainedModel) -> list[str]:

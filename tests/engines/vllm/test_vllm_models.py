@@ -126,3 +126,14 @@ def test_only_settings_that_a_config_lacks_are_overridden(is_interleaved):
     config.architectures = ["Qwen3VLForConditionalGeneration"]
     missing = {"text_config": {"rope_parameters": rope | {"mrope_interleaved": True}}}
     assert hf_overrides(config, empty_model(config)) == ({} if is_interleaved else missing)
+
+
+def test_query_scaling_of_long_sequences_is_passed_on():
+    text = AutoConfig.for_model("ministral3", num_hidden_layers=1)
+    text.rope_parameters["llama_4_scaling_beta"] = 0.3
+    config = AutoConfig.for_model(
+        "mistral3", text_config=text, vision_config={"num_hidden_layers": 1}
+    )
+    overrides = hf_overrides(config, empty_model(config))
+    expected = {"beta": 0.3, "original_max_position_embeddings": 16384}
+    assert overrides["text_config"]["llama_4_scaling"] == expected

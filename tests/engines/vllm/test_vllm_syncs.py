@@ -142,6 +142,17 @@ def test_context_that_yarn_extends_is_that_of_the_trainer(tmp_path):
         assert agrees_after_sync(engine, load_policy(path))
 
 
+@pytest.mark.heavy
+def test_queries_beyond_the_original_context_are_scaled(tmp_path):
+    path = save_model("ministral3", tmp_path)
+    config = json.loads((tmp_path / "config.json").read_text())
+    config["rope_parameters"] |= {"original_max_position_embeddings": 8, "llama_4_scaling_beta": 1}
+    config["max_position_embeddings"] = 8 * int(config["rope_parameters"]["factor"])
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with started(path) as engine:
+        assert agrees_after_sync(engine, load_policy(path))
+
+
 def test_parameter_that_gets_no_weight_is_zero_and_named(tmp_path, monkeypatch, caplog):
     def without_final_norm(model, weights):
         return {name: x for name, x in weights.items() if name != "model.norm.weight"}
