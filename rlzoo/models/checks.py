@@ -25,6 +25,7 @@ from rlzoo.models.gather import as_forward, trial_passes
 from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import explain_errors, longest_sequence
+from rlzoo.models.logit_transform import MEASURED, measure_transform, transform_of
 from rlzoo.models.logprobs import packed_hidden
 from rlzoo.models.packed_recurrence import delta_families
 from rlzoo.models.rounding import (
@@ -34,7 +35,7 @@ from rlzoo.models.rounding import (
     number_format,
     typical_error,
 )
-from rlzoo.models.vocabulary import Head, backbone_of, transform_of, vocabulary_size
+from rlzoo.models.vocabulary import Head, backbone_of, vocabulary_size
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +98,9 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
     differ after the compared tokens, which reveals attention to later tokens. All ranks must call
     this function if ZeRO-3 shards the model.
 
+    If the model scales or caps its logits in a way that rlzoo cannot read from its config, the
+    transform is measured and stored on the model.
+
     Args:
         source: the setting that the model comes from, such as "model.path=...".
     """
@@ -119,9 +123,14 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
             " original model's."
         )
     other_end = torch.cat([ids, ids[:, -1:].expand_as(ids)], dim=1)
-    with training_mode(policy, training=True):
-        actual = explain_errors(source, lambda: rlzoo_logprobs(policy, other_end))[:size]
-    if mismatch := explain_errors(source, lambda: expected.mismatch(actual)):
+
+    def find_mismatch() -> str | None:
+        with training_mode(policy, training=True):
+            actual = rlzoo_logprobs(policy, other_end)[:size]
+        return expected.mismatch(actual)
+
+    mismatch = explain_errors(source, find_mismatch)
+    if mismatch and not explain_errors(source, lambda: fit_transform(policy, find_mismatch)):
         config = policy.config.get_text_config().to_dict()
         keys = [key for key in config if any(word in key for word in LOGIT_WORDS)]
         settings = ", ".join(f"{key}={config[key]}" for key in keys if config[key]) or "no setting"
@@ -130,6 +139,22 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
             f" The model transforms its logits in an unsupported way (config.json: {settings}),"
             " attends to later tokens, or is random in training mode."
         )
+
+
+def fit_transform(policy: PreTrainedModel, find_mismatch: Callable[[], str | None]) -> bool:
+    """Measures the model's logit transform, and keeps it if that removes the mismatch.
+
+    Returns whether it does.
+    """
+    with training_mode(policy, training=False):
+        transform = measure_transform(policy, probe_ids(policy)[0, 0])
+    if transform is None:
+        return False
+    vars(policy)[MEASURED] = transform
+    if find_mismatch() is None:
+        return True
+    del vars(policy)[MEASURED]
+    return False
 
 
 def probe_ids(policy: PreTrainedModel) -> Tensor:
@@ -251,6 +276,16 @@ def check_after_placement(policy: PreTrainedModel) -> None:
     with without_kernel_packages() if policy.device.type == "cpu" else nullcontext():
         check_policy(policy, source)
         pack_if_supported(policy, attention, source)
+
+
+def inherit_checks(original: PreTrainedModel, copy: PreTrainedModel) -> None:
+    """Passes the result of the log-prob check on to a model built from the original's config.
+
+    If that check still has to wait for device placement, the copy will run it too.
+    """
+    for name in (MEASURED, "unchecked"):
+        if name in vars(original):
+            vars(copy)[name] = vars(original)[name]
 
 
 def without_kernel_packages() -> AbstractContextManager[None]:

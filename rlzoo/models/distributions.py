@@ -16,6 +16,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
 from rlzoo.models.gather import as_forward, run_as_forward
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.vocabulary import (
     Head,
@@ -23,7 +24,6 @@ from rlzoo.models.vocabulary import (
     full_precision,
     slices,
     tile_elements,
-    transform_of,
     vocabulary_size,
 )
 from rlzoo.models.wrappers import inner_model

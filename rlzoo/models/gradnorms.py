@@ -17,12 +17,11 @@ from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
 from rlzoo.models.gather import is_partitioned
+from rlzoo.models.logit_transform import PLAIN, LogitTransform
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.probe import repeatable
 from rlzoo.models.vocabulary import (
-    PLAIN,
     Head,
-    LogitTransform,
     RunningSoftmax,
     TokenIndex,
     add_product,

@@ -27,14 +27,13 @@ from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.gather import as_forward, run_as_forward
 from rlzoo.models.images import ImageBackbone, image_pass
 from rlzoo.models.kernel_defaults import kernel_defaults
+from rlzoo.models.logit_transform import PLAIN, LogitTransform, transform_of
 from rlzoo.models.packed_recurrence import separate_rows
 from rlzoo.models.routing_replay import replaying_routes
 from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
-    PLAIN,
     Head,
     HeadSettings,
-    LogitTransform,
     TokenIndex,
     add_product,
     backbone_of,
@@ -45,7 +44,6 @@ from rlzoo.models.vocabulary import (
     softmax_of,
     square_blocks,
     tile_elements,
-    transform_of,
 )
 from rlzoo.models.wrappers import inner_model
 from rlzoo.types import BatchRow, RolloutBatch, collate

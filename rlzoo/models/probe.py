@@ -23,10 +23,11 @@ from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.checks import random_tokens, replaced_attribute, short_window, with_nan_first
 from rlzoo.models.gather import gather_parameters, is_partitioned, trial_passes
 from rlzoo.models.loading import longest_sequence
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import TokenScores, response_hidden, token_scores, use_tiles
 from rlzoo.models.packed_recurrence import delta_families
 from rlzoo.models.rounding import changed_output, same_random_state, typical_error, uniform
-from rlzoo.models.vocabulary import has_float32_output, transform_of, use_float32_output
+from rlzoo.models.vocabulary import has_float32_output, use_float32_output
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.private_names import require_private
 

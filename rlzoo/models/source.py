@@ -17,7 +17,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
 from rlzoo.models import loaded
-from rlzoo.models.checks import AUTO
+from rlzoo.models.checks import AUTO, inherit_checks
 from rlzoo.models.gather import is_partitioned
 from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.images import expect_images
@@ -258,7 +258,9 @@ class PolicySource:
         return copy.deepcopy(first)
 
     def engine_model(self) -> PreTrainedModel:
-        model = loaded.merged_copy(self.initial_model())
+        initial = self.initial_model()
+        model = loaded.merged_copy(initial)
+        inherit_checks(initial, model)
         if self.reads_images:
             expect_images(model, "The policy")
         return model

@@ -1,9 +1,8 @@
 """Computes the output head's logits and softmax in tiles, for each model family.
 
 rlzoo calls backbone and head separately, so that the [tokens, V] logits need not exist at once.
-They are computed in tiles: blocks of m tokens and v vocabulary entries. Some families transform the
-output of the head: Gemma 2 caps it, and Cohere and Granite scale it. Their config.json declares the
-transform, and `rlzoo.models.checks` compares the result with the model's own `forward`.
+They are computed in tiles: blocks of m tokens and v vocabulary entries. Some families scale or cap
+the output of the head; see `rlzoo.models.logit_transform`.
 
 On a GPU, the two passes over a tile are compiled; see `rlzoo.models.compiled`. Uncompiled code is
 fastest if it changes tiles in place, and compiled code if it does not. `Tile.minus`, `times` and
@@ -16,22 +15,13 @@ from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
-from transformers import PretrainedConfig, PreTrainedModel
+from transformers import PreTrainedModel
 
 from rlzoo.models.compiled import kernel
 from rlzoo.models.cpu import MIN_WIDTH, onednn_linear, prefers_onednn
 from rlzoo.models.gather import HALF, full_shape
-
-CAPS = ("final_logit_softcapping", "logits_soft_cap", "output_logit_soft_cap")
-# Config keys whose values multiply the logits.
-FACTORS = ("logit_scale", "lm_head_multiplier")
-# Config keys whose values divide the logits, or the hidden states before the head.
-DIVISORS = ("logits_scaling",)
-# In these model families, the config keys in `DIVISORS` multiply the logits instead of dividing
-# them.
-MULTIPLIED = ("hyperclovax",)
-# Config keys that a family has but transformers ignores.
-UNUSED = {"mpt": ("logit_scale",)}
+from rlzoo.models.logit_transform import PLAIN, LogitTransform
+from rlzoo.models.logit_transform import transform_of as transform_of
 
 # The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
 # a GPU busy.
@@ -49,48 +39,6 @@ MAX_STORED_LOGITS = 2**28
 # On devices that cannot multiply half-precision matrices with a float32 result, `float32_product`
 # casts the output head's weight to float32. It casts this many rows at a time.
 CAST_ROWS = 4096
-
-
-class LogitTransform(NamedTuple):
-    """Scales and soft-caps the LM head's output z: logits = cap * tanh(scale * z / cap).
-
-    Without a cap, the logits are scale * z.
-    """
-
-    scale: float = 1.0
-    cap: float | None = None
-
-    def __call__(self, raw: Tensor) -> Tensor:
-        logits = raw if self.scale == 1.0 else raw * self.scale
-        return logits if self.cap is None else (logits / self.cap).tanh() * self.cap
-
-    def slope(self, logits: Tensor) -> Tensor | float:
-        """Returns the derivative of the logits with respect to the head's output.
-
-        It is computed from the `logits` themselves.
-        """
-        if self.cap is None:
-            return self.scale
-        return self.scale * (1 - (logits / self.cap).square())
-
-
-PLAIN = LogitTransform()
-
-
-def transform_of(policy: PreTrainedModel) -> LogitTransform:
-    """Returns the logit transform in a model's config, or `PLAIN` if it has no config."""
-    config = getattr(policy, "config", None)
-    if not isinstance(config, PretrainedConfig):
-        return PLAIN
-    config = config.get_text_config()
-    scale = 1.0
-    divides = config.model_type not in MULTIPLIED
-    for key in (*FACTORS, *DIVISORS):
-        value = getattr(config, key, None)
-        if value is not None and key not in UNUSED.get(config.model_type, ()):
-            scale *= 1 / value if key in DIVISORS and divides else value
-    caps = [cap for key in CAPS if (cap := getattr(config, key, None)) is not None]
-    return LogitTransform(float(scale), float(caps[0]) if caps else None)
 
 
 def backbone_of(policy: PreTrainedModel) -> nn.Module:

@@ -21,7 +21,7 @@ from rlzoo.errors import UserError
 from rlzoo.loop import updates
 from rlzoo.loop.checks.mistakes.hook_results import check_token_values
 from rlzoo.loop.extension import seeded_random
-from rlzoo.models.vocabulary import transform_of
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.testing import state
 from rlzoo.testing.credit_laws import members_of_groups, without_advantages
 from rlzoo.testing.findings import BrokenLaw, describe_error

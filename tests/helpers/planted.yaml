@@ -462,6 +462,8 @@
 - [a sharded run halves microbatches before it checkpoints, leeway_of, "inputs.free_share > 0", "False", tests/memory/test_layout_choice.py]
 
 # rlzoo/models
+- [a measured logit scale ignores the soft cap, measure_transform, "large * math.atanh(small / large)", "small", tests/models/test_logit_transform.py -k measured_in_float32]
+- [a measured logit transform is kept although it does not fit, fit_transform, "find_mismatch() is None", "True", tests/models/test_logit_transform.py -k another_transform]
 - [recomputed layers choose their own experts, ReplayedPass.checkpoint, "routers if self.has_ended else ()", "()", tests/models/test_routing_replay.py]
 - [a router gets no gradient from replayed experts, ReplayedPass.choose, "scores.gather(-1, indices)", "scores.detach().gather(-1, indices)", tests/models/test_routing_replay.py]
 - [a prompt is shared although its routes differ, logprobs.shared_lengths, "lengths.minimum(lengths.new_tensor(agreeing))", lengths, tests/models/test_routing_replay.py]

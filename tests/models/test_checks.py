@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 import torch
 
-import rlzoo.models.vocabulary
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers.decoding import CachedDecoder, RecomputingDecoder
 from rlzoo.engines.transformers.engine import TransformersEngine
@@ -14,8 +13,9 @@ from rlzoo.errors import UserError
 from rlzoo.models.checks import check_policy, probe_ids
 from rlzoo.models.gradnorms import head_gradient_norms
 from rlzoo.models.loading import longest_sequence
+from rlzoo.models.logit_transform import LogitTransform
 from rlzoo.models.policy import load_policy
-from rlzoo.models.vocabulary import TILE_ELEMENTS, LogitTransform, transform_of
+from rlzoo.models.vocabulary import TILE_ELEMENTS
 from rlzoo_bench.families._tiny_models import families, tiny_config
 from rlzoo_bench.families.architectures import examined
 from tests.conftest import make_tiny_model
@@ -38,41 +38,6 @@ def test_family_computes_its_own_forward_everywhere(family, tmp_path):
 
 
 # --- logits ---------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "family, expected",
-    [
-        ("gemma2", LogitTransform(1.0, 5.0)),
-        ("recurrent_gemma", LogitTransform(1.0, 5.0)),
-        ("cohere", LogitTransform(0.25)),
-        ("granite", LogitTransform(0.25)),
-        ("falcon_h1", LogitTransform(0.25)),
-        ("hyperclovax", LogitTransform(4.0)),
-        ("llama", LogitTransform()),
-    ],
-)
-def test_the_logit_transform_is_read_from_the_configuration(family, expected):
-    keys = {"final_logit_softcapping": 5.0, "logits_soft_cap": 5.0, "logit_scale": 0.25}
-    keys |= {"logits_scaling": 4.0, "lm_head_multiplier": 0.25}
-    settings = {k: v for k, v in keys.items() if hasattr(tiny_config(family), k)}
-
-    class Policy(torch.nn.Module):
-        config = tiny_config(family, **settings)
-
-    assert transform_of(Policy()) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("family, key", [("gemma2", "CAPS"), ("cohere", "FACTORS")])
-def test_an_unsupported_logit_transform_is_refused(family, key, tmp_path, monkeypatch):
-    monkeypatch.setattr(rlzoo.models.vocabulary, key, ())
-    folder = saved(tmp_path, family)
-    with pytest.raises(UserError) as refused:
-        load_policy(str(folder))
-    setting = {"gemma2": "final_logit_softcapping=30", "cohere": "logit_scale="}[family]
-    assert str(folder) in str(refused.value) and setting in str(refused.value)
 
 
 @pytest.mark.slow

@@ -9,9 +9,10 @@ import torch
 from rlzoo.models import attention, logprobs
 from rlzoo.models.attention import is_packed, shares_prompts
 from rlzoo.models.gradient_checkpointing import enable_checkpointing
+from rlzoo.models.logit_transform import LogitTransform
 from rlzoo.models.logprobs import token_scores, use_tiles
 from rlzoo.models.policy import load_policy
-from rlzoo.models.vocabulary import TILE_ELEMENTS, LogitTransform
+from rlzoo.models.vocabulary import TILE_ELEMENTS
 from tests.conftest import make_tiny_model
 from tests.helpers import forked
 from tests.helpers.torchrun import variables_of_rank

@@ -18,9 +18,10 @@ from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.engines.vllm.overrides import with_float32_head
 from rlzoo.models.gradnorms import head_gradient_norms
+from rlzoo.models.logit_transform import PLAIN, LogitTransform
 from rlzoo.models.logprobs import token_scores, use_tiles
 from rlzoo.models.probe import detached_head
-from rlzoo.models.vocabulary import PLAIN, LogitTransform, use_float32_output
+from rlzoo.models.vocabulary import use_float32_output
 from tests.conftest import make_tiny_model
 from tests.helpers.devices import on_each_device
 

@@ -7,8 +7,9 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from rlzoo.models import logprobs
 from rlzoo.models.gradnorms import head_gradient_norms
+from rlzoo.models.logit_transform import PLAIN, LogitTransform
 from rlzoo.models.logprobs import response_scores, token_scores
-from rlzoo.models.vocabulary import PLAIN, TILE_ELEMENTS, Head, LogitTransform, square_blocks
+from rlzoo.models.vocabulary import TILE_ELEMENTS, Head, square_blocks
 from rlzoo.types import collate
 from rlzoo_bench.helpers._live import Live
 from tests.helpers.covering import covering_cases

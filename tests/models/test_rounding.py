@@ -124,8 +124,7 @@ def test_packed_rows_that_differ_are_padded_with_a_warning(dtype, monkeypatch, c
 
 @pytest.mark.slow
 def test_refusal_at_loading_can_become_a_warning(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("rlzoo.models.vocabulary.FACTORS", ())
-    folder = str(saved(tmp_path, "cohere"))
+    folder = str(saved(tmp_path, "bert"))  # It attends to later tokens.
     numbers = r"difference is \d\.\d+ nats, and the limit for rounding 0\.0001"
     with pytest.raises(UserError, match=f"{numbers}.*{WAY_ROUND}"):
         load_policy(folder)

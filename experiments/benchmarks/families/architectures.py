@@ -34,10 +34,10 @@ from rlzoo.models.fast_paths import Switches, choose_fast_paths
 from rlzoo.models.gather import load_full_state
 from rlzoo.models.gradnorms import head_gradient_norms
 from rlzoo.models.loading import short_list
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import response_hidden, response_scores, token_scores
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.policy import load_policy
-from rlzoo.models.vocabulary import transform_of
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo_bench.families._tiny_models import families, tiny_model
 

@@ -11,13 +11,8 @@ from transformers import PreTrainedModel
 from rlzoo.errors import UserError
 from rlzoo.models.distributions import Block, block_slices, head_logprobs, reduce_distributions
 from rlzoo.models.gather import gather_parameters
-from rlzoo.models.vocabulary import (
-    Head,
-    full_precision,
-    has_float32_output,
-    product_dtype,
-    transform_of,
-)
+from rlzoo.models.logit_transform import transform_of
+from rlzoo.models.vocabulary import Head, full_precision, has_float32_output, product_dtype
 from rlzoo.types.conversion import as_numbers
 
 Divergence = Literal["reverse", "forward", "mixed"]

@@ -30,16 +30,10 @@ from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import microbatches
 from rlzoo.models.attention import is_packed
 from rlzoo.models.gather import as_forward, run_as_forward
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.rounding import SAME_KERNELS, same_random_state
-from rlzoo.models.vocabulary import (
-    Head,
-    RunningSoftmax,
-    TokenIndex,
-    full_precision,
-    square_blocks,
-    transform_of,
-)
+from rlzoo.models.vocabulary import Head, RunningSoftmax, TokenIndex, full_precision, square_blocks
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.utils.ranks import all_gather, world
 from rlzoo.utils.rng import shuffled

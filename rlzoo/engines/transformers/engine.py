@@ -58,12 +58,13 @@ from rlzoo.models.checks import check_after_placement
 from rlzoo.models.gather import DTYPES, stored_weights
 from rlzoo.models.images import TOWER, reads_images
 from rlzoo.models.loading import prefill_batches
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import DequantizedFactory, without_lora
 from rlzoo.models.quantization import quantization_of
 from rlzoo.models.routers import Router, find_routers, unsupported_family
 from rlzoo.models.routing_check import probe_hidden
-from rlzoo.models.vocabulary import Head, transform_of, use_float32_output, vocabulary_size
+from rlzoo.models.vocabulary import Head, use_float32_output, vocabulary_size
 from rlzoo.types import PolicyFactory
 from rlzoo.types.images import SMALLER_IMAGES
 from rlzoo.utils.introspection import checked

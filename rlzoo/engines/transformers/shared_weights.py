@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.functional import linear
 from transformers import PreTrainedModel
 
+from rlzoo.models.checks import inherit_checks
 from rlzoo.models.loaded import weight_dtype
 from rlzoo.models.lora.adapters import PolicyWeights, plain_name
 from rlzoo.models.nesting import model_class
@@ -55,6 +56,7 @@ def empty_copy(policy: PreTrainedModel) -> PreTrainedModel:
         )
     for name in quantized_layers(policy):
         model.set_submodule(plain_name(name), AdaptedLinear())
+    inherit_checks(policy, model)
     model.eval()
     return model
 

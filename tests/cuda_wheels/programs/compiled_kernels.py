@@ -10,14 +10,8 @@ from torch.testing import assert_close
 
 from rlzoo.models.compiled import compiler
 from rlzoo.models.gated_mlp import GatedActivation
-from rlzoo.models.vocabulary import (
-    PLAIN,
-    Head,
-    LogitTransform,
-    RunningSoftmax,
-    TokenIndex,
-    logit_gradient,
-)
+from rlzoo.models.logit_transform import PLAIN, LogitTransform
+from rlzoo.models.vocabulary import Head, RunningSoftmax, TokenIndex, logit_gradient
 
 WIDTH = 16
 # The tokens and vocabulary entries of tiles.

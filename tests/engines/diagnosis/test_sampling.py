@@ -37,8 +37,9 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.loop import RolloutLoop
 from rlzoo.loop.checks.engine_checks import EngineChecks
 from rlzoo.models import vocabulary
+from rlzoo.models.logit_transform import LogitTransform
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.models.vocabulary import Head, LogitTransform
+from rlzoo.models.vocabulary import Head
 from rlzoo.types import BatchRow, Span
 from rlzoo_bench.generation import sampling_bias
 from rlzoo_bench.generation.sampling_bias import SOUND, biased_sampler, start_run
