@@ -210,12 +210,8 @@ def test_large_model_is_written_in_several_files(family, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.locked  # From 0.22 on, peft adapts the dense layers that are named.
-def test_adapters_that_peft_moves_to_experts_are_refused(tmp_path):
+def test_adapters_of_a_mixtures_dense_layers_load_in_peft(tmp_path):
     path = directory(tiny_model("glm4_moe"), tmp_path / "model")
-    message = r"mlp\.experts would not train as set\. Set target_modules to .*'q_proj'"
-    with pytest.raises(UserError, match=message):
-        load_policy(path, lora={"target_modules": ["q_proj", "gate_proj", "up_proj", "down_proj"]})
     algo = updated(GRPO(path, lora=LORA))
     algo.save_pretrained(tmp_path / "out")
     assert_same_logprobs(load_adapter(tmp_path / "out" / "adapter"), algo.policy)

@@ -58,12 +58,6 @@ def test_merged_weights_compute_the_policy(family, experts):
         ("gpt_oss", EXPERTS, "GptOssForCausalLM has no experts with the weights"),
         ("qwen3_moe", EXPERTS | {"dropout": 0.1}, "Set model.lora.dropout=0"),
         ("qwen3_moe", {"target_modules": ["up_proj"]}, "For the experts, set model.lora.experts"),
-        pytest.param(
-            "glm4_moe",
-            {"target_modules": ["o_proj", "down_proj"]},
-            r"modules to \['o_proj'\]",
-            marks=pytest.mark.locked,  # From 0.22 on, peft adapts the dense layers that are named.
-        ),
     ],
 )
 def test_settings_that_cannot_reach_the_experts_are_refused(family, lora, message):
