@@ -36,6 +36,9 @@ export DS_IGNORE_CUDA_DETECTION := 1
 PIP := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/python -m pip install --no-compile --no-build-isolation --use-pep517
 UV := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/uv pip install --quiet --python .venv --no-build-isolation
 install = { $(UV) $(1) $(PIP_ARGS) || $(PIP) $(1) $(PIP_ARGS); }
+# These options make uv choose only releases with a wheel, except for packages that have none.
+WHEELS_ONLY := --only-binary :all: --no-binary rlzoo-llm --no-binary antlr4-python3-runtime \
+	--no-binary deepspeed --no-binary cellpylib --no-binary pycosat --no-binary zss
 # An editable installation alone is hidden by a folder named rlzoo in the working directory, as the
 # clone is one folder up. With the clone on sys.path, Python prefers the package to that folder.
 ADD_TO_PATH := for site in .venv/lib/python*/site-packages; do pwd -P > $$site/rlzoo_clone.pth; done
@@ -44,7 +47,7 @@ stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
 .PHONY: newest test-newest test-newest-short test-newest-vllm test-python test-editor test-like-macos test-arm
-.PHONY: test-cuda-wheels test-dockerfile
+.PHONY: test-oldest test-cuda-wheels test-dockerfile
 
 help:
 	@echo "make run [ARGS=\"key=value ...\"]  set up .venv and run the main job"
@@ -56,6 +59,7 @@ help:
 	@echo "make test-changed [SINCE=COMMIT] the quick tests, and the slow ones that a change calls for"
 	@echo "make test-ci                     the slow tests that CI runs after make test"
 	@echo "make test-newest                 set up build/newest with the newest libraries and test there"
+	@echo "make test-oldest                 set up build/oldest with the oldest libraries and run the quick tests"
 	@echo "make test-cuda-wheels [ARGS=...] install as the README says, and run on a stand-in for NVIDIA's driver"
 	@echo "make test-dockerfile             run the Dockerfile's commands in a Debian root; needs root and debootstrap"
 	@echo "make test-python PYTHON=...      train, resume and export with FSDP, ZeRO-2 and vLLM in that Python"
@@ -187,6 +191,24 @@ test-newest: $(RUN_STAMP) newest
 		--common-cases --ignore tests/models/test_packed.py tests/models tests/data
 	$(NEWEST)/bin/python -m pytest -n 0 -m "" --capture=no tests/newest
 
+# A third environment, with the oldest release of each library that setup.cfg allows. Their own
+# dependencies are the newest. pip looks for torch's small CPU build first, as it does for .venv.
+OLDEST := build/oldest
+UV_OLDEST := TORCH_CUDA_ARCH_LIST=9.0 .venv/bin/uv pip install --quiet --python $(OLDEST)
+OLDEST_TORCH := torch==$(shell sed -n 's/^ *torch>=\([^,]*\).*/\1/p' setup.cfg)
+
+$(OLDEST)/.installed: .venv/.created $(METADATA)
+	.venv/bin/uv venv --quiet --clear --python .venv/bin/python $(OLDEST)
+	.venv/bin/python -m pip --python $(OLDEST) install --quiet --no-compile --no-deps \
+		'$(OLDEST_TORCH)+cpu' $(PIP_ARGS) || true
+	$(UV_OLDEST) pip -r requirements/build.txt '$(OLDEST_TORCH)' $(PIP_ARGS)
+	$(UV_OLDEST) --no-build-isolation --resolution lowest-direct $(WHEELS_ONLY) $(PIP_ARGS) \
+		-e '.[$(QUICK_EXTRAS)]'
+	@touch $@
+
+test-oldest: $(OLDEST)/.installed
+	$(OLDEST)/bin/python -m pytest -n 2 -m "not slow and not browser and not locked"
+
 test-newest-short:
 	$(warning test-newest-short is deprecated, and runs all of test-newest)
 	@$(MAKE) test-newest
@@ -228,12 +250,10 @@ gpu-check: venv
 	.venv/bin/python -m rlzoo bench gpu_check $(ARGS)
 
 # Changes the pins that setup.cfg no longer allows; UPGRADE=--upgrade takes the newest versions. The
-# Python and the glibc are the oldest that work; five packages have no wheels.
+# Python and the glibc are the oldest that work.
 UPGRADE ?=
 compile = .venv/bin/uv pip compile --quiet --no-annotate $(UPGRADE) $(PIP_ARGS) \
-	--python-version 3.11.2 --only-binary :all: \
-	--no-binary antlr4-python3-runtime --no-binary deepspeed --no-binary rlzoo-llm \
-	--no-binary cellpylib --no-binary pycosat --no-binary zss \
+	--python-version 3.11.2 $(WHEELS_ONLY) \
 	--no-emit-package rlzoo-llm --no-emit-package setuptools \
 	--custom-compile-command "make $@" --output-file requirements/$(1).txt requirements/$(1).in
 
