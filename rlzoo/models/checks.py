@@ -322,7 +322,10 @@ def takes_row_starts(policy: PreTrainedModel) -> bool:
     The families with gated delta networks do, although transformers does not declare it for them.
     """
     passes_arguments = policy._supports_attention_backend or bool(delta_families(policy))
-    return policy._supports_flash_attn and passes_arguments
+    # A multimodal model may declare no support only because its images need a mask, as Gemma 3
+    # does. Its language model then decides for text.
+    parts = [x for x in (policy, policy.get_decoder()) if isinstance(x, PreTrainedModel)]
+    return passes_arguments and any(part._supports_flash_attn for part in parts)
 
 
 @torch.no_grad()

@@ -65,3 +65,8 @@ def test_only_one_module_switches_the_backend():
     files = Path(rlzoo.__file__).parent.rglob("*.py")
     callers = [file.name for file in files if ".set_attn_implementation(" in file.read_text()]
     assert callers == ["attention.py"]
+
+
+def test_text_is_packed_although_images_need_a_mask(tmp_path):
+    """transformers declares no flash attention for Gemma 3 as a whole, because of its images."""
+    assert is_packed(load_policy(image_models.save_model("gemma3", tmp_path)))
