@@ -31,7 +31,8 @@ def policy_arguments(path: str, max_model_len: int, images: bool) -> dict[str, A
         "scheduling_policy": "priority",
     }
     if images:
-        return arguments | {"limit_mm_per_prompt": IMAGES_ALONE}
+        # As with the config, vLLM would prefer Mistral's own tokenizer format to the trainer's.
+        return arguments | {"limit_mm_per_prompt": IMAGES_ALONE, "tokenizer_mode": "hf"}
     # For text-only prompts, vLLM takes and returns token ids, so it runs without a tokenizer. A
     # multimodal model's processor would need the tokenizer, so it is skipped too.
     return arguments | {"skip_tokenizer_init": True, "language_model_only": True}

@@ -36,7 +36,7 @@ REFUSED_OPTIONS = (
     "override_generation_config",
 )
 # rlzoo sets these arguments, but users may override them.
-OVERRIDABLE = {"block_size", "compilation_config", "scheduling_policy"}
+OVERRIDABLE = {"block_size", "compilation_config", "scheduling_policy", "tokenizer_mode"}
 
 SPECULATIVE = "speculative_config"
 # `vllm.LLM` accepts these shorthands, each of which stands for a key of `speculative_config`.

@@ -12,6 +12,7 @@ from rlzoo.engines import auto
 from rlzoo.engines.base import empty_model
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.engines.vllm.arguments import policy_arguments
 from rlzoo.engines.vllm.classes import ClassState, move_changes_to_subclass
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.engines.vllm.errors import FAILING_FAMILIES
@@ -70,6 +71,17 @@ def test_vllm_reads_a_quantized_release_as_the_trainer_does(tmp_path):
         hf_overrides_kw=arguments["hf_overrides"],
     )
     assert (config.architectures, config.quantization_config) == (["Qwen3MoeForCausalLM"], None)
+
+
+def test_vllm_takes_the_trainers_tokenizer_for_images(tmp_path):
+    """For images vLLM loads a tokenizer, and would choose Mistral's own format."""
+    from vllm.tokenizers.registry import resolve_tokenizer_args
+
+    (tmp_path / "consolidated.safetensors").touch()
+    (tmp_path / "tekken.json").write_text("{}")
+    requested = policy_arguments(str(tmp_path), 16, images=True).get("tokenizer_mode", "auto")
+    mode, *_ = resolve_tokenizer_args(str(tmp_path), tokenizer_mode=requested)
+    assert mode == "hf"
 
 
 def test_class_can_be_built_after_vllm_gave_it_a_constructor():
