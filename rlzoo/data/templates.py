@@ -357,7 +357,7 @@ class PromptTemplate:
             )
         if self.tool_schemas:
             options["tools"] = self.tool_schemas
-        chosen = tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
+        chosen = chosen_template(tokenizer, options)
         if "strftime_now" in template_variables(chosen):
             options["chat_template"] = self.dated_template(tokenizer, options.get("tools"))
         for argument in sorted(arguments):
@@ -810,3 +810,15 @@ def encode_lazily(
             raise too_long_error(prompt, max_prompt_tokens, template.length_hint(prompt, tokenizer))
     hashes = prompts.hashes._replace(max_tokens=max_tokens)
     return LazyPrompts(hashes, create, prompts.sources, prompts.has_images)
+
+
+def chosen_template(tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]) -> str:
+    """Returns the chat template that `apply_chat_template` would render with these options."""
+    try:
+        return tokenizer.get_chat_template(options.get("chat_template"), options.get("tools"))
+    except NotImplementedError as error:
+        raise UserError(
+            f"rlzoo needs a tokenizer with Jinja chat templates, which {type(tokenizer).__name__}"
+            " does not support. For a Mistral model, load the tokenizer with"
+            " AutoTokenizer.from_pretrained(NAME, mistral_format=False), or pass only its name."
+        ) from error

@@ -10,6 +10,7 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
+from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models import loading as hub
 from rlzoo.models.tokenizer import (
@@ -20,6 +21,7 @@ from rlzoo.models.tokenizer import (
     response_text,
     without_special_tokens,
 )
+from rlzoo.types import Prompt
 
 TEXT = "What is 12 + 3045?\n\nLet x be 1."
 
@@ -130,3 +132,10 @@ def test_tekken_file_does_not_choose_the_tokenizer(mistral: Path) -> None:
     tokenizer = load_tokenizer(str(mistral))
     chat = [{"role": "user", "content": TEXT}]
     assert tokenizer.apply_chat_template(chat)["input_ids"] == expected
+
+
+@pytest.mark.vllm
+def test_users_tekken_tokenizer_is_rejected_with_a_fix(mistral: Path) -> None:
+    tokenizer = AutoTokenizer.from_pretrained(mistral)
+    with pytest.raises(UserError, match="MistralCommonBackend.*mistral_format=False"):
+        PromptTemplate().encode([Prompt("0", TEXT, "1")], tokenizer, 4096, "error")
