@@ -40,6 +40,17 @@ TOWER = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
 TOWER |= {"num_attention_heads": 1, "image_size": 28, "patch_size": 14}
 # Keys of a config.json on the hub that vLLM needs, and transformers does not write by default
 BIASED_ROUTER = {"topk_method": "noaux_tc", "scoring_func": "sigmoid"}
+SHARED_EXPERT = {"num_experts": 4, "num_shared_experts": 1, "n_shared_experts": 1}
+SHARED_EXPERT |= {"score_function": "sigmoid", "moe_router_enable_expert_bias": True}
+SHARED_EXPERT |= {"use_bias": False, "use_qkv_bias": False, "use_rmsnorm": True}
+# transformers runs these families with another family's class, and writes the name of that class
+# into config.json. The hub's files have these names instead, by which vLLM finds its own classes.
+HUB_ARCHITECTURES = {
+    "exaone": "ExaoneForCausalLM",
+    "param2moe": "Param2MoEForCausalLM",
+    "sarvam_mla": "SarvamMLAForCausalLM",
+    "sarvam_moe": "SarvamMoEForCausalLM",
+}
 CHANGES: dict[str, Settings] = {
     "afmoe": MIXED | {"score_func": "sigmoid", "route_norm": True, "n_group": 1, "topk_group": 1},
     "axk1": LATENT | BIASED_ROUTER | {"rope_parameters": YARN},
@@ -52,6 +63,7 @@ CHANGES: dict[str, Settings] = {
     "deepseek_v3": LATENT | BIASED_ROUTER | {"rope_parameters": YARN},
     "deepseek_v32": LATENT | BIASED_ROUTER,
     "deepseek_v4": {"head_dim": 512, "num_key_value_heads": 1, "o_groups": 2, "o_lora_rank": 64},
+    "dots3_note_text": {"num_key_value_heads": 4},
     "ernie4_5_moe": {"moe_k": 2},
     "falcon": {"ffn_hidden_size": 4 * WIDTH},
     "falcon_h1": MAMBA | {"mamba_d_ssm": 256, "mamba_n_groups": 1},
@@ -90,11 +102,14 @@ CHANGES: dict[str, Settings] = {
     "nemotron_h": {"layers_block_type": ["linear_attention", "full_attention", "mlp"]}
     | {"mamba_num_heads": 8, "mamba_head_dim": 32, "n_groups": 1, "sliding_window": None},
     "olmo_hybrid": LINEAR,
+    "param2moe": SHARED_EXPERT,
     "phimoe": {"attention_bias": True, "lm_head_bias": True},
     "qwen3_5_moe_text": LINEAR,
     "qwen3_5_text": LINEAR,
     "qwen3_next": LINEAR,
     "qwen4_exp_text": tiny.INDEXED | {"indexer_head_dim": 128, "output_gate_type": "sigmoid"},
+    "sarvam_mla": {"num_key_value_heads": 4, "q_lora_rank": None, "num_experts": 4},
+    "sarvam_moe": SHARED_EXPERT | {"embedding_dropout": 0.0},
     "zamba2": tiny.SPECIAL["zamba2"] | {"num_key_value_heads": 4},
 }
 
@@ -106,6 +121,9 @@ def save_model(family: str, folder: Path) -> str:
     model = AutoModelForCausalLM.from_config(config)
     perturb(model)
     model.save_pretrained(folder)
+    if family in HUB_ARCHITECTURES:
+        model.config.architectures = [HUB_ARCHITECTURES[family]]
+        model.config.save_pretrained(folder)
     load_tokenizer("tiny").save_pretrained(folder)
     return str(folder)
 

@@ -13,6 +13,7 @@ CPU_LIMITS = {  # by a pattern of vLLM's error
     "module 'triton' has no attribute": "Triton",
 }
 IN_BFLOAT16 = ("requires BF16", "not tried: vLLM has its attention only in bfloat16")
+DROPPED_KEY = "not tried: vLLM 0.32 needs the original {}, which transformers' config does not keep"
 REASONS = {  # by family: a pattern of the problem, and the entry of the table
     "apertus": (
         r"differ by 0\.00",
@@ -22,12 +23,22 @@ REASONS = {  # by family: a pattern of the problem, and the entry of the table
         "mlp_layer_types",
         "not tried: vLLM cannot read the config.json that transformers writes for a small model",
     ),
+    "dots3_note": (
+        "vision adapter output width",
+        "not tried: the benchmark cannot shrink its towers; see dots3_note_text",
+    ),
+    "dots3_note_text": (
+        "failed to be inspected",
+        "not tried: vLLM cannot import its model on a CPU",
+    ),
     "gemma3n": ("timm", "not tried: its tower needs timm; see gemma3n_text"),
     "inkling_text": ("rlzoo computes other log-probs", "not tried: rlzoo refuses the family"),
     # The second error is that of a vLLM whose inspection of the class has imported numba.
     "kimi_linear": ("cutlass|_lib_fn_wrapper", "not tried: vLLM's model needs packages for CUDA"),
+    "param2moe": ("no attribute 'rope_theta'", DROPPED_KEY.format("rope_theta")),
     "qwen4_exp": IN_BFLOAT16,
     "qwen4_exp_text": IN_BFLOAT16,
+    "sarvam_mla": ("Head dimension 64", DROPPED_KEY.format("head_dim")),
 }
 
 
