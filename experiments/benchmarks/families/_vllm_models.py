@@ -40,7 +40,7 @@ TOWER = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
 TOWER |= {"num_attention_heads": 1, "image_size": 28, "patch_size": 14}
 # Keys of a config.json on the hub that vLLM needs, and transformers does not write by default
 BIASED_ROUTER = {"topk_method": "noaux_tc", "scoring_func": "sigmoid"}
-SHARED_EXPERT = {"num_experts": 4, "num_shared_experts": 1, "n_shared_experts": 1}
+SHARED_EXPERT: Settings = {"num_experts": 4, "num_shared_experts": 1, "n_shared_experts": 1}
 SHARED_EXPERT |= {"score_function": "sigmoid", "moe_router_enable_expert_bias": True}
 SHARED_EXPERT |= {"use_bias": False, "use_qkv_bias": False, "use_rmsnorm": True}
 # transformers runs these families with another family's class, and writes the name of that class

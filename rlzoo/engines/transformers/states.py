@@ -86,7 +86,7 @@ def cache_layer_kinds(config: PretrainedConfig) -> list[type]:
     return [DYNAMIC_LAYER_TYPE_MAPPING.get(name, object) for name in names]
 
 
-class StateKVLayer(LinearAttentionAndFullAttentionLayer, KVLayer):  # type: ignore[misc,override]
+class StateKVLayer(LinearAttentionAndFullAttentionLayer, KVLayer):  # type: ignore[misc]
     """The cache of a layer with both recurrent states and attention, as in Falcon-H1."""
 
 
