@@ -20,8 +20,9 @@ def slots_counted(
     Args:
         phase: names what is being done at the moment.
         of: modules whose calls are the passes. One of the embedding is one forward pass of the
-            backbone, whoever makes it; layers are called again where gradient checkpointing
-            computes them anew. Their first argument has ids, or hidden states of the last axis.
+            backbone, whoever makes it. A part of a decoder layer, such as its MLP, is called again
+            when gradient checkpointing recomputes it. The layer's own `forward` may not be. The
+            first argument has ids, or hidden states of the last axis.
     """
     counts: Counter[str] = Counter()
     forward: Any = of.forward

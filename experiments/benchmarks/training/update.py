@@ -35,7 +35,7 @@ import numpy as np
 import torch
 from lightning.pytorch.plugins.precision import Precision
 from transformers import PreTrainedModel
-from transformers.models.qwen2.modeling_qwen2 import Qwen2DecoderLayer
+from transformers.models.qwen2.modeling_qwen2 import Qwen2MLP
 
 from rlzoo.algos import GRPO
 from rlzoo.errors import check_at_least
@@ -129,7 +129,7 @@ def trained(responses: int, seed: int, ranks: int, checkpointing: bool) -> Passe
     units = training_groups(algo, rollouts)
     tokens = sum(rollouts.num_tokens(i) for i in range(len(rollouts)))
     layers, calls, microbatches = algo.policy.config.num_hidden_layers, 0, []
-    with slots_counted(of=Qwen2DecoderLayer) as counts:
+    with slots_counted(of=Qwen2MLP) as counts:
         for rank in range(ranks):
             algo.trainer = SimpleNamespace(  # type: ignore[assignment]  # what the step asks for
                 world_size=ranks, global_rank=rank, precision_plugin=Precision()
