@@ -1,17 +1,12 @@
 """Policies whose adapters have an effect, and their log-probs."""
 
-from importlib.metadata import version
-
 import torch
-from packaging.version import Version
 
 from rlzoo.engines.diagnosis.causes import probe_sequences
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.lora.adapters import is_adapter
 
 CPU = torch.device("cpu")
-# Older versions of peft take the layers of a mixture's dense MLPs for its experts.
-IS_OLD_PEFT = Version(version("peft")) < Version("0.22")
 
 
 def stirred(policy):

@@ -1,7 +1,9 @@
 """The default adapters take effect in any family, and a resumed run keeps those that it has."""
 
+import peft
 import pytest
 import torch
+from packaging.version import Version
 from peft import PeftModel
 
 from rlzoo import GRPO, RolloutDataModule
@@ -17,7 +19,6 @@ from rlzoo.models.lora.coverage import warn_of_frozen_parts
 from rlzoo.models.lora.default_layers import LORA_LAYERS
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo_bench.families._tiny_models import tiny_model
-from tests.models.adapted import IS_OLD_PEFT
 from tests.models.saved_policies import FEW, LORA, SMALL_STEP, directory, fit, random_model
 from tests.simulated_gpu.short_runs import by_parity
 from tests.strategies.steps import FAMILIES
@@ -25,6 +26,8 @@ from tests.strategies.steps import FAMILIES
 pytestmark = pytest.mark.slow
 
 TOKENS = torch.arange(16)[None] % 12 + 3
+# Older versions of peft take the layers of a mixture's dense MLPs for its experts.
+IS_OLD_PEFT = Version(peft.__version__) < Version("0.22")
 MLP = {"gate_proj", "up_proj", "down_proj"} if IS_OLD_PEFT else set()
 # The last names of the linear layers that a family's default adapters leave out.
 LEFT_OUT = {

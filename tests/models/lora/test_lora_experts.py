@@ -13,8 +13,10 @@ from rlzoo.loop.checks.trainer_checks import check_lora_strategy
 from rlzoo.memory.inputs import count_adapters
 from rlzoo.models.lora.adapters import (
     add_lora,
+    check_adapted,
     check_same_lora,
     initial_policy,
+    linear_layers,
     lora_of,
     merged_weights,
 )
@@ -63,6 +65,15 @@ def test_merged_weights_compute_the_policy(family, experts):
 def test_settings_that_cannot_reach_the_experts_are_refused(family, lora, message):
     with pytest.raises(UserError, match=message):
         add_lora(tiny_model(family), lora)
+
+
+def test_adapters_that_peft_moves_to_experts_are_refused():
+    """peft 0.21 adapts the experts when it is given the names of a mixture's dense layers."""
+    policy = tiny_model("glm4_moe")
+    targets = [name for name in linear_layers(policy) if name.endswith(("o_proj", "down_proj"))]
+    add_lora(policy, EXPERTS | {"target_modules": ["o_proj"]})
+    with pytest.raises(UserError, match=r"experts.* would not train as set.* to \['o_proj'\]"):
+        check_adapted(policy, targets, experts=[])
 
 
 def test_experts_are_refused_under_zero3_and_in_a_resume_without():
