@@ -53,7 +53,9 @@ def instruction(schema):
 
 
 def extract(client):
-    reply = client.chat.completions.parse(model="m", messages=[user("Ann")], response_format=Person)
+    # Older versions of openai have `parse` only among their beta features.
+    chat = client.chat if hasattr(client.chat.completions, "parse") else client.beta.chat
+    reply = chat.completions.parse(model="m", messages=[user("Ann")], response_format=Person)
     return reply.choices[0].message.parsed.age / 100
 
 
