@@ -108,6 +108,15 @@ def test_one_layer_of_each_kind_stays():
     }
 
 
+def test_tower_keeps_one_layer_and_fits_its_projector():
+    """These are settings of Muse Glimmer."""
+    tower = {"hidden_size": 1536, "merge_size": 2, "num_hidden_layers": 50}
+    tower["layer_types"] = ["window_attention", "full_attention"] * 25
+    small = shrink_config({"vision_config": tower, "out_hidden_size": 6144})
+    assert small["vision_config"]["layer_types"] == ["window_attention"]
+    assert small["out_hidden_size"] == 4 * small["vision_config"]["hidden_size"]
+
+
 @pytest.mark.parametrize(("base_gap", "result"), [(0, "fails"), (0.002, "fails"), (1, "limit")])
 def test_limit_needs_a_failure_of_the_untrained_model(base_gap, result, hybrid):
     """The engine here scores the trained policy wrongly, and the base with the given error."""

@@ -21,7 +21,7 @@ LIMITS = {
     for limit, keys in [
         (WIDTH, "hidden_size out_hidden_size output_proj_dims block_dim conv_dim conv_dim_out"),
         (WIDTH, "vision_output_dim projector_input_dim projector_output_dim mm_embed_dim"),
-        (WIDTH, "q_lora_rank moe_latent_size"),
+        (WIDTH, "q_lora_rank moe_latent_size projector_hidden_size"),
         (VOCABULARY, "vocab_size vocab_size_per_layer_input unpadded_vocab_size"),
         (MLP_WIDTH, "intermediate_size intermediate_size_mlp dense_intermediate_size"),
         (MLP_WIDTH, "ffn_hidden_size ffn_dim"),
@@ -75,9 +75,32 @@ def shrink_config(config: Settings) -> Settings:
         small |= keep_layers(config, representative_layers(config))
     for key in ("vision_config", "audio_config"):
         if config.get(key):
-            depths = config[key].keys() & {"depth", "num_hidden_layers"}
-            small[key] = shrink_widths(config[key]) | dict.fromkeys(depths, 1)
+            small[key] = shrink_tower(config[key])
+    if projects_merged_patches(config):
+        tower = small["vision_config"]
+        # vLLM reads this size from the tower's settings, and defaults to the published one.
+        small["out_hidden_size"] = tower["output_dim"] = merged_width(tower)
     return small
+
+
+def shrink_tower(tower: Settings) -> Settings:
+    """Returns the settings of a narrow tower that has only its first layer."""
+    small = shrink_widths(tower) | dict.fromkeys(tower.keys() & {"depth", "num_hidden_layers"}, 1)
+    if "layer_types" in tower:
+        small["layer_types"] = tower["layer_types"][:1]
+    return small
+
+
+def merged_width(tower: Settings) -> int:
+    """Returns the number of features in a square of patches that a vision tower merges."""
+    return int(tower["hidden_size"] * tower["merge_size"] ** 2)
+
+
+def projects_merged_patches(config: Settings) -> bool:
+    """Returns whether `out_hidden_size` is the size of merged patches, as in Muse Glimmer."""
+    tower = config.get("vision_config") or {}
+    has_sizes = tower.keys() >= {"hidden_size", "merge_size"}
+    return has_sizes and config.get("out_hidden_size") == merged_width(tower)
 
 
 def shrink_widths(config: Settings) -> Settings:
