@@ -29,9 +29,10 @@ from rlzoo.learning.traits import updates_per_step
 from rlzoo.loop.out_of_memory import Repeat, run_once
 from rlzoo.models.attention import shares_prompts
 from rlzoo.models.gather import gathered_in_place, run_as_forward
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import response_hidden
 from rlzoo.models.rounding import number_format, rounding_errors
-from rlzoo.models.vocabulary import full_precision, transform_of
+from rlzoo.models.vocabulary import full_precision
 from rlzoo.types import RolloutBatch, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world
 

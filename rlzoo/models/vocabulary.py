@@ -21,7 +21,6 @@ from rlzoo.models.compiled import kernel
 from rlzoo.models.cpu import MIN_WIDTH, onednn_linear, prefers_onednn
 from rlzoo.models.gather import HALF, full_shape
 from rlzoo.models.logit_transform import PLAIN, LogitTransform
-from rlzoo.models.logit_transform import transform_of as transform_of
 
 # The number of float32 elements in a tile of logits. 8 MiB fit into a CPU's cache, and 256 MiB keep
 # a GPU busy.

@@ -15,8 +15,9 @@ from rlzoo.learning.scoring import scoring_batches
 from rlzoo.models.attention import is_packed
 from rlzoo.models.gather import gathered_in_place, run_as_forward
 from rlzoo.models.gradnorms import backward_norms, head_gradient_norms
+from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.logprobs import response_hidden
-from rlzoo.models.vocabulary import has_float32_output, transform_of
+from rlzoo.models.vocabulary import has_float32_output
 from rlzoo.samplers.base import Sampler, successes
 from rlzoo.types import NormOf, Rollouts, collate
 from rlzoo.utils.ranks import all_gather, world

@@ -10,6 +10,7 @@ from rlzoo.learning.microbatching import AUTO_TOKENS
 from rlzoo.learning.traits import Traits
 from rlzoo.logs.limits import AddedResponses
 from rlzoo.memory.workload import Hardware
+from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.loaded import check_model
 from rlzoo.models.origin import Origin
 from rlzoo.models.quantization import quantization_of
@@ -33,7 +34,7 @@ class UsersPolicy(PolicySource):
         """Keeps the model's attention and gradient checkpointing as the user has set them."""
         return super().options_of(model) | {
             "attention": model.config._attn_implementation,
-            "gradient_checkpointing": model.is_gradient_checkpointing,
+            "gradient_checkpointing": is_checkpointing(model),
         }
 
 
