@@ -183,8 +183,8 @@ def is_within_batch(trainer: Trainer | None) -> bool:
     """Returns whether a Trainer has begun a training batch without finishing it."""
     if trainer is None:
         return False
-    progress = trainer.fit_loop.epoch_loop.batch_progress.current
-    return progress.ready > vars(progress)["processed"]
+    counts: dict[str, int] = vars(trainer.fit_loop.epoch_loop.batch_progress.current)
+    return counts["ready"] > counts["processed"]
 
 
 def run_length(trainer: Trainer | None, steps_per_epoch: int) -> RunLength:
