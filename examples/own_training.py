@@ -87,7 +87,10 @@ def main(mode: str, seed: int = 1) -> tuple[float, float]:
         train_in_a_loop(policy, data, NUM_STEPS)
     else:
         trainer = Trainer(
-            accelerator="cpu", max_steps=NUM_STEPS, limit_val_batches=0, callbacks=[GVM()]
+            accelerator="cpu",
+            max_steps=NUM_STEPS,
+            limit_val_batches=0,
+            callbacks=[GVM()],
         )
         trainer.fit(PolicyGradient(policy), datamodule=data)
     after = validation_accuracy(policy, data)
