@@ -14,6 +14,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 from transformers.core_model_loading import revert_weight_conversion
+from transformers.utils.logging import EmptyTqdm, set_tqdm_hook
 
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.base_files import WEIGHTS, BaseFiles
@@ -117,7 +118,12 @@ def write_config(view: PreTrainedModel, folder: Path, base: BaseFiles | None) ->
     """Writes the config of a `plain_view` and any code of its own, and returns the config."""
     # transformers may refuse to save the model's own generation config; see `generation_fault`.
     view.generation_config = GenerationConfig()
-    view.save_pretrained(folder, state_dict={})
+    # No weights are written here, so transformers would show an empty progress bar.
+    previous_hook = set_tqdm_hook(lambda _, arguments, options: EmptyTqdm(*arguments, **options))
+    try:
+        view.save_pretrained(folder, state_dict={})
+    finally:
+        set_tqdm_hook(previous_hook)
     (folder / WEIGHTS).unlink(missing_ok=True)
     config = view.config
     if base is None or not base.untrained_names:

@@ -161,6 +161,14 @@ def test_language_model_that_a_program_took_out_is_saved(route, tmp_path):
     assert_same_logprobs(load_completely(own_class(out), out), algo.policy)
 
 
+def test_saving_shows_no_empty_progress_bar(tmp_path, capsys, monkeypatch):
+    algo = GRPO("tiny")
+    algo.configure_model()
+    monkeypatch.setattr(transformers.utils.logging, "_tqdm_active", True)
+    algo.save_pretrained(tmp_path / "out")
+    assert "shards" not in capsys.readouterr().err
+
+
 def test_missing_processor_files_get_one_warning(bases, tmp_path, caplog):
     without_processor = shutil.ignore_patterns("*processor_config.json")
     base = shutil.copytree(bases("nested"), tmp_path / "base", ignore=without_processor)
