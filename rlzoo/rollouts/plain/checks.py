@@ -38,14 +38,14 @@ def check_settings(data: RolloutDataModule) -> None:
         needs_algorithm(f"Training in {num_processes} processes", "Use one process and one device")
     settings = {
         f"max_staleness={data.max_staleness}": data.max_staleness > 0,
-        "prefetch=True (pipeline=one_step)": data.prefetch,
+        "Prefetching (pipeline=one_step)": data.prefetch,
         f"partial_rollout_tokens={data.partial_rollout_tokens}": data.partial_rollout_tokens,
         f"replay={data.replay}": data.replay is not None,
         "offload_trainer=True": data.offload_trainer is True,
     }
     for setting, is_set in settings.items():
         if is_set:
-            needs_algorithm(setting, "Remove it from RolloutDataModule")
+            needs_algorithm(setting, "Remove the argument from RolloutDataModule")
 
 
 def check_parts(data: RolloutDataModule) -> None:
@@ -116,8 +116,8 @@ def check_has_trainer(data: RolloutDataModule) -> Trainer:
     """Returns the Trainer that asks for a data loader."""
     if data.trainer is None:
         raise UserError(
-            "The data loaders of RolloutDataModule need a Trainer. Pass datamodule=data to"
-            " trainer.fit or trainer.validate, or iterate over data.rollouts(policy)."
+            "The data loaders of RolloutDataModule need a Trainer. Call"
+            " trainer.fit(module, datamodule=data), or iterate over data.rollouts(policy)."
         )
     return data.trainer
 

@@ -12,6 +12,7 @@ FAMILIES = {  # with the changes that make them small, or give them a layer of a
     **dict.fromkeys(("qwen3_5_text", "qwen3_5_moe_text", "qwen3_next"), DELTA),
     **dict.fromkeys(("lfm2", "lfm2_moe", "olmo_hybrid", "zaya", "zamba2"), {}),
     **dict.fromkeys(("bamba", "falcon_h1", "granitemoehybrid"), {}),
+    **dict.fromkeys(("bailing_hybrid", "lara_mini", "lfm3"), {}),
     **dict.fromkeys(("mamba", "falcon_mamba"), {}),
     "mamba2": {"state_size": 8},
     "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1},
