@@ -1,8 +1,12 @@
 """docs/curation.md: its examples run, and do what the page says."""
 
+import subprocess
+from unittest import mock
+
 import pandas as pd
 import pytest
 
+from tests.helpers.forked_popen import ForkedPopen
 from tests.helpers.manual import follow_page
 from tests.manual.short_runs import ONE_STEP, SHORT_RESPONSES, TRAINING_ONLY
 
@@ -14,7 +18,8 @@ def reader(tmp_path_factory):
     folder = tmp_path_factory.mktemp("curation")
     stand_ins = {"max_responses=256": "max_responses=32"}
     settings = (*ONE_STEP, SHORT_RESPONSES, *TRAINING_ONLY)
-    return follow_page("docs/curation.md", folder, replace=stand_ins, run_settings=settings)
+    with mock.patch.object(subprocess, "Popen", ForkedPopen):
+        return follow_page("docs/curation.md", folder, replace=stand_ins, run_settings=settings)
 
 
 def remaining(reader, name):

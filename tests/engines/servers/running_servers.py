@@ -24,6 +24,7 @@ QUICK_START = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the worker needs no process of its own, as on one GPU
     "TORCHDYNAMO_DISABLE": "1",  # or the first request compiles vLLM's sampler
 }
+FORKING_SERVER = "tests.engines.servers.forking_server"
 PARAMS = SamplingParams(1.0, 24)
 Server = Program | subprocess.Popen
 
@@ -53,8 +54,8 @@ def served(
 def start_server(command: Sequence[str], log: Path, environment: dict[str, str]) -> Server:
     """In a process group of its own. It is a fork only on a CPU: CUDA allows none."""
     if not torch.cuda.is_available():
-        module, *arguments = command[2:]  # python -m
-        return Program(module, arguments, log, variables=environment)
+        arguments = command[2:]  # what follows `python -m`
+        return Program(FORKING_SERVER, arguments, log, variables=environment)
     with log.open("w") as file:
         return subprocess.Popen(command, env=environment, stdout=file, stderr=file, process_group=0)
 
