@@ -11,7 +11,7 @@ import tempfile
 import time
 import warnings
 from collections.abc import Generator, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 from unittest import mock
@@ -138,9 +138,21 @@ for cache in ("HF_DATASETS_CACHE", "HF_ASSETS_CACHE"):  # of this process and al
         atexit.register(shutil.rmtree, os.environ[cache], ignore_errors=True)
 
 
+def ignore_source_constants() -> None:
+    """Stops Hypothesis from drawing the literals that it finds in imported source files.
+
+    Its examples would depend on which tests had run before, and each worker would spend seconds on
+    parsing rlzoo. Hypothesis has no setting for this, and its older versions don't do it.
+    """
+    name = "hypothesis.internal.conjecture.providers.is_local_module_file"
+    with suppress(AttributeError):
+        mock.patch(name, lambda _: False).start()
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Makes each of pytest's processes ready to run tests in."""
     memoize_hydra()
+    ignore_source_constants()
     guard_sockets()
     if not hasattr(config, "workerinput"):  # of xdist: this process hands tests out
         config.pluginmanager.register(OutputCheck())
