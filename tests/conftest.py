@@ -30,6 +30,7 @@ pytest_plugins = [
     "tests.helpers.sweeps",
     "tests.helpers.changed",
     "tests.helpers.needs",
+    "tests.helpers.disk_space",
 ]
 # These folders need other environments, and each has a target of its own in the Makefile.
 collect_ignore = ["newest", "cuda_wheels", "integrations"]

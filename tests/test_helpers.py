@@ -1,4 +1,8 @@
-"""What helpers/memoized.py remembers changes no configuration."""
+"""Tests of helpers/memoized.py and helpers/disk_space.py."""
+
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -30,3 +34,30 @@ def test_a_list_of_defaults_may_refer_to_another_choice(tmp_path):
             (tmp_path / group / f"{name}.yaml").write_text(f"name: {name}")
     with hydra_config(["first=b"], "main", tmp_path) as cfg:
         assert cfg.second.name == "b"
+
+
+WRITING_TEST = """
+import pytest
+
+@pytest.mark.parametrize("passes", [True, False])
+def test_write(passes, tmp_path, pytestconfig):
+    (tmp_path / "run").mkdir()
+    (tmp_path / "run" / "weights").touch()
+    (tmp_path / "link").symlink_to(pytestconfig.rootpath / "shared")
+    assert passes
+"""
+
+
+@pytest.mark.slow
+def test_only_a_failing_test_keeps_its_files(tmp_path):
+    (tmp_path / "test_write.py").write_text(WRITING_TEST)
+    (tmp_path / "shared").mkdir()
+    (tmp_path / "shared" / "model").touch()
+    command = [sys.executable, "-m", "pytest", "-p", "tests.helpers.disk_space", "--basetemp=out"]
+    environment = {"PYTHONPATH": str(Path(__file__).parents[1])}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert "1 failed, 1 passed" in result.stdout
+    assert not any((tmp_path / "out" / "test_write_True_0").iterdir())
+    assert (tmp_path / "out" / "test_write_False_0" / "run" / "weights").exists()
+    assert (tmp_path / "shared" / "model").exists()
