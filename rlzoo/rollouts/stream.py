@@ -79,6 +79,7 @@ class RolloutStream:
             UserError: too many responses could not be scored.
         """
         data = self.data
+        data.check_fixed_settings()
         self.ensure_budgets()
         with self.log.recording():
             if data.replay_files:

@@ -101,6 +101,7 @@
 - [a rank that was suspended blames the others, RankWatch.watch, "time.monotonic() - last > 5 * BEAT", "False", tests/utils/test_ranks.py]
 - [what was drawn ahead is not saved, RolloutStream.state_dict, "{'queue': self.queue.state_dict(), 'partial': self.partial.state_dict(), 'pilots': self.pilots.state_dict(), **self.generator.state_dict()}", "{'queue': [], 'partial': self.partial.state_dict(), 'pilots': self.pilots.state_dict(), **self.generator.state_dict()}", tests/loop/test_pipeline.py]
 - [a partial rollout is lost in a resume, RolloutStream.load_state_dict, "self.partial.load_state_dict(state['partial'])", pass, tests/rollouts/test_partial_rollouts.py -k plain_trainer]
+- [a new temperature is ignored, fixed_settings.check_unchanged, "current != original", "False", tests/rollouts/test_fixed_settings.py]
 - [validation costs what it will, Validation.interval, self.cost(data) * (1 - SHARE) / SHARE, self.cost(data), tests/config/assembly/test_sizes.py]
 - [weights are not compared after a sleep, CHECKED_SYNCS, "2", "1", tests/loop/test_guards.py]
 - [NaN weights reach the engine, refuse_broken, "all_gather(broken_weights(stored_weights(policy).items()))", "[]", tests/loop/test_guards.py]
