@@ -50,10 +50,11 @@ def test_write(passes, tmp_path, pytestconfig):
 
 @pytest.mark.slow
 def test_only_a_failing_test_keeps_its_files(tmp_path):
-    (tmp_path / "test_write.py").write_text(WRITING_TEST)
+    (tmp_path / "writing.py").write_text(WRITING_TEST)
     (tmp_path / "shared").mkdir()
     (tmp_path / "shared" / "model").touch()
-    command = [sys.executable, "-m", "pytest", "-p", "tests.helpers.disk_space", "--basetemp=out"]
+    command = [sys.executable, "-m", "pytest", "writing.py", "--basetemp=out"]
+    command += ["-p", "tests.helpers.disk_space"]
     environment = {"PYTHONPATH": str(Path(__file__).parents[1])}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""Frees the files of each test that passes. Together they would take about 8 GB in one run of CI.
+"""Frees the files of each test that passes. Together they would take about 7 GB in one run of CI.
 
 With `tmp_path_retention_policy = failed`, pytest would delete the folder itself and give its path
 to the next test case. Caches that are keyed by path would then be stale, and a shared process
