@@ -41,7 +41,7 @@ class Gathering(rlzoo.GRPO):
         checkpoint["module_ranks"] = gather_ranks(self)
 
 
-@pytest.mark.sweep("fsdp")
+@pytest.mark.heavy
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_save_hooks_may_gather(strategy, tmp_path):
     algorithm = ("algo=tests.callbacks.test_best_weights.Gathering", "algo.kl_coef=0.1")

@@ -91,7 +91,7 @@ def as_launcher(rank, folder, name):
         train(folder, strategy=name, devices=2)
 
 
-@pytest.mark.sweep("ddp", "ddp_spawn_find_unused_parameters_true")
+@pytest.mark.sweep("ddp")
 @pytest.mark.parametrize("name", [*DDP_NAMES, "fsdp", *ZERO])
 def test_two_ranks_train_and_log_as_one(name, expected, tmp_path):
     if any(method in name for method in ("spawn", "fork", "notebook")):

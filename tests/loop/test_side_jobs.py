@@ -98,7 +98,7 @@ def uninterrupted(tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("update")
+@pytest.mark.heavy
 @pytest.mark.parametrize("phase", ["generation", "update", "validation"])
 def test_ctrl_c_through_tee_saves_and_resumes_equally(phase, uninterrupted, tmp_path):
     run_dir = tmp_path / "run"

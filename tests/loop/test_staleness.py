@@ -219,7 +219,7 @@ def test_what_cannot_be_stale_is_refused(options, fix, tmp_path):
     assert "max_staleness=2" in message and fix in message
 
 
-@pytest.mark.sweep("32-true")
+@pytest.mark.heavy
 @pytest.mark.parametrize("precision", ["32-true", "bf16-true"])
 def test_train_runs_tools_with_it(precision, tmp_path):
     settings = dict(option.split("=") for option in calling.OPTIONS if "environment" in option)

@@ -124,8 +124,8 @@ def average_and_resume(rank, port, strategy, model, checkpoint):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 @pytest.mark.deepspeed
-@pytest.mark.sweep("fsdp")
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp", "deepspeed_zero2", "deepspeed_zero3"])
 def test_two_ranks_average_and_resume_in_half_precision(strategy, tmp_path):
     model = directory(random_model(0, initializer_range=0.1), tmp_path / "model")

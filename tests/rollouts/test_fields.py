@@ -422,7 +422,7 @@ class ReadsEchoes(GRPO):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("open groups")
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "options",
     [("partial_rollout_tokens=2",), ("sampler=gvm", "datamodule.prompts_per_epoch=16")],

@@ -42,7 +42,7 @@ METHODS = {
 }
 
 
-@pytest.mark.sweep("SPO", "LUFFY", "ExGRPO", "SvS", "VeriFree")
+@pytest.mark.sweep("SPO", "LUFFY")
 @pytest.mark.parametrize("name", METHODS)
 def test_published_method_is_a_subclass(name, tmp_path):
     algo = getattr(methods, name)("tiny", lr=1e-4, updates=2)
@@ -80,7 +80,7 @@ SETUPS = {
 }
 
 
-@pytest.mark.sweep("deepspeed_zero3")
+@pytest.mark.sweep("lora")
 @pytest.mark.parametrize("setup", SETUPS)
 def test_random_calls_are_counted_and_resume_exactly(setup, tmp_path):
     options = (*RANDOM, *SETUPS[setup], f"seed={[*SETUPS].index(setup)}", "limits.max_updates=6")

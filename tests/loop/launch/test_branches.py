@@ -133,6 +133,7 @@ def test_branch_without_a_shaping_part_keeps_the_accuracies(trunk, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.heavy
 def test_branch_with_another_score_begins_at_its_fork(trunk, tmp_path):
     branch_from(trunk, tmp_path, *SHAPED, "resume=weights", "datamodule.max_response_tokens=2")
     assert read_run(tmp_path).history().steps == [2, 3]

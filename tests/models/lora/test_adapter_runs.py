@@ -94,6 +94,7 @@ def test_sharded_run_starts_from_it(strategy, mode, tuned, tmp_path):
     assert_near(sft.load(tmp_path / "run" / "policy"), tuned)
 
 
+@pytest.mark.heavy
 def test_loaded_multimodal_peft_model_trains(tmp_path, caplog):
     layouts.nested(tmp_path / "base")
     model = sft.fine_tune(tmp_path / "base", tmp_path / "adapter", target_modules=["q_proj", "qkv"])

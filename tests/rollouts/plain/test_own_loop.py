@@ -45,7 +45,7 @@ def fit_algorithm(algo, folder, sampler, num_steps, **settings):
     return algo.policy
 
 
-@pytest.mark.sweep("gvm-score", "pods-score")
+@pytest.mark.sweep("gvm-score")
 @pytest.mark.parametrize("truncated", ["score", "drop"])
 @pytest.mark.parametrize("name", CHOOSING_SAMPLERS)
 def test_gradients_of_the_example_are_those_of_grpo(name, truncated, tmp_path):

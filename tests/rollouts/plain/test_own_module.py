@@ -82,7 +82,7 @@ def test_resume_is_exact_within_and_between_epochs(sampler, kind, tmp_path):
         assert costs_of(data) == costs_of(whole_data), name
 
 
-@pytest.mark.sweep("5")
+@pytest.mark.heavy
 @pytest.mark.parametrize("failing_call", [3, 5, 6])
 def test_checkpoint_after_an_error_repeats_the_failed_step(failing_call, tmp_path, monkeypatch):
     def fit(*callbacks, ckpt_path=None):
