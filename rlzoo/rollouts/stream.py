@@ -79,7 +79,6 @@ class RolloutStream:
             UserError: too many responses could not be scored.
         """
         data = self.data
-        data.check_fixed_settings()
         self.ensure_budgets()
         with self.log.recording():
             if data.replay_files:
@@ -125,6 +124,7 @@ class RolloutStream:
         """
         data = self.data
         if self.step_start is None:
+            data.check_fixed_settings()
             self.step_start = StepStart(self)
             self.learner.begin_step(data.rollout_step)
         if not data.has_budgets and not data.steps_ahead:

@@ -1,15 +1,17 @@
 """Assigning a setting that a data module has already read raises an error."""
 
 from contextlib import closing
+from unittest import mock
 
 import pytest
 from lightning.pytorch.callbacks import LambdaCallback
 
-from rlzoo import GRPO, RolloutDataModule, Uniform
+from rlzoo import GRPO, GVM, RolloutDataModule, Uniform
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rollouts.stream import RolloutStream
 from tests.rollouts.plain.small_training import make_data, make_policy, make_trainer
 
 pytestmark = pytest.mark.slow
@@ -82,3 +84,17 @@ def test_validation_after_a_fit_takes_only_its_own_settings(tmp_path):
     data.temperature = 0.5
     with pytest.raises(UserError, match="temperature was changed from 0.7 to 0.5"):
         trainer.validate(algo, datamodule=data)
+
+
+@pytest.mark.heavy
+def test_error_comes_before_any_pilots_are_generated(tmp_path, monkeypatch):
+    generate_pilots = mock.create_autospec(
+        RolloutStream.generate_pilots, side_effect=RolloutStream.generate_pilots
+    )
+    monkeypatch.setattr(RolloutStream, "generate_pilots", generate_pilots)
+    data = make_data(sampler=GVM())
+    cool = LambdaCallback(on_train_epoch_end=lambda *_: setattr(data, "temperature", 0.5))
+    trainer = make_trainer(tmp_path, max_epochs=2, callbacks=[cool])
+    with pytest.raises(UserError, match="temperature was changed"):
+        trainer.fit(GRPO("tiny", updates=1), datamodule=data)
+    assert generate_pilots.call_count == 1  # for the first epoch only
