@@ -107,6 +107,7 @@
 - [NaN weights reach the engine, refuse_broken, "all_gather(broken_weights(stored_weights(policy).items()))", "[]", tests/loop/test_guards.py]
 - [a weight sync compares only early positions, WeightSync.compare, data.max_prompt_tokens + data.params.max_response_tokens, "0", tests/callbacks/test_long_probe.py]
 - [a wrong sync goes unnoticed among old tokens, WeightSync.sync, "not check and self.check == 'first' and algo.mismatch.is_asynchronous", "False", tests/loop/test_staleness.py -k wrong_sync]
+- [an asynchronous sync loads the weights twice, WeightSync.sync, "agrees_roughly(host.engine, expected, module)", "False", tests/simulated_gpu/test_offload.py -k loads_the_weights_once]
 
 # rlzoo/cli
 - [a trial counts the start of the verifier in every step, Trial.on_train_epoch_start, "not self.result.signals", "False", tests/cli/test_trial.py -k counts_once]

@@ -20,6 +20,7 @@ from transformers import AutoModelForCausalLM, modeling_utils
 from rlzoo import PPO, RolloutDataModule
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.engines.weight_sync import CHECKED_SYNCS, WeightSync
 from rlzoo.errors import UserError
 from rlzoo.memory import formulas, inputs, offload
 from rlzoo.memory.host_state import HostState
@@ -123,17 +124,27 @@ def test_asynchronous_sync_loads_the_weights_once(tmp_path):
 
 
 def count_loads(folder: Path) -> None:
-    versions = []
+    # Loads are counted per sync, not per weight version. Thread timing decides which responses are
+    # sampled, and a step whose rewards are all equal leaves the version unchanged.
+    loads_per_sync = []
+    sync = WeightSync.sync
     load = TransformersEngine.load_weights
 
-    def counting_load(engine, weights, version):
-        versions.append(version)
-        load(engine, weights, version)
+    def counting_sync(*arguments):
+        loads_per_sync.append(0)
+        sync(*arguments)
+
+    def counting_load(*arguments):
+        loads_per_sync[-1] += 1
+        load(*arguments)
 
     options = ("offload_trainer=true", "max_staleness=1", "callbacks.weight_sync.check=first")
-    with mock.patch.object(TransformersEngine, "load_weights", counting_load):
+    with (
+        mock.patch.object(WeightSync, "sync", counting_sync),
+        mock.patch.object(TransformersEngine, "load_weights", counting_load),
+    ):
         learn(folder, *QUICK, *options, "limits.max_responses=32")
-    assert len(versions) > 3 and versions.count(versions[-1]) == 1, versions
+    assert set(loads_per_sync[CHECKED_SYNCS:]) == {1}, loads_per_sync
 
 
 @pytest.mark.heavy
