@@ -19,7 +19,7 @@ ANSWERS = {
     "critic.optim.lr=1e-5": "critic_lr=1e-5",
     "actor_rollout_ref.rollout.n=8": "datamodule.responses_per_prompt=8",
     "num_generations_eval=4": "datamodule.val_responses=4",
-    "data.train_batch_size=32": "`datamodule.responses_per_step` here (responses of",
+    "data.train_batch_size=32": "`datamodule.responses_per_step` here (the rollout batch size",
     "steps_per_generation=4": "`algo.updates` here (optimizer steps per pass",
     "mask_truncated_completions=true": "TRL masks the loss of truncated responses",
     "train_dataset=rows.jsonl": "data=file data.path=rows.jsonl",
