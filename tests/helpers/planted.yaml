@@ -120,7 +120,7 @@
 - [a finished stage runs again after a kill, is_result_of, not path.exists(), "True", tests/cli/curate/test_curation.py]
 - [options are added again to curated questions, stage.read_table, "field in ('question', 'options', 'answer', 'solution')", "field in ('question', 'answer', 'solution')", tests/cli/curate/test_curation.py]
 - [suites cost nothing in a plan, plan_work.validations, "(questions(name, suite) or 0) * (suite.k or k)", "0", tests/cli/test_plan.py]
-- [a study kills its runs instead of letting them save, stop_runs, "for process in psutil.Process().children():\n    process.terminate()", "for process in psutil.Process().children():\n    process.kill()", tests/cli/study/test_study.py]
+- [a study kills its runs instead of letting them save, stop_runs, "for process in psutil.Process().children():\n    process.terminate()", "for process in psutil.Process().children():\n    process.kill()", tests/cli/study/test_study_jobs.py]
 - [a study takes results of other settings, changed_overrides, "sorted(old) == sorted(new)", "True", tests/cli/study/test_study_changes.py]
 - [a study forgets the runs of earlier commands, command.finished_jobs, "seed.isdecimal()", "False", tests/evaluation/report/test_comparison.py]
 

@@ -97,4 +97,5 @@ def test_error_comes_before_any_pilots_are_generated(tmp_path, monkeypatch):
     trainer = make_trainer(tmp_path, max_epochs=2, callbacks=[cool])
     with pytest.raises(UserError, match="temperature was changed"):
         trainer.fit(GRPO("tiny", updates=1), datamodule=data)
-    assert generate_pilots.call_count == 1  # for the first epoch only
+    # Only the first epoch generated pilots.
+    assert generate_pilots.call_count == 1

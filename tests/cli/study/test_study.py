@@ -3,25 +3,18 @@
 import contextlib
 import csv
 import json
-import os
-import signal
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-import torch
 import yaml
-from omegaconf import OmegaConf
-from transformers import AutoModelForCausalLM
 
 import rlzoo
 from rlzoo.cli.study import command as study
 from rlzoo.cli.study import drift as study_drift
 from rlzoo.cli.study.__main__ import main as study_main
-from rlzoo.cli.study.command import Job, parse_seeds, read_study
-from rlzoo.cli.study.evaluation import Evaluation
-from rlzoo.config.composition import compose_in_program
+from rlzoo.cli.study.command import parse_seeds, read_study
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.folders import Folder, compare_folders, read_result
 from rlzoo.evaluation.report.comparison.formats import format_comparison
@@ -29,14 +22,9 @@ from rlzoo.evaluation.report.comparison.plotted_metric import plotted_metric
 from rlzoo.evaluation.report.comparison.results import Design
 from rlzoo.evaluation.report.comparison.study_files import read_index, read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
-from rlzoo.logs import machine
-from rlzoo.logs.run_settings import latest_settings
-from rlzoo.models.paths import TINY
-from rlzoo.models.tokenizer import load_tokenizer
 from tests.evaluation import evaluations
 from tests.evaluation.report.generated import page_data, write_run
 from tests.helpers import number_run, warm
-from tests.helpers.forked import Program
 
 GRID = """
 title: Both
@@ -50,7 +38,6 @@ grid:
     uniform: []
     none: [sampler=nonsense]
 """
-V1 = ("memory.limit_in_bytes", "cpu.cfs_quota_us", "cpu.cfs_period_us")  # of control groups
 
 
 @pytest.fixture
@@ -113,7 +100,8 @@ def test_study_tables_have_all_runs_that_succeeded(tmp_path, calls, capsys):
     # The drift has the same estimate, in the row of the validation before that step.
     assert first[0].scores[1] == pytest.approx(float(curve[1]["entropy"]), rel=1e-4)
     assert (folder / "figure.png").stat().st_size > 5000
-    assert (runs / "report.html").stat().st_size > 10**6  # of both that ended
+    # The report covers both runs that finished.
+    assert (runs / "report.html").stat().st_size > 10**6
 
     del calls[:]  # another seed, another day: the run directories are gone, their rows are not
     options = [
@@ -153,138 +141,6 @@ def test_a_study_that_makes_no_sense_is_told(text, told, tmp_path):
     (tmp_path / "variants.yaml").write_text(text)
     with pytest.raises(UserError, match=told):
         read_study(tmp_path)
-
-
-STOPPED = """
-import signal, subprocess
-from rlzoo.cli.study.__main__ import stop_runs
-run = subprocess.Popen(["sleep", "600"])
-signal.signal(signal.SIGTERM, stop_runs)
-try:
-    signal.raise_signal(signal.SIGTERM)
-except KeyboardInterrupt:
-    print(run.wait())
-"""
-
-
-@pytest.mark.slow
-def test_a_study_that_is_ended_ends_its_runs(tmp_path):
-    script = tmp_path / "study.py"
-    script.write_text(STOPPED)
-    output, _ = Program(str(script), [], tmp_path / "output.txt").communicate(timeout=120)
-    assert output == "-15\n"
-
-
-def jobs_of(folder: Path, **variants: list[str]) -> list[Job]:
-    folder.mkdir(exist_ok=True)
-    (folder / "variants.yaml").write_text(yaml.safe_dump({"variants": variants}))
-    return [Job(variant, 0) for variant in read_study(folder).variants]
-
-
-def test_ctrl_c_in_a_run_ends_the_study(tmp_path, monkeypatch):
-    calls = []
-
-    def run(line, env, stdout, stderr):
-        calls.append(line)
-        return SimpleNamespace(returncode=130)
-
-    monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
-    jobs = jobs_of(tmp_path / "study", a=[], b=[], c=[])
-    with pytest.raises(KeyboardInterrupt):
-        study.run_all(jobs, tmp_path / "runs", 1, 3, lambda job, at: None)
-    assert len(calls) == 1
-
-
-def test_ctrl_c_in_a_study_waits_for_runs_with_a_message(tmp_path, monkeypatch, capsys):
-    def run(line, env, stdout, stderr):
-        os.kill(os.getpid(), signal.SIGINT)
-        return SimpleNamespace(returncode=130)
-
-    monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
-    jobs = jobs_of(tmp_path / "study", a=[])
-    with warm.process_kept(), pytest.raises(KeyboardInterrupt):
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        study.run_all(jobs, tmp_path / "runs", 1, 0, lambda *_: None)
-    assert "Stopping once the current runs have saved" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_runs_share_the_gpus_that_the_study_may_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
-    one, two = jobs_of(tmp_path, one=["algo=grpo"], two=["trainer=gpu", "trainer.devices=2"])
-    assert study.default_parallel([one.variant]) == 4
-    assert study.default_parallel([one.variant, two.variant]) == 2
-    servers = ["engine=vllm_server", "engine.servers=1", "engine.tensor_parallel=2"]
-    assert study.max_devices([two.variant._replace(overrides=("trainer=gpu", *servers))]) == 3
-    assert [study.slot_gpus(slot, 2, 2) for slot in (0, 1, 2)] == ["0,1", "2,3", "0,1"]
-    assert study.slot_gpus(1, 2, 1) == "2"  # beside a run that has two
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
-    assert [study.slot_gpus(slot, 1, 1) for slot in (0, 3)] == ["4", "7"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("overrides", "gpus", "processes"),
-    [
-        (["trainer=gpu8"], 8, (8, 1)),
-        (["--config=run.yaml"], 4, (4, 2)),
-        (["--config=run.yaml", "trainer.devices=2"], 2, (2, 2)),
-        (["trainer=slurm"], 1, (1, 1)),  # the job step has fewer machines than the study
-        (["trainer=nonsense"], 1, (1, 1)),
-    ],
-)
-def test_run_and_evaluation_get_the_configured_gpus(
-    overrides, gpus, processes, tmp_path, monkeypatch
-):
-    calls = []
-
-    def run(line, env, stdout, stderr):
-        calls.append((line[3:], env["CUDA_VISIBLE_DEVICES"].split(",")))
-        return SimpleNamespace(returncode=0)
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(study, "subprocess", SimpleNamespace(run=run))
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setenv("SLURM_NNODES", "4")
-    Path("run.yaml").write_text("trainer: gpu\ntrainer.devices: 4\ntrainer.num_nodes: 2\n")
-    (job,) = jobs_of(tmp_path, one=overrides)
-    study.run_all([job], tmp_path / "runs", 1, 0, lambda *_: None, (), Evaluation((), (), {}))
-    assert [len(visible) for _, visible in calls] == [gpus, gpus]
-    assert study.default_parallel([job.variant]) == 8 // gpus
-    monkeypatch.setenv("SLURM_NNODES", "1")
-    trainer = compose_in_program([x for x in calls[1][0] if "trainer" in x], "evaluate").trainer
-    assert (trainer.devices, trainer.num_nodes) == processes
-
-
-@pytest.mark.linux
-@pytest.mark.parametrize(
-    ("membership", "folder", "limits"),
-    [
-        ("0::/system.slice/job_7/step_0", "system.slice/job_7", ("memory.max", "cpu.max")),
-        ("4:memory:/slurm/job_7\n3:cpu,cpuacct:/slurm/job_7", "*/slurm/job_7", V1),
-        ("4:memory:/docker/9f\n3:cpu,cpuacct:/docker/9f\n0::/", "*", V1),  # seen from within
-    ],
-)
-def test_limits_of_slurm_and_docker(membership, folder, limits, tmp_path, monkeypatch):
-    """In the process's own control group, or in one around it."""
-    (tmp_path / "self").write_text(membership)
-    contents = {"memory.max": "7000000000", "memory.limit_in_bytes": "7000000000"}
-    contents |= {"cpu.max": "150000 100000", "cpu.cfs_quota_us": "150000"}
-    for name in limits:
-        place = tmp_path / folder.replace("*", name.partition(".")[0])
-        place.mkdir(parents=True, exist_ok=True)
-        (place / name).write_text(contents.get(name, "100000"))
-    (tmp_path / "memory.max").write_text("max")
-    monkeypatch.setattr(machine, "GROUPS", tmp_path)
-    monkeypatch.setattr(machine, "MEMBERSHIP", tmp_path / "self")
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
-    (job,) = jobs_of(tmp_path, one=["algo=grpo"])
-    assert (machine.machine_bytes(), machine.available_cores()) == (7_000_000_000, 2)
-    assert study.default_parallel([job.variant]) == 2
-    (tmp_path / "self").write_text("0::/")
-    assert machine.available_cores() == 8
 
 
 @pytest.mark.slow
@@ -451,96 +307,3 @@ def test_a_reference_is_a_choice_of_the_last_axis(tmp_path):
         read_study(tmp_path)
     (tmp_path / "variants.yaml").write_text(text.format("uniform"))
     assert read_study(tmp_path).design.reference == "uniform"
-
-
-@torch.no_grad()
-def plain_kl(run, rows):
-    """Returns KL(trained || initial) over the whole vocabulary, as a mean over response tokens."""
-    models = [AutoModelForCausalLM.from_pretrained(x).double() for x in (run / "policy", TINY)]
-    temperature = latest_settings(run)["datamodule"]["temperature"]
-    divergences = []
-    for row in rows:
-        input_ids = torch.tensor([[*row.prompt_ids, *row.response_ids]])
-        logits = [model(input_ids).logits[0, len(row.prompt_ids) - 1 : -1] for model in models]
-        trained, initial = ((x / temperature).log_softmax(-1) for x in logits)
-        divergences.append((trained.exp() * (trained - initial)).sum(-1))
-    return float(torch.cat(divergences).mean())
-
-
-@pytest.mark.slow
-def test_drift_is_of_the_prompts_and_responses_that_the_run_has(tmp_path, monkeypatch):
-    """With its stop strings, without the prompts that it drops, and in any microbatches."""
-    films = [*number_run.FILMS[8:], {"question": "The film was " + "very " * 200}]
-    val_path = tmp_path / "val.jsonl"
-    val_path.write_text("\n".join(map(json.dumps, films)))
-    settings = {"on_too_long": "drop", "max_prompt_tokens": 64, "data.val_prompts": None}
-    settings |= {"data": number_run.FILMS[:8], "val_path": str(val_path), "stop": ["="]}
-    run = number_run.train(tmp_path / "run", **settings)
-    rows = study_drift.validation_rows(run, OmegaConf.create(latest_settings(run)))
-    tokenizer = load_tokenizer("tiny")
-    texts = [tokenizer.decode(row.response_ids) for row in rows]
-    assert len(texts) == 4
-    assert any(text.endswith("=") for text in texts)
-    assert not any("=" in text[:-1] for text in texts)
-    whole = study_drift.measure_drift(run)
-    monkeypatch.setattr(study_drift, "MAX_TOKENS", 1)
-    in_parts = study_drift.measure_drift(run)
-    assert whole["final"]["kl_to_start"] == pytest.approx(plain_kl(run, rows), rel=1e-3)
-    assert in_parts["final"] == pytest.approx(whole["final"], abs=1e-5)
-    assert in_parts["along"]["2"] == pytest.approx(whole["along"]["2"], abs=1e-5)
-
-
-@pytest.mark.slow
-@pytest.mark.sweep("0-steps0")
-@pytest.mark.parametrize(("every", "steps"), [(0, []), (2, ["1"])])
-def test_drift_leaves_out_steps_without_a_rollout_file(tmp_path, every, steps):
-    settings = {"callbacks.rollout_log.rollouts_every": every, "max_response_tokens": 4}
-    run = number_run.train(tmp_path / "run", **settings)
-    drift = study_drift.read_drift(run)
-    assert [*drift["along"]] == steps
-    assert read_result(run, ("A",)).totals["entropy"] == drift["final"]["entropy"] > 0
-
-
-@pytest.mark.slow
-def test_drift_begins_at_the_quantized_and_untruncated_policy(tmp_path):
-    settings = {"lora": {"r": 2}, "quantization": "nf4", "lr": 1e-9, "max_responses": 16}
-    settings |= {"top_k": 2, "allow_truncated_sampling": True, "max_response_tokens": 8}
-    drift = study_drift.measure_drift(number_run.train(tmp_path / "run", **settings))
-    assert drift["final"]["kl_to_start"] == pytest.approx(0, abs=1e-4)
-    assert drift["along"] == {}
-
-
-class Greeter:
-    def reset(self, **row):
-        return " hello"
-
-    def greet(self) -> str:
-        """Greets."""
-        return "hello"
-
-
-@pytest.mark.slow
-def test_final_drift_is_sampled_in_the_environment(tmp_path):
-    settings = {"environment.describe": False, "max_responses": 16, "max_response_tokens": 4}
-    settings |= {"reward": study_drift.zero_reward}
-    run = number_run.train(tmp_path / "run", environment=Greeter, **settings)
-    rows = study_drift.validation_rows(run, OmegaConf.create(latest_settings(run)))
-    tokenizer = load_tokenizer("tiny")
-    assert {"hello" in tokenizer.decode(row.prompt_ids) for row in rows} == {True}
-
-
-@pytest.mark.slow
-def test_a_supervised_run_has_a_final_drift(tmp_path):
-    """Its chats have no reference answers, and its settings none for sampling."""
-    rows = [
-        {"messages": [{"role": "user", "content": f"{i}+1"}, {"role": "assistant", "content": "a"}]}
-        for i in range(12)
-    ]
-    settings = {"batch_size": 4, "updates_per_step": 2, "max_updates": 4, "lr": 1e-2}
-    settings |= {"num_threads": 1, "logger": "csv", "report": False, "data.val_prompts": 4}
-    run = rlzoo.train(algo="sft", data=rows, run_dir=tmp_path / "run", **settings).path
-    drift = study_drift.read_drift(run)
-    assert drift["along"] == {}
-    assert drift["final"]["entropy"] > 0
-    assert drift["final"]["kl_to_start"] > 0
-    assert read_result(run, ("SFT",)).totals.items() >= drift["final"].items()
