@@ -46,7 +46,7 @@ ADD_TO_PATH := for site in .venv/lib/python*/site-packages; do pwd -P > $$site/r
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
-.PHONY: newest test-newest test-newest-short test-newest-vllm test-python test-editor test-like-macos test-arm
+.PHONY: newest test-newest test-python test-editor test-like-macos test-arm
 .PHONY: test-oldest test-cuda-wheels test-dockerfile test-integrations
 
 help:
@@ -165,7 +165,6 @@ test-changed: venv
 	.venv/bin/python -m pytest -m "not browser" --changed-since='$(SINCE)'
 
 test-ci: venv
-	$(if $(ROTATION),$(warning ROTATION is deprecated and has no effect. Use make test-changed))
 	.venv/bin/python -m pytest -m "slow and not heavy and not browser" --common-cases
 
 # A second environment: rlzoo's wheel beside the newest versions that setup.cfg admits, 7 GB with
@@ -210,18 +209,10 @@ $(OLDEST)/.installed: .venv/.created $(METADATA)
 test-oldest: $(OLDEST)/.installed
 	$(OLDEST)/bin/python -m pytest -n 2 -m "not slow and not browser and not locked"
 
-test-newest-short:
-	$(warning test-newest-short is deprecated, and runs all of test-newest)
-	@$(MAKE) test-newest
-
 # What a user with a GPU installs, on a stand-in for NVIDIA's driver: tests/cuda_wheels/README.md.
 test-cuda-wheels: venv
 	.venv/bin/python -m tests.cuda_wheels.install $(PIP_ARGS)
 	.venv/bin/python -m pytest -n 0 -v -m "" tests/cuda_wheels $(ARGS)
-
-test-newest-vllm:
-	$(warning test-newest-vllm is deprecated, and runs test-cuda-wheels)
-	@$(MAKE) test-cuda-wheels
 
 # A copy of the checkout gets a .venv of its own, which stays for the next call.
 PYTHON_COPY = build/python-$(shell '$(PYTHON)' -c 'import platform; print(platform.python_version())')

@@ -14,7 +14,7 @@ import hydra
 
 from rlzoo.cli.plan import plan_run
 from rlzoo.cli.plan_tables import format_hours
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 
 
 class Column(NamedTuple):

@@ -25,11 +25,11 @@ from rlzoo.api.train import load as load
 from rlzoo.api.train import train as train
 from rlzoo.api.trained_run import TrainedRun as TrainedRun
 from rlzoo.config.assembly.rewards import as_reward as as_reward
+from rlzoo.datamodule import RolloutDataModule as RolloutDataModule
 from rlzoo.learning.accuracy import AvgAtK as AvgAtK
 from rlzoo.learning.accuracy import PassAtK as PassAtK
 from rlzoo.rewards.incentives.runs import why as why
 from rlzoo.rewards.single_response import per_response as per_response
-from rlzoo.rollouts.datamodule import RolloutDataModule as RolloutDataModule
 from rlzoo.samplers import GRESO as GRESO
 from rlzoo.samplers import GVM as GVM
 from rlzoo.samplers import PODS as PODS

@@ -13,10 +13,10 @@ class Declaration:
 
 
 class Effect(Declaration, Enum):
-    """How changing a setting affects a run; `rlzoo.config.comparison` uses it to compare runs.
+    """How changing a setting affects a run; `rlzoo.records.comparison` uses it to compare runs.
 
     An argument that declares no effect inherits that of the enclosing configuration node; see
-    `rlzoo.config.effects`.
+    `rlzoo.records.effects`.
     """
 
     # No result depends on the setting.

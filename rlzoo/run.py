@@ -23,7 +23,6 @@ from hydra.utils import get_class, get_method
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from rlzoo.compatibility import show_warnings
 from rlzoo.config.beside_file import export_module_folders
 from rlzoo.config.composition import (
     complete_arguments,
@@ -34,7 +33,6 @@ from rlzoo.config.composition import (
     overrides_given,
     quoted_homes,
 )
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.origins import record_overrides
 from rlzoo.config.sweeps import (
@@ -50,6 +48,7 @@ from rlzoo.logs.details import is_for_terminal
 from rlzoo.logs.warning_files import recording_warnings
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.garbage import command_process, large_imports
 from rlzoo.utils.launch_checks import check_processes, port_in_use
 from rlzoo.utils.run_names import run_name
@@ -85,7 +84,6 @@ class Failure(SystemExit):
 
 def main() -> None:
     """Entry point; exits with 2 on an error, 130 on Ctrl-C, 143 on SIGTERM."""
-    show_warnings()
     try:
         if {"-h", "--help"} & {*sys.argv[1:]}:
             # `--help` prints the overview without reading the other arguments, since they may name
@@ -181,7 +179,7 @@ def job_score(cfg: DictConfig) -> float | None:
 
     Fails if there is no score and the sweeper needs one to optimize.
     """
-    from rlzoo.loop.launch.summary import best_score
+    from rlzoo.launch.summary import best_score
 
     score = best_score(cfg)
     if score is None and is_search(HydraConfig.get().sweeper):
@@ -202,8 +200,8 @@ def run_one(cfg: DictConfig, sweep: bool) -> None:
         if cfg.get("plan") is False and cfg.get("ckpt_path") is None and is_first():
             print("Loading PyTorch.", flush=True)
         with large_imports():
-            from rlzoo.loop.launch.inputs import check_start
-            from rlzoo.loop.launch.training import train_checked
+            from rlzoo.launch.inputs import check_start
+            from rlzoo.launch.training import train_checked
 
         check_start(cfg)
         if not cfg.plan and cfg.ckpt_path is None and is_first():

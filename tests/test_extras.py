@@ -9,7 +9,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from rlzoo.cli import doctor_checks
-from rlzoo.config import environment_class
+from rlzoo.data import environment_targets
 from rlzoo.errors import UserError
 from rlzoo.utils.optional_packages import install_command
 from tests.helpers.doc_pages import ROOT, rows_of
@@ -45,9 +45,9 @@ def test_extra_newer_than_the_installation_comes_from_the_clone(monkeypatch):
 
 
 def test_agent_without_its_packages_gets_the_common_hint(monkeypatch):
-    monkeypatch.setattr(environment_class, "find_spec", lambda name: None)
+    monkeypatch.setattr(environment_targets, "find_spec", lambda name: None)
     with pytest.raises(UserError, match=re.escape(install_command("agents"))):
-        environment_class.check_agent(print)
+        environment_targets.check_agent(print)
 
 
 @pytest.mark.slow

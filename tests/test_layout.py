@@ -121,7 +121,7 @@ def test_algorithms_samplers_and_models_load_no_hydra_or_peft():
 
 
 def test_hydra_stays_in_configuration_launcher_and_commands():
-    allowed = ("utils.targets", "config", "loop.launch", "run", "evaluation", "cli", "api")
+    allowed = ("utils.targets", "config", "launch", "run", "evaluation", "cli", "api")
     importers = [
         module
         for module, file in modules(ROOT).items()
@@ -165,7 +165,7 @@ def test_rollouts_know_neither_the_loop_nor_the_run():
     assert [name for name in importers if layer(name) == "rollouts"] == []
 
 
-def test_only_the_loops_four_parts_receive_the_loop():
+def test_only_the_loops_two_parts_receive_the_loop():
     receivers = {
         f"{module}.{node.name}"
         for module, file in files_with("LoopCallback|RolloutLoop").items()
@@ -175,7 +175,7 @@ def test_only_the_loops_four_parts_receive_the_loop():
         for argument in node.args.args + node.args.kwonlyargs
         if re.search("LoopCallback|RolloutLoop", ast.unparse(argument))
     }
-    parts = ("boundary", "checkpoint_state", "error_exit", "stops")
+    parts = ("boundary", "error_exit")
     assert receivers == {f"loop.{part}.__init__" for part in parts}
 
 
@@ -183,8 +183,8 @@ def test_objects_of_the_loop_do_not_reach_it_through_the_algorithm():
     readers = files_with(r"(algo|module)\.loop\b")
     core = [name for name in readers if layer(name) in ("loop", "rollouts", "samplers", "engines")]
     # The data modules hand their batches to it. The others start from a Trainer, outside the loop.
-    data_modules = {"loop.supervised.data", "rollouts.datamodule"}
-    assert set(core) <= data_modules | {"loop.launch.training", "loop.run_folders"}
+    data_modules = {"loop.supervised.data"}
+    assert set(core) <= data_modules | {"loop.run_folders"}
 
 
 def test_only_rollouts_touch_the_responses_that_wait_in_the_stream():

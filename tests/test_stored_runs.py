@@ -22,7 +22,6 @@ import rlzoo
 import rlzoo.api.ask
 import rlzoo.export.__main__
 from rlzoo.cli.study.drift import measure_drift
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.import_guard import StoredRun, resumed_settings
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS
@@ -31,6 +30,7 @@ from rlzoo.models.checkpoints import run_state
 from rlzoo.models.origin import ORIGIN
 from rlzoo.models.paths import SETTINGS
 from rlzoo.models.trained_template import trained_template
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import value_at
 from tests.evaluation import evaluations
 from tests.helpers import warm
@@ -199,13 +199,13 @@ def test_plugins_never_come_from_the_run(module, file, expected, modules, tmp_pa
     assert not (tmp_path / "mark").exists()
 
 
-def test_resume_copies_only_the_optimizer_of_conf():
+def test_resume_copies_no_stored_target():
     adam = {"_target_": "torch.optim.AdamW", "_partial_": True, "lr": 1.0}
     call = {"_target_": "os.makedirs", "name": "mark"}
     algo = {"_target_": "own.Algorithm", "optimizer": adam | {"eps": call}, "scheduler": call}
     settings = resumed_settings({"algo": algo | {"x": [call, "${planted:}"]}}, Path())
     plain = {"name": "mark"}
-    assert settings["algo"]["optimizer"] == adam | {"eps": plain}
+    assert settings["algo"]["optimizer"] == {"lr": 1.0, "eps": plain}
     assert settings["algo"]["scheduler"] == settings["algo"]["x"][0] == plain
     assert "${" not in settings["algo"]["x"][1]
 

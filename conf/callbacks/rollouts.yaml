@@ -1,4 +1,4 @@
-# Components of the rollout loop. rlzoo/loop/rollout.py defines when each is called; null removes one.
+# Components of the rollout loop. rlzoo/loop/step.py defines when each is called; null removes one.
 # Any other key adds a callback. Lightning calls its hooks, and the loop calls on_boundary(run, algo).
 rank_watch:
   _target_: rlzoo.callbacks.RankWatch

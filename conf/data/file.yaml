@@ -31,7 +31,6 @@ source_column: auto     # names the source of each row; null: none; auto: column
 weights: null           # fraction of training prompts from each source, such as {gsm8k: 0.7, math: 0.3}; null: by size
 answer_format: auto     # how the reference answer is read from its cell: plain | boxed | hashes | sentence | any_of | first | all | letter | index | index_from_1 | option | any
 skip_totals: true       # leave out the last row of a CSV file if it has a label and the sums of the rows above
-parser_version: 4       # 1, 2, 3: read data as rlzoo 0.3, 0.4, 0.8 did; a resumed run keeps its own
 on_bad_row: error       # error | skip: for rows that are unreadable, lack question or answer, or repeat a question with another answer
 val_prompts: ${num_validated:512}  # maximum number of validation prompts, sampled with the seed: 512, fewer if limits.* make the run short; null: all
 environment: ${oc.select:environment.target,null}  # if there is one, rows with the same question may differ in another column

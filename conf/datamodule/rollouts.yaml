@@ -1,5 +1,5 @@
-# Rollout steps: how many prompts, responses and tokens; rlzoo/rollouts/datamodule.py
-_target_: rlzoo.rollouts.datamodule.RolloutDataModule
+# Rollout steps: how many prompts, responses and tokens; rlzoo/datamodule.py
+_target_: rlzoo.datamodule.RolloutDataModule
 seed: ${seed}
 prompts_per_epoch: ${sizes.prompts_per_epoch}  # prompts per epoch, among which the sampler allocates rollouts; sizes are set by model=
 responses_per_prompt: 8  # mean number of responses to a prompt (the group size); more for hard questions, so that some responses are correct

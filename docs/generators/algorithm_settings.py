@@ -5,7 +5,7 @@ from hydra.utils import get_class
 from rlzoo.algos.base.needs import declared_needs
 from rlzoo.cli.usage import algorithm_comments
 from rlzoo.config.algorithm_nodes import BASE, class_files, class_node, nearest_class
-from rlzoo.config.effects import declared_effects, effect_of
+from rlzoo.records.effects import declared_effects, effect_of
 from rlzoo.utils.plain_values import leaves
 
 from .markdown import code, escape

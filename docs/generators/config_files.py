@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import yaml
 
 from rlzoo.cli.usage import comments_in
-from rlzoo.config.effects import Caller
-from rlzoo.config.folder import conf_dir
-from rlzoo.config.records import make_record
 from rlzoo.declarations import Effect
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import make_record
+from rlzoo.utils.conf_folder import conf_dir
 
 GROUP_OPTION = re.compile(r"(?:override )?(/?[\w/]+)(?:@.*)?")  # a key in a list of defaults
 

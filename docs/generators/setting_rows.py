@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from rlzoo.config.effects import ACTIONS, ALLOW, WARN, Caller
 from rlzoo.declarations import Effect
+from rlzoo.records.effects import ACTIONS, ALLOW, WARN, Caller
 
 from .markdown import code, table
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rlzoo.cli.usage import choices
-from rlzoo.config.effects import effect_of
 from rlzoo.declarations import Effect
+from rlzoo.records.effects import effect_of
 
 from .algorithm_settings import algorithm_sections
 from .config_files import ConfigFile, read_config

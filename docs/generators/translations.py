@@ -1,6 +1,7 @@
 """The page of the settings of TRL and verl."""
 
-from rlzoo.config.other_libraries import settings, tables
+from rlzoo.config.other_libraries import tables
+from rlzoo.utils.other_libraries import settings
 
 from .markdown import contents, document
 

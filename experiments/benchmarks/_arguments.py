@@ -6,10 +6,10 @@ the parser must not call a function that needs a slow library.
 """
 
 import ast
+import os
 from collections.abc import Sequence
+from importlib.util import find_spec
 from pathlib import Path
-
-from rlzoo.compatibility import file_of
 
 
 def check_arguments(file: Path, argv: Sequence[str]) -> None:
@@ -74,7 +74,7 @@ def source_of_constants(statement: ast.stmt, names: set[str]) -> ast.Module | No
         return None
     if not str(statement.module).startswith("rlzoo_bench."):
         return None
-    return ast.parse(Path(str(file_of(str(statement.module)))).read_text("utf-8"))
+    return ast.parse(Path(file_of(str(statement.module))).read_text("utf-8"))
 
 
 def without_values(statement: ast.stmt) -> ast.stmt:
@@ -86,3 +86,12 @@ def without_values(statement: ast.stmt) -> ast.stmt:
         ) if None not in keys:
             return ast.Assign([target], ast.Dict(keys, [ast.Constant(None) for _ in keys]))
     return statement
+
+
+def file_of(module: str) -> str:
+    """Returns the file of a module or package of rlzoo without importing it."""
+    package, *names = module.split(".")
+    spec = find_spec(package)  # The package is rlzoo or rlzoo_bench.
+    base = os.path.join(os.path.dirname(str(spec and spec.origin)), *names)
+    files = (f"{base}.py", os.path.join(base, "__init__.py"))
+    return next(filter(os.path.isfile, files))

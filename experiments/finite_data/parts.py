@@ -8,7 +8,7 @@ import numpy as np
 from lightning import Callback, LightningModule, Trainer
 
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
-from rlzoo.loop.rollout import RolloutLoop
+from rlzoo.loop.step import RolloutLoop
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.samplers import Auto, Observation
 from rlzoo.samplers.auto import Difficulty

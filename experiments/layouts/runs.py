@@ -9,7 +9,7 @@ from transformers import AutoConfig
 
 from rlzoo.cli.estimates import KEYS, read_config
 from rlzoo.config.composition import compose_config
-from rlzoo.loop.launch.inputs import check_start
+from rlzoo.launch.inputs import check_start
 
 FOLDER = Path("outputs/layouts")
 MODELS = {

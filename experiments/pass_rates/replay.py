@@ -19,7 +19,6 @@ from experiments.pass_rates.policy import RecordedPolicy, rows_by_task
 from experiments.pass_rates.records import Record, read_records
 from experiments.pass_rates.steps import Replay, StepResult
 from rlzoo.config.composition import compose_node
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.lazy import LazyPrompts, as_lazy
 from rlzoo.data.order import PromptOrder
 from rlzoo.errors import UserError
@@ -27,6 +26,7 @@ from rlzoo.evaluation.statistics import mean_and_margin
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import Auto, Sampler, Uniform
 from rlzoo.types import Prompt
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.targets import build
 
 SHIPPED = sorted(path.stem for path in (conf_dir() / "sampler").glob("*.yaml"))

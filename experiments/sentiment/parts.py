@@ -10,8 +10,8 @@ from typing import Any
 from rlzoo.callbacks import Validation
 from rlzoo.callbacks.state import Run
 from rlzoo.callbacks.validation import held_out_metrics
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.rewards.base import Verdict
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Prompt
 
 

@@ -7,7 +7,7 @@ algorithms that learn from a teacher. Supervised fine-tuning has its own loop,
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm as PolicyAlgorithm

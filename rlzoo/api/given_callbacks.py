@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config import local
 from rlzoo.config.choices import callback_choice
 from rlzoo.errors import UserError
+from rlzoo.records import local
 
 if TYPE_CHECKING:
     from lightning import Callback

@@ -18,7 +18,6 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.api.given_callbacks import callback_choices, callback_list, check_checkpoint_callback
-from rlzoo.config import local
 from rlzoo.config.algorithm_nodes import nearest_class
 from rlzoo.config.choices import (
     algorithm_choice,
@@ -39,8 +38,8 @@ from rlzoo.config.composition import (
     setting_groups,
     syntax_message,
 )
-from rlzoo.config.config_file import chosen_groups
 from rlzoo.config.environment_class import is_agent_node
+from rlzoo.config.group_choices import chosen_groups
 from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.python_overrides import configured_by, split_settings
@@ -49,12 +48,12 @@ from rlzoo.config.signatures import signature_of
 from rlzoo.config.sources import expand_sources
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError, refuse_remote_run_dir
+from rlzoo.launch.inputs import check_folder, check_start, resumed_run
+from rlzoo.launch.run_dir import unchanged_if_refused
 from rlzoo.logs.run_folder import INPUTS, Content, folder_content
-from rlzoo.loop.launch.inputs import check_folder, check_start, resumed_release
-from rlzoo.loop.launch.run_dir import unchanged_if_refused
 from rlzoo.models.freeing import free_large_algorithms
+from rlzoo.records import local
 from rlzoo.utils.cluster import is_first, launchers_rank, srun_ranks, under_torchrun
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.own_files import reserve
 from rlzoo.utils.plain_values import leaves
@@ -166,7 +165,7 @@ def train(
                 check_checkpoint_callback(cfg, callbacks)
                 check_folder(cfg)
                 with unchanged_if_refused(Path(cfg.run_dir)):
-                    with resumed_release(cfg):
+                    with resumed_run(cfg):
                         add_inputs(cfg, model, tokenizer, data)
                         stays_on_cpu = asks_for_cpu(cfg, settings)
                     check_start(cfg)
@@ -236,9 +235,6 @@ def is_class_argument(key: str, values: Mapping[str, Any]) -> bool:
 
 
 def asks_for_cpu(cfg: DictConfig, settings: Mapping[str, Any]) -> bool:
-    if began_before(0, 9):
-        # Such runs have the CPU's defaults with `trainer={...}`, but not with `accelerator="cpu"`.
-        return isinstance(settings.get("trainer"), Mapping)
     return is_set_by_user(cfg, "trainer.accelerator") and cfg.trainer.accelerator == "cpu"
 
 
@@ -511,7 +507,7 @@ def fit(cfg: DictConfig) -> None:
     from rlzoo.callbacks.preemption import Preempted, received
     from rlzoo.cli.trial import try_run
     from rlzoo.cli.trial_advice import Syntax
-    from rlzoo.loop.launch.training import train_checked
+    from rlzoo.launch.training import train_checked
 
     if cfg.plan:
         raise UserError(

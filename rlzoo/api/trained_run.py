@@ -17,11 +17,11 @@ import pandas as pd
 from huggingface_hub import HfApi
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config import local
 from rlzoo.config.import_guard import StoredRun
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import resume_files
 from rlzoo.logs.status import has_ended, has_final_policy
+from rlzoo.records import local
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
@@ -223,8 +223,9 @@ class TrainedRun:
             pass@k and the response length.
         """
         from rlzoo.cli.evaluate import configuration, evaluate
-        from rlzoo.config.config_file import expand_rewards, text
+        from rlzoo.config.config_file import expand_rewards
         from rlzoo.config.plain_values import plain_setting
+        from rlzoo.config.texts import text
 
         settings = {key: plain_setting(key, value) for key, value in settings.items()}
         folder = self.path / "evaluation" / evaluation_name(settings)
@@ -279,8 +280,9 @@ def suite_choice(suites: Sequence[Any], folder: Path) -> dict[str, Any]:
 
     Data that is passed as in-memory rows is saved in `folder`.
     """
-    from rlzoo.config.choices import is_data_name, is_rows, mixed_sources, option_names
+    from rlzoo.config.choices import is_data_name, is_rows, mixed_sources
     from rlzoo.data.saved_rows import save_rows
+    from rlzoo.utils.conf_folder import option_names
 
     def is_name(suite: Any) -> bool:
         if not isinstance(suite, str):

@@ -9,7 +9,7 @@ Most of these callbacks are called by the training loop of rlzoo's algorithms. T
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.callbacks.checkpoint import Checkpoint as Checkpoint
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rlzoo.callbacks.step_table import StepTable as StepTable
     from rlzoo.callbacks.validation import Validation as Validation
     from rlzoo.engines.diagnosis.mismatch import LogprobCheck as LogprobCheck
-    from rlzoo.engines.weight_sync import WeightSync as WeightSync
+    from rlzoo.rollouts.weight_sync import WeightSync as WeightSync
     from rlzoo.samplers.gvm import GVM as GVM
 
 import_lazily(__name__)

@@ -1,18 +1,23 @@
 """Export of the final policy."""
 
 import logging
+import tempfile
 from pathlib import Path
 from typing import Any
 
 from lightning import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import WeightAveraging
-from transformers import PreTrainedTokenizerBase
+from transformers import (
+    PreTrainedModel,
+    PreTrainedTokenizerBase,
+)
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
 from rlzoo.algos.base.pretrained import write_policy
-from rlzoo.errors import UserError
-from rlzoo.export import check_export
-from rlzoo.models.lora.adapters import lora_layers
+from rlzoo.errors import UserError, one_line
+from rlzoo.models.lora.adapters import PolicyWeights, lora_layers
+from rlzoo.models.model_files import generation_fault
+from rlzoo.models.saving import save_policy
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.own_files import record, require_own
 from rlzoo.utils.ranks import all_gather, sharing_errors
@@ -96,3 +101,31 @@ class Export(Callback):
         except (UserError, OSError) as error:
             return error
         return None
+
+
+def check_export(
+    policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, run_dir: Path
+) -> str | None:
+    """Tests the export before training starts, so that no compute is wasted if it would fail.
+
+    Everything except the weights is written to a temporary folder.
+
+    Returns:
+        An error message with advice, or None if the export works.
+    """
+    try:
+        with tempfile.TemporaryDirectory(dir=run_dir, prefix=".rehearsal-") as folder:
+            save_policy(policy, tokenizer, Path(folder), PolicyWeights({}))
+    except Exception as error:
+        return (
+            "The trained policy could not be exported, because its config or tokenizer cannot be"
+            f" saved: {type(error).__name__}: {one_line(error)}. Fix the files in model.path, or"
+            " disable the export with callbacks.export=null."
+        )
+    fault = generation_fault(getattr(policy, "generation_config", None))
+    if fault:
+        log.warning(
+            "The model's generation_config.json is inconsistent, so it was copied to policy/ as is:"
+            f" {fault}"
+        )
+    return None

@@ -43,7 +43,7 @@ class Restore(Callback):
         epochs = data.rollout_step * loop.updates_per_step // loop.updates_per_epoch
         for config in trainer.lr_scheduler_configs:
             if isinstance(config.scheduler, GroupSchedules):
-                config.scheduler.advance(pl_module.ledger.updates, self.state.get(FROZEN_UPDATES))
+                config.scheduler.advance(pl_module.ledger.updates, self.state[FROZEN_UPDATES])
             elif not config.reduce_on_plateau:
                 count = epochs if config.interval == "epoch" else pl_module.ledger.updates
                 advance_schedule(config.scheduler, count // config.frequency)

@@ -2,10 +2,10 @@
 
 from typing import Any, NamedTuple
 
-from rlzoo.config.comparison import Difference, compare
-from rlzoo.config.records import Record
 from rlzoo.declarations import Effect
 from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED
+from rlzoo.records.comparison import Difference, compare
+from rlzoo.records.record import Record
 
 # Two benchmark settings that do not change the expected score: how often the benchmark runs, and
 # the number of responses per question.

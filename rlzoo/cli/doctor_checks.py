@@ -17,8 +17,8 @@ from packaging.requirements import Requirement
 from rlzoo import __version__
 from rlzoo.cli.doctor_records import Finding
 from rlzoo.cli.doctor_training import Machine, training_findings
+from rlzoo.launch.run_dir import installed
 from rlzoo.logs.machine import machine_bytes
-from rlzoo.loop.launch.run_dir import installed
 from rlzoo.utils.cuda_driver import DRIVER, driver_version, why_no_cuda
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.optional_packages import install_command

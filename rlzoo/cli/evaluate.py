@@ -17,18 +17,17 @@ from typing import Any, Literal
 
 from omegaconf import DictConfig
 
-from rlzoo.compatibility import show_warnings
 from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.origins import is_set_by_user, user_settings
 from rlzoo.config.schema import check_values, include_base_model, node_types, raise_problems
 from rlzoo.errors import UserError, describe_raised, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
 from rlzoo.logs.details import log_to_terminal
-from rlzoo.loop.launch.run_dir import make
+from rlzoo.logs.folder_lock import make
 from rlzoo.models.paths import model_directory
 from rlzoo.utils.atomic_files import write_json
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.own_files import require_own, reserve, write_text
 from rlzoo.utils.values import (
@@ -94,7 +93,6 @@ EVALUATE: dict[str, Any] = {
 def main() -> None:
     """Runs `rlzoo evaluate`. Exits with code 2 after an error and with 130 after Ctrl-C."""
     log_to_terminal()
-    show_warnings()
     arguments = sys.argv[1:]
     if not arguments or {"-h", "--help"} & set(arguments):
         names = ", ".join(suite_names())

@@ -61,7 +61,8 @@ from rlzoo.memory.speed import GenerationWork, float32_experts_factor, responses
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models import gpu_specs
 from rlzoo.models.images import takes_images
-from rlzoo.models.loading import longest_sequence, model_directory
+from rlzoo.models.loading import longest_sequence
+from rlzoo.models.paths import model_directory
 from rlzoo.samplers.base import Sampler
 
 # `plan=true` makes one estimate for each of these mean response lengths, given as fractions of the

@@ -14,7 +14,6 @@ from transformers import PreTrainedModel
 
 from rlzoo.callbacks.checkpoint import refuse_asynchronous
 from rlzoo.cli.plan_data import has_local_data
-from rlzoo.config.assembly.checks import part_checks
 from rlzoo.config.assembly.parts import build_reward
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.names import to_container
@@ -23,23 +22,24 @@ from rlzoo.config.source_nodes import all_reward_parts
 from rlzoo.data.environment import Environment
 from rlzoo.data.sizes import Sizes, fit_steps
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.engines.base import Engine
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.vllm.arguments import check_tensor_parallel
 from rlzoo.engines.vllm.base import VLLMBase, check_temperature
 from rlzoo.errors import UserError
+from rlzoo.launch.inputs import check_data
+from rlzoo.launch.preflight import check_schedule, check_supervised_replay
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.limits import Limits, allocation_steps
+from rlzoo.loop.checks.parts import part_checks
 from rlzoo.loop.checks.trainer_checks import check_lora_stage
-from rlzoo.loop.launch.inputs import check_data
-from rlzoo.loop.launch.preflight import check_schedule, check_supervised_replay
 from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.loading import TokenLimits, check_length, longest_sequence
 from rlzoo.models.lora.adapters import check_lora_targets
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.weighted import WeightedReward
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers.base import Sampler
 from rlzoo.types import Prompt
 from rlzoo.utils.server_split import check_one_machine, configured_split

@@ -6,12 +6,12 @@ from pathlib import Path
 
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.data.log import without_data_log
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tasks.code import CodePrompts
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.targets import build, is_kind, target_of
 
 # The questions in each split of the data sets that conf/ names, by hub name and subset. A run may

@@ -11,6 +11,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.cli.plan_work import Work
 from rlzoo.cli.server_plan import plan_servers
+from rlzoo.config.assembly.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.forecast import Forecast, generation_seconds
 from rlzoo.memory.inputs import MemoryInputs
 from rlzoo.memory.speed import (
@@ -21,7 +22,6 @@ from rlzoo.memory.speed import (
     segment_length,
     update_passes,
 )
-from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.models.gpu_specs import Gpu
 
 if TYPE_CHECKING:

@@ -31,7 +31,7 @@ from rlzoo.config.placeholders import has_automatic_limit, is_supervised, writte
 from rlzoo.config.source_nodes import data_nodes
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
-from rlzoo.loop.launch.training import train
+from rlzoo.launch.training import train
 from rlzoo.memory.forecast import TENSOR_PARALLEL, replace_auto
 from rlzoo.memory.workload import on_gpu
 from rlzoo.models.loading import longest_sequence

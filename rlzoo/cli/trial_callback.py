@@ -16,25 +16,25 @@ from rlzoo.cli.trial_advice import LITTLE
 from rlzoo.cli.trial_report import describe_grades, first_result
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import YOURS, Basis, Signal, basis_of, find_sources, training_mask
-from rlzoo.config.assembly.checks import check_partial_rollouts, check_staleness
 from rlzoo.config.assembly.memory import val_response_tokens
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.response_limits import within_context
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import LOGPROB_PHASE, Ledger
 from rlzoo.logs.progress import format_count
 from rlzoo.logs.prompt_counts import PromptCounts
+from rlzoo.loop.checks.parts import check_partial_rollouts, check_staleness
 from rlzoo.models.trained_template import NO_TEXTS
 from rlzoo.rewards.incentives.watch import IncentiveWatch
 from rlzoo.rewards.pool import WorkerPool
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.utils.cluster import is_first
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.ranks import all_gather, sharing_errors
 
 # These timed phases are one-time costs, which do not recur in every rollout step.

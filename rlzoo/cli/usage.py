@@ -17,16 +17,15 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.config.algorithm_nodes import class_files, derived_file, nearest_class
 from rlzoo.config.class_source import documented_arguments, lineage
 from rlzoo.config.composition import PARTS, complete_keys, hydra_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import full_name, to_container
 from rlzoo.config.origins import Origin, origin_of
 from rlzoo.config.placeholders import declared_lr, is_supervised, model_path, placeholder_arguments
-from rlzoo.config.signatures import is_known
 from rlzoo.config.subclasses import OPTIMIZATION, RUN_VALUES, class_with_defaults
 from rlzoo.models.defaults import AUTO_LR_BELOW, declared_defaults, default_lr
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.plain_values import leaves
-from rlzoo.utils.targets import target_of
+from rlzoo.utils.targets import is_known, target_of
 
 GROUPS = (
     "algo",

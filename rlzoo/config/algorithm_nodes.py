@@ -13,11 +13,9 @@ from typing import Any
 import yaml
 from hydra.core.config_store import ConfigStore
 
-from rlzoo.compatibility import present_name
-from rlzoo.compatibility.old_names import ALGORITHM_NODES
 from rlzoo.config.class_source import lineage, literal_defaults, source_arguments
 from rlzoo.config.default_values import as_defaults
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.targets import ancestors
 
 BASE = "rlzoo.algos.PolicyAlgorithm"
@@ -89,8 +87,6 @@ def store_nodes() -> None:
             store_node(path, own, includes=[UNCLIPPED])
         else:
             store_node(path, node, includes=[])
-    for old in ALGORITHM_NODES:
-        store_node(old, {}, includes=[present_name(old)])
 
 
 def store_node(name: str, values: dict[str, Any], includes: list[str]) -> None:

@@ -14,10 +14,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from rlzoo.config.composition import IMPORT_PATH
-from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.models.stored_paths import INPUT_KEY, has_input, map_texts
+from rlzoo.utils.conf_folder import conf_dir
+from rlzoo.utils.targets import IMPORT_PATH
 
 # Maps each module that was found next to a `--config` file to its folder.
 _module_folders: dict[str, str] = {}

@@ -11,29 +11,24 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rlzoo.config import local
 from rlzoo.config.composition import algorithm_file, model_file_for
 from rlzoo.config.config_file import sum_rewards
-from rlzoo.config.environment_class import (
+from rlzoo.config.reward_names import SUM_SETTINGS
+from rlzoo.data.environment_targets import (
     check_agent,
     check_environment_class,
     has_reward,
     tool_name,
 )
-from rlzoo.config.folder import conf_dir
-from rlzoo.config.reward_names import SUM_SETTINGS
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import declared_defaults, defaults_of_config
+from rlzoo.records import local
 from rlzoo.types.sources import SUFFIXES, Arguments, Source, named_sources
+from rlzoo.utils.conf_folder import option_names
 from rlzoo.utils.overriding import class_of
 
 if TYPE_CHECKING:
     from lightning import Callback
-
-
-def option_names(group: str) -> list[str]:
-    """Returns the options of a config group: the names of its YAML files."""
-    return sorted(file.stem for file in (conf_dir() / group).glob("*.yaml"))
 
 
 def algorithm_choice(algo: str | type) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
 
-from rlzoo.config.environment_class import is_for_gymnasium
+from rlzoo.data.environment_targets import is_for_gymnasium
 from rlzoo.types.sources import Source
 from rlzoo.utils.targets import ancestors, is_routine
 

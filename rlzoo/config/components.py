@@ -18,7 +18,6 @@ from rlzoo.config.choices import (
     is_rows,
     is_source,
     mixed_sources,
-    option_names,
     reward_choice,
     sampler_choice,
     tool_choice,
@@ -33,6 +32,7 @@ from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
+from rlzoo.utils.conf_folder import option_names
 from rlzoo.utils.plain_values import leaves
 
 GROUPS = ("data", "reward", "engine", "environment", "sampler")

@@ -2,7 +2,6 @@
 
 import difflib
 import re
-import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -26,9 +25,7 @@ from hydra.errors import (
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import GrammarParseError
 
-from rlzoo.compatibility import OldNameWarning, accept_old_keys, is_old_key, update_settings
 from rlzoo.config import algorithm_nodes, placeholders, texts
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.group_choices import without_replaced_choices
 from rlzoo.config.names import (
     MAIN_KEYS,
@@ -46,6 +43,8 @@ from rlzoo.config.source_overrides import expand_source_overrides
 from rlzoo.config.suite_files import expand_suite_files
 from rlzoo.errors import UserError, one_line
 from rlzoo.models import defaults
+from rlzoo.utils.conf_folder import conf_dir
+from rlzoo.utils.targets import IMPORT_PATH
 from rlzoo.utils.values import QUOTES
 
 placeholders.register()
@@ -97,7 +96,7 @@ def did_you_mean(suggestions: Iterable[str]) -> str:
 
 
 def quoted_homes(overrides: Sequence[str]) -> list[str]:
-    """Rewrites overrides so that Hydra can parse them: quotes `~/...` paths and updates old keys.
+    """Rewrites overrides so that Hydra can parse them: quotes `~/...` paths.
 
     `rlzoo.config.schema` expands the home folder in settings that are paths.
     """
@@ -106,7 +105,7 @@ def quoted_homes(overrides: Sequence[str]) -> list[str]:
         override
         if override.startswith(("~", "-")) or {"'", '"'} & set(override)
         else HOME.sub(lambda path: f"'{path[0]}'", override)
-        for override in expand_choices(escape_texts(accept_old_keys(overrides)))
+        for override in expand_choices(escape_texts(overrides))
     ]
     return escape_texts(expand_source_overrides(quoted))
 
@@ -135,7 +134,6 @@ def setting_groups() -> frozenset[str]:
     return frozenset({*keys, *folders, *OPTIONAL_KEYS, "sizes"})
 
 
-IMPORT_PATH = r"\w+(?:\.\w+)+"
 # Matches the path of a file or folder, or a name on the Hugging Face hub.
 PATH = r"[^,={}\[\]()]*[/.][^,={}\[\]()]*"
 # In quotes, a path may have commas, brackets and `=`, as globs and the folders of sweeps do.
@@ -216,13 +214,6 @@ def algorithm_file(algorithm: str | type) -> str:
     return algorithm_nodes.class_files()[algorithm_nodes.nearest_class(algorithm)]
 
 
-def update_old_keys(cfg: DictConfig) -> None:
-    """Moves the values of old keys to the current ones, with a warning for each."""
-    with open_dict(cfg):
-        for message in update_settings(cfg):
-            warnings.warn(message, OldNameWarning, stacklevel=2)
-
-
 def overrides_given() -> list[str]:
     """Returns the command line's overrides, or an empty list if Hydra did not start the run."""
     return written_overrides(HydraConfig.get()) if HydraConfig.initialized() else []
@@ -295,7 +286,6 @@ def hydra_config(
         except yaml.YAMLError as error:
             raise UserError(f"A configuration file is not valid YAML: {error}") from error
         record_overrides(cfg, written_overrides(cfg.hydra))
-        update_old_keys(cfg)
         escape_file_texts(cfg)
         run_dir = to_container(cfg, resolve=False).get("run_dir", "none")
         if not isinstance(run_dir, str) or not run_dir.strip():
@@ -377,7 +367,7 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
             # Use `++` to add the key without Hydra's check. The key is checked later against its
             # component's signature.
             text = f"++{text}"
-        elif not (is_choice(override) or is_old_key(name) or override.is_add()):
+        elif not (is_choice(override) or override.is_add()):
             key = name if override.is_delete() else full_name(cfg, name)
             is_new = key not in keys and not override.is_force_add()
             is_unknown = key in (None, *OPTIONAL_KEYS) and name not in added

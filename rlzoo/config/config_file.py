@@ -15,8 +15,6 @@ from typing import Any
 import yaml
 from omegaconf import OmegaConf
 
-from rlzoo.compatibility.defaults import complete_released_sampler
-from rlzoo.compatibility.settings import upgrade_config
 from rlzoo.config.beside_file import locate_inputs, locate_modules
 from rlzoo.config.composition import (
     compose_in_program,
@@ -26,7 +24,6 @@ from rlzoo.config.composition import (
     setting_groups,
 )
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.group_choices import TEMPLATE, without_replaced_choices
 from rlzoo.config.group_choices import chosen_groups as chosen_groups
 from rlzoo.config.names import (
@@ -40,13 +37,16 @@ from rlzoo.config.names import (
 from rlzoo.config.origins import END_OF_SAVED_RUN
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_names import SUM_SETTINGS, reward_node
-from rlzoo.config.source_nodes import MIXTURE, REWARDS
+from rlzoo.config.source_nodes import MIXTURE
 from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text as text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
+from rlzoo.migration import migrate_settings
 from rlzoo.models.stored_paths import RunLocation
+from rlzoo.records.effects import REWARDS
 from rlzoo.rewards.correctness_source import deciding_parts
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.targets import is_node, target_of
 
@@ -58,9 +58,8 @@ VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 # This class is used when the reward is given as the name of a model.
 CLASSIFIER = "rlzoo.rewards.classifier.Classifier"
 # A new run does not copy these settings from a saved config.yaml. `sizes` is skipped because its
-# values were already copied into the settings that refer to it. `doctor` is the old name of
-# `trial`.
-NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "doctor", "sizes", "algo_fixed")
+# values were already copied into the settings that refer to it.
+NOT_REPEATED = ("run_dir", "ckpt_path", "plan", "trial", "sizes", "algo_fixed")
 # Maps a setting to the settings that copy its value by default. For example, `algo.critic_lr`
 # copies `critic_lr`.
 FOLLOWING = {
@@ -205,7 +204,7 @@ def function_of(node: Mapping[str, Any]) -> Any:
     except UserError:
         return None
     # If the user passed a reward object, the `_target_` is a wrapper from
-    # `rlzoo.config.local.node`, which holds the object in `instance`.
+    # `rlzoo.records.local.node`, which holds the object in `instance`.
     return getattr(target, "instance", target)
 
 
@@ -438,8 +437,8 @@ def repeated_settings(saved: dict[str, Any], file: Path = Path("config.yaml")) -
     location = replace(RunLocation.from_file(file, saved), prefers_here=True)
     settings: dict[str, Any] = location.relocate(saved, output_dir="${run_dir}")
     settings["trainer"]["strategy"] = "${strategy}"
-    upgrade_config(settings)
-    complete_released_sampler(settings)
+    for change in migrate_settings(settings):
+        log.warning(f"Another version of rlzoo wrote {file}. {change}")
     if "sources" in (settings.get("data") or ()):
         # For a mixture of data sets, the saved template is only a copy of the first data set's
         # template.

@@ -10,13 +10,13 @@ from typing import Any
 
 from omegaconf import DictConfig
 
-from rlzoo.config import local
 from rlzoo.config.algorithm_nodes import class_node, nearest_class
 from rlzoo.config.composition import compose_in_program
-from rlzoo.config.config_file import text
 from rlzoo.config.names import to_container
 from rlzoo.config.origins import is_set_by_user, user_settings
+from rlzoo.config.texts import text
 from rlzoo.errors import UserError
+from rlzoo.records import local
 from rlzoo.utils.introspection import (
     constructor_arguments,
     constructor_signature,

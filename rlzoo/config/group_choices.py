@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 
 # The only config group that is nested in another group.
 TEMPLATE = "data/template"

@@ -20,8 +20,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from rlzoo.compatibility import present_name
-from rlzoo.config import local
 from rlzoo.config.component_allowlist import AGENT, ENVIRONMENT_CLASS, TOOL, Place, place_of
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.errors import UserError, describe_raised, is_user_code
@@ -33,6 +31,7 @@ from rlzoo.logs.run_settings import (
     without_calls,
 )
 from rlzoo.models.stored_paths import RunLocation
+from rlzoo.records import local
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import is_node, target_of
 
@@ -41,11 +40,6 @@ log = logging.getLogger(__name__)
 # Matches an import path, but not one with dunder parts such as `package.__main__` or
 # `function.__call__`.
 IMPORT_PATH = re.compile(r"\w+(\.(?!__)\w+)+")
-# Matches the targets that conf/ uses for `algo.optimizer` and `algo.scheduler`.
-OPTIMIZATION = re.compile(
-    r"torch\.optim\.[A-Z]\w*"
-    r"|(transformers|rlzoo\.learning\.optimization)\.get_\w+_schedule_with_warmup"
-)
 
 
 @dataclass
@@ -134,7 +128,7 @@ class StoredRun:
     def check_name(self, key: str, name: Any, place: Place) -> None:
         if not isinstance(name, str) or not IMPORT_PATH.fullmatch(name):
             raise self.refusal(key, name, f"is not a valid {place.noun} import path")
-        path = present_name(name)
+        path = name
         if self.untrusted and (not path.startswith("rlzoo.") or local.is_local(path)):
             raise self.refusal(key, name, "is not part of rlzoo (not allowed with untrusted=true)")
         if reason := why_not_imported(path, self.folder):
@@ -155,7 +149,7 @@ class StoredRun:
         A component that loads plugins declares them with a static method `loaded_code(arguments)`,
         which yields module names as strings, and files or folders as paths.
         """
-        target = target_of({"_target_": present_name(node["_target_"])})
+        target = target_of(node)
         for source in target.loaded_code(node) if hasattr(target, "loaded_code") else ():
             if isinstance(source, str):
                 reason = why_not_imported(source, self.folder)
@@ -270,16 +264,10 @@ def resumed_settings(content: Any, checkpoint: Path) -> dict[str, Any]:
     run started.
 
     Nested `_target_` keys are removed, because the command line names the components. Only the
-    groups themselves keep theirs, and so do an optimizer and a schedule that match `OPTIMIZATION`,
-    such as those that conf/ gave to a run of an earlier version.
+    groups themselves keep theirs.
     """
     stored = stored_settings(content, checkpoint)
-    settings = {name: plain_arguments(group) for name, group in stored.items()}
-    for name in ("optimizer", "scheduler"):
-        node = value_at(stored, f"algo.{name}")
-        if is_node(node) and OPTIMIZATION.fullmatch(str(node["_target_"])):
-            settings["algo"][name] = plain_arguments(node)
-    return settings
+    return {name: plain_arguments(group) for name, group in stored.items()}
 
 
 def plain_arguments(node: Any) -> Any:

@@ -10,10 +10,10 @@ from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.config.algorithm_nodes import class_files, nearest_class
 from rlzoo.config.class_source import source_arguments
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import parse_placeholder
 from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.values import Positive, value_text
 

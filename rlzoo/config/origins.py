@@ -11,7 +11,6 @@ from enum import Enum
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf
 
-from rlzoo.compatibility.settings import present_key
 from rlzoo.config.default_values import is_default
 from rlzoo.utils.plain_values import leaves
 
@@ -73,7 +72,7 @@ def record_keys(
     cfg: DictConfig, keys: Iterable[str], text: str, origin: Origin = Origin.USER
 ) -> None:
     """Records that an override or a keyword, which messages show as `text`, has set `keys`."""
-    recorded_settings(cfg, origin).update({present_key(key): text for key in keys})
+    recorded_settings(cfg, origin).update(dict.fromkeys(keys, text))
 
 
 def override_keys(override: str) -> list[str]:

@@ -7,13 +7,11 @@ import difflib
 import re
 from collections.abc import Collection, Iterator
 from functools import cache
-from pathlib import Path
 from typing import Any
-
-import yaml
 
 from rlzoo.config.composition import UnknownKeys
 from rlzoo.config.names import OPTIONAL_KEYS
+from rlzoo.utils.other_libraries import KEY, settings
 
 # These prefixes identify verl's config keys. No rlzoo key starts with one of them.
 VERL = (
@@ -30,18 +28,9 @@ VERL = (
     "trainer.v1.",
     "skip.",
 )
-# Matches the keys in a string of overrides.
-KEY = re.compile(r"[\w.]+(?==)|^[\w.]+$")
 # A name counts as a misspelling if its similarity to a known name is at least this high. The
 # threshold is high because TRL has similar names, such as num_generations and num_generations_eval.
 MIN_SIMILARITY = 0.9
-
-
-@cache
-def settings() -> dict[str, list[dict[str, Any]]]:
-    """Returns the rows of other_libraries.yaml, grouped by heading."""
-    text = Path(__file__).with_suffix(".yaml").read_text("utf-8")
-    return yaml.safe_load(text)  # type: ignore[no-any-return]
 
 
 @cache
@@ -122,39 +111,6 @@ def equivalents(row: dict[str, Any]) -> str:
     """Lists the values of a setting that rlzoo names differently from TRL or verl."""
     pairs = row.get("values", {}).items()
     return ", ".join(f"`{here}` for `{there}`" for there, here in pairs if str(here) != there)
-
-
-def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
-    """Returns advice for a TRL setting that was passed to an algorithm.
-
-    Returns None if the setting is unknown, or if no Python argument can be suggested for it.
-
-    Args:
-        arguments: the names of the arguments that the algorithm accepts.
-    """
-    rows = (row for group in settings().values() for row in group)
-    has_name = (x for x in rows if name in f"{x.get('trl', '')} {x.get('trl_trainer', '')}".split())
-    row = next(has_name, None)
-    if row is None:
-        return None
-    if "to" not in row:
-        return f"It is {row['note']}."
-    setting = row.get("python") or python_setting(KEY.findall(row["to"])[0])
-    if setting is None:
-        return None
-    if not setting.endswith("="):
-        return f"Set {setting}."
-    return f"Use {setting}." if setting.removesuffix("=") in arguments else None
-
-
-def python_setting(key: str) -> str | None:
-    """Returns how to pass an `algo` or `datamodule` key in Python; None for other keys."""
-    match key.split("."):
-        case ["algo", name, *_]:
-            return f"{name}="
-        case ["datamodule", name]:
-            return f"RolloutDataModule({name}=...)"
-    return None
 
 
 def tables() -> Iterator[str]:

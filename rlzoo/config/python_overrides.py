@@ -18,13 +18,13 @@ from rlzoo.config.composition import (
     setting_groups,
     unknown_key_message,
 )
-from rlzoo.config.config_file import expand_rewards, is_choice, text
+from rlzoo.config.config_file import expand_rewards, is_choice
 from rlzoo.config.names import all_keys, full_name, refuse_passed_by_run
 from rlzoo.config.origins import mapping_keys, record_keys
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.placeholders import written_values
 from rlzoo.config.plain_values import plain_setting
-from rlzoo.config.texts import TEXT_KEYS, escape
+from rlzoo.config.texts import TEXT_KEYS, escape, text
 from rlzoo.errors import UserError
 from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.run_names import run_name

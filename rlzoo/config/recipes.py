@@ -14,10 +14,10 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.errors import HydraException
 from omegaconf import DictConfig
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.origins import choice_key
 from rlzoo.config.texts import text
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import leaves
 
 RECIPE = "experiment"

@@ -11,13 +11,13 @@ from typing import Any
 import yaml
 from omegaconf import MISSING, DictConfig, OmegaConf
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.placeholders import written_values
-from rlzoo.config.settings import add_settings, remove_setting
+from rlzoo.config.settings import add_settings
 from rlzoo.config.signatures import class_path, is_listed
 from rlzoo.config.source_nodes import reward_keys
 from rlzoo.config.subclasses import has_constructor
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import is_node, target_of
@@ -36,17 +36,6 @@ def add_reward_presets(cfg: DictConfig, stored: Mapping[str, Any] | None = None)
         if is_node(before) and before["_target_"] == node["_target_"]:
             preset = {name: x for name, x in preset.items() if name in before}
         add_settings(node, {name: x for name, x in preset.items() if name not in node})
-
-
-def remove_added_presets(cfg: DictConfig, resumed: Mapping[str, Any]) -> None:
-    """Lets a resumed run keep the constructor's defaults if it started with them."""
-    for key, preset in inherited_presets(cfg):
-        node = OmegaConf.select(cfg, key)
-        before = value_at(resumed, key)
-        if isinstance(before, Mapping):
-            for name, value in written_values(node).items():
-                if name not in before and (name, value) in preset.items():
-                    remove_setting(node, name)
 
 
 def inherited_presets(cfg: DictConfig) -> Iterator[tuple[str, dict[str, Any]]]:

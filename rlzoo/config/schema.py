@@ -16,17 +16,18 @@ from typing import Any, Literal, NamedTuple
 from omegaconf import DictConfig, ListConfig, Node, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
-from rlzoo.config.composition import did_you_mean, near_matches, update_old_keys
+from rlzoo.config.composition import did_you_mean, near_matches
 from rlzoo.config.names import OPTIONAL_KEYS, PART, refuse_passed_by_run, to_container
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.signatures import HYDRA, Signature, signature_of
-from rlzoo.config.source_nodes import REWARDS, reward_keys
+from rlzoo.config.source_nodes import reward_keys
 from rlzoo.config.sources import expand_sources
-from rlzoo.config.subclasses import keep_only_set_arguments, omit_unknown_discount
-from rlzoo.config.trainer_arguments import REQUIRED, TRAINER
+from rlzoo.config.subclasses import keep_only_set_arguments
 from rlzoo.errors import UserError, first_line
+from rlzoo.loop.checks.trainer_arguments import REQUIRED, TRAINER
 from rlzoo.models.adapter_paths import with_base
+from rlzoo.records.effects import REWARDS
 from rlzoo.rewards.inspection import ALL_RESPONSES, ONE_RESPONSE, VERL_RESPONSES
 from rlzoo.utils.overriding import effective_class
 from rlzoo.utils.server_split import check_server_choice, uses_servers
@@ -162,10 +163,8 @@ def check_settings(cfg: DictConfig) -> None:
         for key in ("limits", "logger", "callbacks"):
             if cfg.get(key) is None:
                 cfg[key] = {}
-    update_old_keys(cfg)
     refuse_passed_by_run(cfg)
     keep_only_set_arguments(cfg)
-    omit_unknown_discount(cfg)
     expand_sources(cfg)
     add_reward_presets(cfg)
     check_sizes(cfg)
@@ -205,7 +204,6 @@ def check_groups(cfg: DictConfig, groups: Iterable[str]) -> None:
 
     Each group must be a node with a `_target_`.
     """
-    omit_unknown_discount(cfg)
     add_reward_presets(cfg)
     problems: dict[str, str] = {}
     for group in groups:

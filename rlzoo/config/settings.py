@@ -19,6 +19,11 @@ def add_settings(node: Settings, values: Mapping[str, Any]) -> None:
         node.update(values)
 
 
+def set_setting(cfg: Settings, key: str, value: Any) -> None:
+    """Sets an existing dotted key."""
+    OmegaConf.update(cfg, key, value)
+
+
 def remove_setting(node: Settings, name: str) -> None:
     with open_dict(node):
         node.pop(name, None)

@@ -6,14 +6,12 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.introspection import VARIADIC, annotations_of, constructor_signature, is_checked
-from rlzoo.utils.targets import target_of
+from rlzoo.utils.targets import is_known, target_of
 
 # Hydra's special keys, which are not arguments of the target.
 HYDRA = ("_target_", "_partial_", "_recursive_", "_convert_", "_args_")
-# The packages whose classes the files in conf/ refer to.
-KNOWN_PACKAGES = ("rlzoo", "lightning", "torch", "transformers")
 
 
 class Signature(NamedTuple):
@@ -27,16 +25,11 @@ class Signature(NamedTuple):
     classes: tuple[str, ...] = ()
 
 
-def is_known(path: str) -> bool:
-    """Returns whether an import path is in rlzoo or in another library that conf/ refers to."""
-    return path.partition(".")[0] in KNOWN_PACKAGES
-
-
 def is_listed(path: str) -> bool:
     """Returns whether an import path counts as a built-in component, described in conf/.
 
     Every path in `KNOWN_PACKAGES` counts, with two exceptions: objects registered in
-    `rlzoo.config.local`, and classes in the rlzoo package that no file of conf/ names.
+    `rlzoo.records.local`, and classes in the rlzoo package that no file of conf/ names.
     """
     name = path.rpartition(".")[2]
     is_new_class = path.startswith("rlzoo.") and name[:1].isupper() and name not in listed_classes()
@@ -65,7 +58,7 @@ def signature_of(node: Mapping[str, Any]) -> Signature:
     target = target_of(node)
     if isinstance(target, type):
         return class_signature(target)
-    # If the user passed an object, the `_target_` is a wrapper from `rlzoo.config.local.node`,
+    # If the user passed an object, the `_target_` is a wrapper from `rlzoo.records.local.node`,
     # which holds the object in `instance`.
     function = getattr(target, "instance", target)
     try:

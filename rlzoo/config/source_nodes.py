@@ -2,12 +2,10 @@
 
 from omegaconf import DictConfig, OmegaConf
 
+from rlzoo.records.effects import REWARDS
 from rlzoo.utils.plain_values import unescape
 
 MIXTURE = "rlzoo.data.mixture.Mixture"
-# The top-level key that holds the reward of each data set in a mixture. Null means that the data
-# set uses the run's reward.
-REWARDS = "reward_by_source"
 
 
 def is_mixture(data: DictConfig | None) -> bool:

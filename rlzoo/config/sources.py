@@ -14,15 +14,16 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from rlzoo.config import local
 from rlzoo.config.choices import data_choice, is_data_name, is_rows, is_source, reward_choice
-from rlzoo.config.composition import compose_in_program, setting_groups, update_old_keys
+from rlzoo.config.composition import compose_in_program, setting_groups
 from rlzoo.config.names import all_keys, full_name, to_container
 from rlzoo.config.origins import record_keys, user_settings
 from rlzoo.config.python_overrides import set_values, split_settings
-from rlzoo.config.source_nodes import REWARDS, is_mixture
+from rlzoo.config.source_nodes import is_mixture
 from rlzoo.config.source_overrides import CHOICES
 from rlzoo.errors import UserError
+from rlzoo.records import local
+from rlzoo.records.effects import REWARDS
 from rlzoo.types.sources import (
     OTHER_NAMES,
     Arguments,
@@ -96,7 +97,6 @@ def expand_sources(
     pending = [key for key, source in sources.items() if source.keys() != NODE_KEYS]
     if not pending and "weights" not in data:
         return
-    update_old_keys(cfg)
     inherited = inherited_settings(cfg)
     names = [unescape(source["name"]) for source in sources.values()]
     for key in pending:

@@ -7,18 +7,14 @@ would when constructed in Python.
 """
 
 import inspect
-from contextlib import suppress
 from typing import Any
 
-import yaml
 from omegaconf import DictConfig, open_dict
 
 from rlzoo.config.algorithm_nodes import class_node, nearest_class
-from rlzoo.config.folder import conf_dir
-from rlzoo.config.origins import Origin, is_set_by_user, origin_of
+from rlzoo.config.origins import Origin, origin_of
 from rlzoo.config.placeholders import model_path, placeholder_arguments, written_values
-from rlzoo.config.settings import remove_setting
-from rlzoo.config.signatures import class_path, is_listed, signature_of
+from rlzoo.config.signatures import class_path, is_listed
 from rlzoo.errors import UserError
 from rlzoo.models.defaults import model_defaults
 from rlzoo.utils.introspection import constructor_signature, constructors
@@ -159,34 +155,3 @@ def is_set(cfg: DictConfig, rate: str) -> bool:
         return False
     default = getattr(model_defaults(model_path(cfg)), rate)
     return bool(cfg.get(rate, default) != default)
-
-
-def omit_unknown_discount(cfg: DictConfig) -> None:
-    """Removes `discount` from the sampler's config if the user's sampler class does not take it.
-
-    It is removed only if it still has the default value of `sampler=auto`.
-
-    Subclasses that were written for earlier rlzoo versions accept only `pool` and `power`.
-    """
-    node = cfg.get("sampler")
-    if not isinstance(node, DictConfig) or "discount" not in node:
-        return
-    path = node.get("_target_")
-    if not isinstance(path, str) or is_listed(path):
-        return
-    # If the class cannot be imported, the validation of all settings reports that later.
-    with suppress(UserError):
-        signature = signature_of({"_target_": path})
-        is_taken = signature.open or "discount" in signature.arguments
-        if not is_taken and "discount" in unset_sampler_keys(cfg, "auto"):
-            remove_setting(node, "discount")
-
-
-def unset_sampler_keys(cfg: DictConfig, preset: str) -> set[str]:
-    """Returns the sampler settings that the user left at the default of `sampler=<preset>`.
-
-    A setting that the user passed explicitly is excluded, even if it equals the default.
-    """
-    defaults = yaml.safe_load((conf_dir() / "sampler" / f"{preset}.yaml").read_text("utf-8"))
-    unchanged = (name for name, x in defaults.items() if (name, x) in cfg.sampler.items())
-    return {name for name in unchanged if not is_set_by_user(cfg, f"sampler.{name}")}

@@ -4,9 +4,9 @@ import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.texts import text
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 
 # Matches each item in a value such as `[a,b]`. A value that is not a list matches as a whole.
 ITEM = re.compile(r"""'(?:\\'|[^'])*'|"[^"]*"|[^,\[\]\s][^,\[\]]*""")

@@ -26,7 +26,6 @@ from rlzoo.rewards.math.extraction import (
     may_have_sections,
     without_thoughts,
 )
-from rlzoo.utils.data_release import reads_as_before
 
 _BOXES = (r"\boxed", r"\fbox", r"\framebox")
 # Two `\boxed{...}` expressions may form one answer if they start at most this many characters
@@ -44,8 +43,6 @@ _NEXT_SENTENCE = re.compile(r"\. +(?=[A-Z][a-z']*,? [a-z])|, (?:because|since) "
 # Matches the start of a name up to an abbreviation, such as "St" or "John F", but not an option's
 # letter or a number with its unit.
 _ABBREVIATION = re.compile(r"(?![A-E]\Z)\D*\b[A-Z][a-z]{0,2}")
-# Releases before 0.4 used this pattern, which finds only the first "answer is" of a line.
-_FIRST_SENTENCE = re.compile(r"answer is\b[: ]*([^\n]+)", re.IGNORECASE)
 # Matches a serialized list of quoted answers. It does not match [1, 2], which is an interval.
 _LIST = re.compile(r"""\[".*"\]|\['(?=(?s:.*)'\]\Z).*',?\s+'.*'\]""")
 _NUMBERS = re.compile(r"\[[-+\d.,eE\s]+\]")
@@ -80,7 +77,6 @@ def boxed(value: Any) -> str:
     Earlier boxes that belong to the same answer are included, as when the verifier reads a
     response.
     """
-    legacy = reads_as_before(0, 9)
     text = to_text(value)
     start = last = max(map(text.rfind, _BOXES))
     if closed_boxes(text[last:]):
@@ -88,9 +84,9 @@ def boxed(value: Any) -> str:
             window = max(0, start - _BOX_DISTANCE)
             previous = max(text.rfind(box, window, start) for box in _BOXES)
             if previous < 0:
-                return plain(boxed_answer(text[start:], legacy))
+                return plain(boxed_answer(text[start:]))
             start = previous
-    boxes = closed_boxes(text, legacy)
+    boxes = closed_boxes(text)
     if text.rfind(r"\boxed") >= (boxes[-1].end if boxes else 0):
         raise InvalidRow(r"ends in a \boxed{ that is empty or not closed")
     if not boxes:
@@ -108,7 +104,7 @@ def hashes(value: Any) -> str:
     if is_heading_of(answer, below):
         # A displayed formula may have its delimiters on lines of their own.
         answer = next((line for line in below.splitlines() if re.search(r"\w", line)), below)
-    if _OTHER_COMMA.search(answer) and not reads_as_before(0, 9):
+    if _OTHER_COMMA.search(answer):
         return plain(answer)
     return plain(re.sub(r"(?<=\d),(?=\d{3}(?!\d))", "", answer))
 
@@ -123,20 +119,15 @@ def is_heading_of(line: str, below: str) -> bool:
 
 def sentence(value: Any) -> str:
     """Extracts the rest of the sentence after the last "answer is" (MetaMath's format)."""
-    pattern = _SENTENCE if reads_as_before(0, 9) else _WRAPPED_SENTENCE
-    if reads_as_before(0, 4):
-        pattern = _FIRST_SENTENCE
-    answers = pattern.findall(to_text(value))
+    answers = _WRAPPED_SENTENCE.findall(to_text(value))
     if not answers:
         raise InvalidRow('contains no "answer is"')
-    answer = without_filler(answers[-1])
-    if pattern is _WRAPPED_SENTENCE:
-        # "Check that the answer is correct" does not replace an earlier answer.
-        stated = [x for x in answers if not re.match(r"correct\b", x)] or answers
-        answer = first_clause(without_filler(stated[-1]))
-        # If the whole sentence is bold, only its closing mark follows the answer.
-        if answer.count("**") == 1:
-            answer = re.sub(r"\*\*\.?\s*\Z", "", answer)
+    # "Check that the answer is correct" does not replace an earlier answer.
+    stated = [x for x in answers if not re.match(r"correct\b", x)] or answers
+    answer = first_clause(without_filler(stated[-1]))
+    # If the whole sentence is bold, only its closing mark follows the answer.
+    if answer.count("**") == 1:
+        answer = re.sub(r"\*\*\.?\s*\Z", "", answer)
     return plain(answer.strip().removesuffix("."))
 
 
@@ -218,17 +209,12 @@ def answer_parser(answer_format: str) -> Callable[[Any], str]:
     parse = ANSWER_FORMATS[answer_format]
     if answer_format in ("plain", *SOLUTION_FORMATS):
         parse = partial(read_final_section, parse=parse)
-    if answer_format != ANY and reads_as_before(0, 9):
-        return lambda value: normalize_number(parse(value), keeps_scripts=False)
     return parse
 
 
 def has_sections(value: Any) -> bool:
-    """Returns whether a cell may contain `<think>` reasoning or an `<answer>` element.
-
-    Releases before 0.5 did not know these tags.
-    """
-    return isinstance(value, str) and may_have_sections(value) and not reads_as_before(0, 5)
+    """Returns whether a cell may contain `<think>` reasoning or an `<answer>` element."""
+    return isinstance(value, str) and may_have_sections(value)
 
 
 def is_tagged(text: str) -> bool:
@@ -246,7 +232,7 @@ def read_final_section(value: Any, parse: Callable[[Any], str]) -> str:
         return parse(value)
     if is_tagged(value):
         return final_answer(value)
-    section = final_section(value, legacy=reads_as_before(0, 9))
+    section = final_section(value)
     if not section.strip():
         raise InvalidRow("has no answer after its reasoning")
     return parse(section)
@@ -259,10 +245,7 @@ def final_answer(text: str) -> str:
     whole text is the answer.
     """
     if has_sections(text):
-        text = final_section(text, legacy=reads_as_before(0, 9))
-    else:
-        # Older parsers read the last `<answer>` element, even inside the reasoning.
-        text = last_tag(text) or text
+        text = final_section(text)
     answer_format = cell_format(text)
     if answer_format in SOLUTION_FORMATS:
         return ANSWER_FORMATS[answer_format](text)
@@ -277,12 +260,12 @@ def format_evidence(cells: Sequence[Any]) -> list[Any]:
     """
     evidence = []
     for cell in cells:
-        if not is_filled(cell) and not isinstance(cell, list | dict) and not reads_as_before(0, 9):
+        if not is_filled(cell) and not isinstance(cell, list | dict):
             continue
         if not has_sections(cell):
             evidence.append(cell)
         elif not is_tagged(cell):
-            evidence.append(final_section(cell, legacy=reads_as_before(0, 9)))
+            evidence.append(final_section(cell))
     return evidence
 
 
@@ -290,11 +273,8 @@ def has_work(value: Any) -> bool:
     """Returns whether a cell has `<think>` reasoning, or text outside its `<answer>` element."""
     if not has_sections(value):
         return False
-    rest = re.sub("(?i)</?answer>", "", value)
-    legacy = reads_as_before(0, 9)
-    if not legacy:
-        rest = rest.replace("\r\n", "\n")
-    return bool(rest.strip() != final_section(value, legacy).strip())
+    rest = re.sub("(?i)</?answer>", "", value).replace("\r\n", "\n")
+    return bool(rest.strip() != final_section(value).strip())
 
 
 def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
@@ -326,7 +306,7 @@ def detect_format(values: Sequence[Any], column: str, accepts_any: bool) -> str:
 
 def is_single_list(value: Any) -> bool:
     """Returns whether a cell is read as a list of one text, such as ['18'] in a CSV file."""
-    return bool(_SINGLE_LIST.fullmatch(str(value))) and not reads_as_before(0, 9)
+    return bool(_SINGLE_LIST.fullmatch(str(value)))
 
 
 def has_answer_mark(text: str) -> bool:
@@ -339,7 +319,7 @@ def has_answer_mark(text: str) -> bool:
     if below.strip() and line.strip() not in below:
         has_answer |= bool(_SENTENCE.search(below)) or any(box in above for box in _BOXES)
     is_heading = (has_answer and any(map(str.isalpha, line))) or ends_in_section(text)
-    return bool(mark) and (not is_heading or reads_as_before(0, 9))
+    return bool(mark) and not is_heading
 
 
 def ends_in_section(text: str) -> bool:
@@ -355,7 +335,7 @@ def cell_format(value: Any) -> str:
     text = value.strip() if isinstance(value, str) else ""
     if isinstance(value, list) or _LIST.fullmatch(text):
         return ANY_OF
-    if _MIXED_LIST.fullmatch(text) and not reads_as_before(0, 9):
+    if _MIXED_LIST.fullmatch(text):
         return ANY_OF
     if has_answer_mark(text):
         return "hashes"

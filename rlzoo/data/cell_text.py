@@ -13,7 +13,6 @@ import numpy as np
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
 from rlzoo.types.cells import parse_literal
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import OverLimit
 
 # A number in the data is refused if it has more than about this many digits when written without an
@@ -93,7 +92,7 @@ def join_lines(value: Any) -> str:
     """Converts a cell to text. The elements of a list become separate lines."""
     if not isinstance(value, list):
         return to_text(value)
-    allows_blanks = any(map(is_filled, value)) and not reads_as_before(0, 9)
+    allows_blanks = any(map(is_filled, value))
     return "\n".join("" if allows_blanks and x == "" else to_text(x) for x in to_list(value))
 
 
@@ -164,20 +163,19 @@ def json_value(value: Any) -> Any:
     return float(str(value)) if isinstance(value, np.floating) else value
 
 
-def normalize_number(text: str, keeps_scripts: bool = True) -> str:
+def normalize_number(text: str) -> str:
     """Rewrites a number in plain ASCII decimal notation. Any other text is returned unchanged.
 
     This converts scientific notation, full-width digits, the Unicode minus sign, and no-break
     spaces between thousands.
 
-    Args:
-        keeps_scripts: whether a text with raised, lowered or circled digits, such as 10², stays.
+    A text with raised, lowered or circled digits, such as 10², stays.
     """
     if not text.isascii():
         ascii_text = unicodedata.normalize("NFKC", _SPACED.sub("", text)).replace("\u2212", "-")
         if _NUMBER.fullmatch(ascii_text):
             has_scripts = "No" in map(unicodedata.category, text)
-            text = text if keeps_scripts and has_scripts else ascii_text
+            text = text if has_scripts else ascii_text
     try:
         return decimal_text(Decimal(text)) if _SCIENTIFIC.fullmatch(text) else text
     except InvalidOperation:

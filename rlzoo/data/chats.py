@@ -10,7 +10,6 @@ from rlzoo.data.chat_layouts import CALLS, ROLES, read_role, role_of, standard_c
 from rlzoo.data.messages import called_functions, message_text
 from rlzoo.data.tables import InvalidRow, Row
 from rlzoo.types import get_cell
-from rlzoo.utils.data_release import reads_as_before
 
 Turns = tuple[dict[str, Any], ...]
 # The usual names of a column that holds chats.
@@ -128,7 +127,7 @@ def is_chat(value: Any) -> bool:
 
 def first_role(text: str) -> str | None:
     """Returns the role of the first message in a serialized chat, or None for any other text."""
-    if not re.match(r"\s*\[\s*\{", text) or reads_as_before(0, 9):
+    if not re.match(r"\s*\[\s*\{", text):
         return None
     try:
         messages = parse_text(text, "chat")

@@ -14,7 +14,6 @@ from rlzoo.data.options import count_matches, has_options
 from rlzoo.data.saved_rows import REPEAT
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.types import get_cell
-from rlzoo.utils.data_release import reads_as_before
 
 AUTO = "auto"
 # With `answer_column=optional`, the answer column is detected, but data without answers is accepted
@@ -168,7 +167,7 @@ class Layout(NamedTuple):
         if len(self.variants) == 1:
             return self.variants[0]
         columns = self._by_answer(row)
-        if columns.solution is None or columns.has_solution(row) or reads_as_before(0, 9):
+        if columns.solution is None or columns.has_solution(row):
             return columns
         alike = (x for x in self.variants if x._replace(solution=columns.solution) == columns)
         filled = (x for x in alike if get_cell(row, x.solution or "") is not None)

@@ -94,7 +94,6 @@ from rlzoo.data.tables import (
 )
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import load_json
 
 log = logging.getLogger(__name__)
@@ -189,7 +188,7 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         file_rows = dict_rows(table, sampled[: end - file.start]) if len(ends) > 1 else []
         # The sample of a short file goes on into the next files, unless they are of another kind.
         is_mixed = file_rows and main_columns(file_rows) != main_columns(rows)
-        if is_mixed and not reads_as_before(0, 9):
+        if is_mixed:
             sampled = sampled[: end - file.start]
             rows = [*file_rows]
         if not rows or any(columns.record and columns.fit(rows[0]) for columns in known):
@@ -207,7 +206,7 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         rows += later_questions(table, LATER, chosen, rows, sampled)
         if missing := missing_names(chosen, rows):
             rows += later_questions(table, [*map(re.escape, missing)], chosen, rows, sampled)
-        if chosen.answer in (AUTO, OPTIONAL) and not reads_as_before(0, 9):
+        if chosen.answer in (AUTO, OPTIONAL):
             rows[num_first:] = without_other_answers(rows[num_first:], file_rows)
         columns = resolve_columns(chosen, rows, name, file_rows)
         # A row is read by the first columns that fit it.
@@ -215,11 +214,11 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         proposals.insert(position, Proposal(columns, name, chosen, rows, num_first))
         chosen = chosen._replace(options=(AUTO,), answer_format=undetected_format(settings))
         others = [*columns_of_other_rows(columns, chosen, rows, name)]
-        if columns.options and not others and not reads_as_before(0, 9):
+        if columns.options and not others:
             spread = range(file.start, end, 1 + (end - file.start) // NUM_SAMPLED)
             others += columns_of_other_rows(columns, chosen, dict_rows(table, spread), name)
         proposals += map(Proposal, others)
-    if proposals and len(ends) > 1 and settings.solution == REQUIRED and not reads_as_before(0, 9):
+    if proposals and len(ends) > 1 and settings.solution == REQUIRED:
         known = [proposal.columns for proposal in proposals]
         proposals += map(Proposal, other_solutions(table, ends, Layout((*known,))))
     return proposals or [Proposal(NO_COLUMNS)]
@@ -252,7 +251,7 @@ def without_other_answers(rows: Sequence[Row], file_rows: Sequence[Row]) -> list
 
 def misses_answers(columns: Columns, settings: Columns, rows: Sequence[Row]) -> bool:
     """Returns whether `rows` have an answer column that is preferred to that of `columns`."""
-    is_detected = settings.answer in (AUTO, OPTIONAL) and not reads_as_before(0, 9)
+    is_detected = settings.answer in (AUTO, OPTIONAL)
     preferred = {"solution": ANSWERS, "answer": ("final_answer",)}
     names = preferred.get(str(columns.answer).lower(), ())
     return is_detected and bool(filled_columns(names, rows))
@@ -264,8 +263,6 @@ def missing_names(settings: Columns, rows: Sequence[Row]) -> list[str]:
     Later rows may have them, if the table mixes several tasks.
     """
     lacks_answers = not filled_columns([*CHOICE_ANSWERS, "solution"], rows)
-    if reads_as_before(0, 9):
-        return [*ANSWERS] if lacks_answers and settings.answer == AUTO else []
     names = [x for _, x in settings.names() if x not in (AUTO, OPTIONAL, REQUIRED, ANY)]
     names = [name for name in names if not any(has_column(row, name) for row in rows)]
     is_optional = settings.answer == OPTIONAL and settings.solution in (AUTO, None)
@@ -376,7 +373,7 @@ def in_format_of_file(columns: Columns, settings: Columns, rows: Sequence[Row]) 
     if columns.options:
         # Only letters and indices can be told apart in every single row.
         other = {"letter": "index", "index": "letter"}.get(columns.answer_format)
-        if other and rows and not reads_as_before(0, 9):
+        if other and rows:
             count = partial(count_matches, rows, columns.options, columns.answer)
             if not count(columns.answer_format) and count(other) == len(rows):
                 return columns._replace(answer_format=other)
@@ -526,14 +523,14 @@ def resolve_answer(settings: Columns, rows: Sequence[Row], name: str) -> Columns
     elif options and WRONG_OPTION.fullmatch(options[0]):
         # The option columns hold only wrong answers, and the answer column holds the correct
         # option. A complete prompt does not show the shuffled letters, so its answer is the text.
-        if not reads_as_before(0, 9) and all(is_complete(row, settings) for row in rows):
+        if all(is_complete(row, settings) for row in rows):
             options = ()
         else:
             options = (answer, *options)
             answer_format = "first_option"
     elif options and answer_format in (AUTO, ANY):
         choices = [row for row in rows if any(has_options(get_cell(row, x)) for x in options)]
-        are_named = settings.options != (AUTO,) and not reads_as_before(0, 9)
+        are_named = settings.options != (AUTO,)
         choice_format = detect_choice_format(options, answer, choices, name, are_named)
         options = options if choice_format else ()
         answer_format = choice_format or answer_format
@@ -649,7 +646,7 @@ def detect_question(rows: Sequence[Row], table: str) -> tuple[str, bool]:
         return all(text in other for text, other in pairs)
 
     varying = [name for name in names if len({*texts[name]}) > 1]
-    candidates = varying if varying and not reads_as_before(0, 4) else names
+    candidates = varying or names
     bare = next(filter(is_contained, candidates), "")
     if bare and texts[bare] == texts.get(prompt, texts[bare]):
         return bare, False
@@ -668,7 +665,7 @@ def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
     joined to a chat, and a column is skipped if the question already contains its text.
     """
     cells = (get_cell(row, question) for row in rows)
-    if any(isinstance(x, list) if reads_as_before(0, 9) else is_chat(x) for x in cells):
+    if any(is_chat(x) for x in cells):
         return (question,)
     names = filled_columns(PARTS if question.lower() == "instruction" else PARTS[:-1], rows)
 
@@ -676,7 +673,7 @@ def join_parts(question: str, rows: Sequence[Row]) -> tuple[str, ...]:
         has_numbers = any(
             isinstance(row.get(name), Number) and is_filled(row[name]) for row in rows
         )
-        is_input = name.lower() == "input" and not reads_as_before(0, 9)
+        is_input = name.lower() == "input"
         return (is_input and has_numbers) or not is_copied(name, (question,), rows)
 
     names = [question, *filter(is_new, names)]

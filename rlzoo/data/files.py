@@ -17,7 +17,6 @@ import rlzoo
 from rlzoo.data.lazy import Array
 from rlzoo.errors import UserError, first_line
 from rlzoo.utils.atomic_files import atomic_write
-from rlzoo.utils.data_release import data_release, reads_as_before
 from rlzoo.utils.input_limits import TEXT
 
 FORMATS = {  # file extension -> format
@@ -167,7 +166,7 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     logging.getLogger("huggingface_hub.repocard").setLevel(logging.ERROR)
     try:
         # `datasets` would take a relative name such as `json` for one of its readers.
-        name = folder if reads_as_before(0, 9) else folder.absolute()
+        name = folder.absolute()
         builder = datasets.load_dataset_builder(str(name), subset)
     except (EmptyDatasetError, datasets.exceptions.DataFilesNotFoundError) as error:
         raise UserError(
@@ -195,7 +194,7 @@ def folder_splits(folder: Path, setting: str, subset: str | None) -> dict[str, l
     is_of_images = builder.name == "imagefolder" or (has_images and lacks_train)
     if is_of_images:
         splits = splits_by_name(folder, tables, setting)
-    elif lacks_train and not reads_as_before(0, 9):
+    elif lacks_train:
         assigned = {file.resolve() for files in splits.values() for file in files}
         endings = {file.suffix for files in splits.values() for file in files}
         if rest := [x for x in tables if x.suffix in endings and x.resolve() not in assigned]:
@@ -282,8 +281,8 @@ def cache_folder() -> Path:
 
 
 def full_key(key: object) -> str:
-    """Completes a cache key with rlzoo's version, and with the release that it reads rows as."""
-    return repr((key, rlzoo.__version__, data_release()))
+    """Completes a cache key with rlzoo's version."""
+    return repr((key, rlzoo.__version__))
 
 
 def cache_file(key: object, ending: str, write: Callable[[Path], None]) -> Path:

@@ -27,7 +27,6 @@ import pyarrow.parquet
 
 from rlzoo.data.json_text import MARKING, array_elements, line_blocks
 from rlzoo.errors import UserError
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import DOCUMENT, ROW, TEXT, OverLimit
 
 COMPRESSED = {  # magic bytes -> fsspec's name of the compression
@@ -173,8 +172,6 @@ def is_table(text: str) -> bool:
     # Skip the last line, which may be cut off.
     counts = {line.count(separator) for line in lines[:-1]}
     is_even = len(names) > 1 and len(lines) > 2 and len(counts) == 1
-    if reads_as_before(0, 9):
-        return is_even or " ".join(names).lower() in QUESTIONS
     if len({name.lower() for name in names} & NAMES) > 1:
         return True
     is_sentence = any(" " in name and name.endswith((".", "?", "!")) for name in names[-1:])
@@ -523,13 +520,10 @@ def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
 
 def convert_commas(table: pyarrow.Table) -> pyarrow.Table:
     """Rewrites 1.209.600,50 as 1209600.50 in columns of numbers with decimal commas."""
-    legacy = reads_as_before(0, 4)
-    decimal_comma = _DECIMAL_COMMA if legacy else f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
+    decimal_comma = f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
     for i, name in enumerate(table.column_names):
-        column = table[i]
         # Trim the cells, since a space may follow each separator.
-        if not legacy:
-            column = pyarrow.compute.utf8_trim_whitespace(column)
+        column = pyarrow.compute.utf8_trim_whitespace(table[i])
         numbers = column.drop_null()
         is_number = pyarrow.compute.match_substring_regex(numbers, _COMMA_NUMBER)
         has_comma = pyarrow.compute.match_substring_regex(numbers, decimal_comma)

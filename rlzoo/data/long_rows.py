@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from rlzoo.data.chat_templates import tokenize
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from rlzoo.utils.input_limits import data_limits_lifted
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -47,8 +46,6 @@ def leading_tokens(
 
     If so, returns the tokens of that prefix. Returns None if the text may fit.
     """
-    if data_limits_lifted():
-        return None
     size = max(FIRST_PART, 8 * max_tokens)
     while len(text) > max(MAX_COUNTED, 2 * size):
         (token_ids,) = tokenize([text[:size]], tokenizer)

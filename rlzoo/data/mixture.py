@@ -22,7 +22,6 @@ from rlzoo.types.sources import (
     naming_source,
     source_keys,
 )
-from rlzoo.utils.data_release import parser_version_of
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import unescape
 
@@ -58,11 +57,6 @@ class Mixture:
         self.keys = source_keys(names)
         templates = {name: source.template for name, source in self.sources.items()}
         self.template: PromptTemplate = TemplateBySource(template or templates[names[0]], templates)
-
-    @property
-    def parser_version(self) -> int:
-        """The oldest of the data sets' parsers, for what applies to the mixture as a whole."""
-        return min(map(parser_version_of, self.sources.values()))
 
     def require(self, solution: bool | None = None, row: bool = False) -> None:
         """Tells the data sets that the run needs worked solutions, or all columns of each row.

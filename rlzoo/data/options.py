@@ -22,7 +22,6 @@ from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
-from rlzoo.utils.data_release import reads_as_before
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +104,7 @@ class Options(NamedTuple):
     def position(self, answer: str, answer_format: str) -> int:
         """Returns the index of the option that an answer refers to."""
         position = -1
-        if answer_format.startswith("index") and not reads_as_before(0, 9):
+        if answer_format.startswith("index"):
             # pandas writes an integer as 2.0 if its column has empty cells.
             answer = answer.removesuffix(".0")
         label = _NAMED.sub("", answer.strip("(). ").upper())
@@ -129,12 +128,12 @@ class Options(NamedTuple):
 
 
 def label_pattern(texts: Sequence[str]) -> re.Pattern[str]:
-    return _LONG_LABEL if len(texts) > 10 and not reads_as_before(0, 9) else _LABEL
+    return _LONG_LABEL if len(texts) > 10 else _LABEL
 
 
 def has_options(cell: Any) -> bool:
     """Returns whether a cell of an option column is filled. In a CSV file, [] is an empty list."""
-    return is_filled(cell) and (cell != "[]" or reads_as_before(0, 9))
+    return is_filled(cell) and cell != "[]"
 
 
 def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Options:
@@ -148,7 +147,6 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
         # If the names differ only in their last character, that is the label, such as A for
         # `option_a`. Answers may use these labels.
         has_labels = len({name[:-1].lower() for name in names}) == 1 and len(names) == len(texts)
-        has_labels |= reads_as_before(0, 9)
         labels = [name[-1].upper() for name in names] if has_labels else [*LETTERS[: len(texts)]]
         options = Options(labels, texts)
     else:
@@ -159,7 +157,7 @@ def row_options(row: Row, names: Sequence[str], answer_format: str = "") -> Opti
         options = Options(list(LETTERS[: len(texts)]), texts)
     if len([*filter(None, options.texts)]) < 2:
         raise InvalidRow(f"column {names[0]!r} (data.options_column) has fewer than two options")
-    if len(options.texts) > len(LETTERS) and not reads_as_before(0, 9):
+    if len(options.texts) > len(LETTERS):
         raise InvalidRow(f"column {names[0]!r} (data.options_column) has more than 26 options")
     return options
 
@@ -168,7 +166,7 @@ def options_in_column(row: Row, name: str) -> list[Any]:
     """Returns the options in one of several columns. A CSV file holds a list of them as text."""
     cell = get_cell(row, name)
     is_plural = WRONG_OPTION.fullmatch(name) and name.lower().endswith("s")
-    if is_plural and not reads_as_before(0, 9):
+    if is_plural:
         with suppress(InvalidRow):
             return to_list(cell)
     return cell if type(cell) is list else [cell]
@@ -181,7 +179,7 @@ def option_texts(cells: Iterable[Any]) -> list[str]:
 def parse_options(cell: Any) -> Options:
     """Parses the options in a cell: a list or dict (possibly as JSON), or text like `A) 1 B) 2`."""
     if isinstance(cell, str):
-        is_serialized = _SERIALIZED.match(cell) and not reads_as_before(0, 9)
+        is_serialized = _SERIALIZED.match(cell)
         marks = [] if is_serialized else list(_LABEL.finditer(cell))
         if len(marks) > 1 and "".join(mark[1] for mark in marks).upper() == LETTERS[: len(marks)]:
             ends = [mark.start() for mark in marks[1:]] + [len(cell)]
@@ -206,7 +204,7 @@ def parse_options(cell: Any) -> Options:
         has_all = len(letters) == len([*filter(None, texts)]) and letters == sorted({*letters})
         # Options such as (a) or the ratio a:b refer to parts of the question, so they are texts.
         are_texts = any(all(map(x.fullmatch, texts)) for x in (label_pattern(texts), _RATIO))
-        if are_texts and not reads_as_before(0, 9):
+        if are_texts:
             has_all = False
         # Treat the options' leading letters as labels only if they run A, B, C, ... with at most
         # one letter missing. Otherwise they are initials, as in B. Franklin, C. Darwin, J. Adams.
@@ -272,7 +270,7 @@ def read_marks(cell: Any) -> list[bool]:
     for name, column in option_fields(cell).items():
         # The labels [0, 1] may just number two options, so they are not read as flags for the
         # correct option.
-        has_labels = name.lower().startswith("label") or reads_as_before(0, 9)
+        has_labels = name.lower().startswith("label")
         is_number = has_labels and [*map(str, column)] == ["0", "1"]
         if _MARK.fullmatch(name) and not is_number and all(x in (None, 0, 1) for x in column):
             return [*map(bool, column)]
@@ -293,13 +291,13 @@ def correct_letter(row: Row, names: Sequence[str], answer: str, answer_format: s
             value = texts[marks.index(True)]
         answer_format = "option"
     text = to_text(value[0] if isinstance(value, list) and len(value) == 1 else value)
-    if isinstance(value, bool) and not reads_as_before(0, 9):
+    if isinstance(value, bool):
         text = next((option for option in options.texts if option.lower() == text), text)
     with suppress(InvalidRow):
         return options.letters[options.position(text, answer_format)]
     if is_single_list(text):
         text = to_text(to_list(text)[0])
-    text = normalize_number(final_answer(text), keeps_scripts=not reads_as_before(0, 9))
+    text = normalize_number(final_answer(text))
     text = _TEXT_COMMAND.sub(r"\1", text)
     return options.letters[options.position(text, answer_format)]
 
@@ -325,7 +323,7 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
         cells = [cell for row in rows if has_options(cell := get_cell(row, name))]
         others = [x for x in cells if not isinstance(x, list | dict)]
         is_list = not others
-        if name not in lists and not reads_as_before(0, 9):
+        if name not in lists:
             is_list = all(isinstance(cell, str) and _SERIALIZED.match(cell) for cell in others)
         if cells and name.lower() in OPTION_LISTS[: None if is_list else 2]:
             return (name,)
@@ -338,7 +336,7 @@ def detect_options(rows: Sequence[Row]) -> tuple[str, ...]:
             characters = map(chr, range(ord(first), ord(max(used)) + 1))
             stem = group[first][:-1]
             columns = [group.get(x, f"{stem}{x}") for x in characters]
-            if max(used) in "9j" and not reads_as_before(0, 9):
+            if max(used) in "9j":
                 letters = LETTERS if columns[-1].endswith("J") else LETTERS.lower()
                 endings = letters[10:] if first == "a" else range(10, 100)
                 columns += takewhile(filled.__contains__, (f"{stem}{x}" for x in endings))
@@ -373,8 +371,6 @@ def is_first_marked(cells: Sequence[Any]) -> bool:
     Args:
         cells: for each row, the options with their flags, or just the list of flags.
     """
-    if reads_as_before(0, 9):
-        return all("'A'" not in str(cell) and (read_marks(cell) or cell)[0] for cell in cells)
     has_letters = all("'A'" in str(cell) for cell in cells)
     marks = (read_marks(cell) or read_marks({"correct": cell}) for cell in cells)
     return not has_letters and all(flags[0] for flags in marks if flags)

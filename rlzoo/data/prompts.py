@@ -8,7 +8,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from rlzoo.compatibility.defaults import PARSER_VERSION
 from rlzoo.data.answers import ANY, ANY_OF
 from rlzoo.data.columns import AUTO, OPTIONAL, REQUIRED, Columns
 from rlzoo.data.detection import detect_layout
@@ -22,7 +21,6 @@ from rlzoo.data.templates import PromptSource as PromptSource
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from rlzoo.utils.data_release import reading_as, reads_as_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.rng import derive_seed
 from rlzoo.utils.values import AtLeast0, AtLeast1, PathText, Seed, ShareBelow1, Text
@@ -86,13 +84,6 @@ class FilePrompts:
             data file's folder, and then the working directory.
         fetch_images: whether images are downloaded from their web addresses.
         skip_totals: whether to leave out the last row of a CSV file if it holds the column sums.
-        parser_version: selects an older parser. 3 reads the data as rlzoo 0.8.0 did: for example,
-            it turns 10² into 102, ends at a line break after "answer is:", and looks for optional
-            answers and solutions only in the first rows. 2 reads it as rlzoo 0.4.0 did: it also
-            looks for the answer in the whole cell, including `<think>` reasoning, and does not
-            limit the size of rows. 1 reads it as rlzoo 0.3.0 did: in addition, it takes the first
-            "answer is" of a line, leaves 0,125 in a CSV file unchanged, and may take a constant
-            column as the question. A resumed run that began before 0.9 uses 3 at most.
 
     Raises:
         UserError: no path is set, or the fractions leave no training prompts. `load` raises it for
@@ -129,7 +120,6 @@ class FilePrompts:
         file_format: Literal["auto", "jsonl", "parquet", "csv", "arrow", "text"] = "auto",
         answer_format: AnswerFormat = "auto",
         skip_totals: bool = True,
-        parser_version: Literal[1, 2, 3, 4] = PARSER_VERSION,
         on_bad_row: Literal["error", "skip"] = "error",
         max_prompts: AtLeast1 | None = None,
         val_prompts: AtLeast1 | None = None,
@@ -181,7 +171,6 @@ class FilePrompts:
         self.revision = revision
         self.file_format = file_format
         self.skip_totals = skip_totals
-        self.parser_version = parser_version
         self.fractions = {"val": val_fraction, "test": test_fraction}
         self.on_bad_row = on_bad_row
         self.seed = seed
@@ -248,9 +237,8 @@ class FilePrompts:
         if table not in self._sources:
             is_main = split == "train" or self.paths[split] is None or self.paths["train"] is None
             needs_sources = is_main and not any(self._sources.values())
-            with reading_as(self):
-                self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
-                self._sources[table] = self.find_sources(table, needs_sources)
+            self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
+            self._sources[table] = self.find_sources(table, needs_sources)
         rows = self._scans[table]
         indices = self.split_indices(rows, split)
         if not len(indices):
@@ -262,7 +250,6 @@ class FilePrompts:
         sources = self._sources[table]
         sources = sources and sources.at(indices)
 
-        @reading_as(self)
         def create(chosen: Array) -> list[Prompt]:
             source_rows = table.rows(rows.rows[indices[chosen]].tolist())
             prompts = [reader.prompt(row) for row in source_rows if row is not None]
@@ -345,10 +332,6 @@ class FilePrompts:
 
     def open_split(self, split: str) -> tuple[Table, RowReader]:
         """Returns the table and the row reader of a split, and opens each table only once."""
-        with reading_as(self):
-            return self._open_split(split)
-
-    def _open_split(self, split: str) -> tuple[Table, RowReader]:
         path = self.paths[split]
         name = self.splits[split]
         key = f"{split}_path"
@@ -366,7 +349,7 @@ class FilePrompts:
         elif self.paths["train"] not in (None, path):
             options = {}
         # Without a split name, a folder or hub data set has other files for each purpose.
-        has_own_files = name is None and has_splits(path) and not reads_as_before(0, 9)
+        has_own_files = name is None and has_splits(path)
         origin = path, name, split if has_own_files else None
         if origin not in self._tables:
             options |= {"purpose": split, "split": name, "file_format": self.file_format}
@@ -383,7 +366,7 @@ class FilePrompts:
             # The settings name the training data's columns, whichever split is opened first.
             is_main = self.paths["train"] in (None, path)
             is_first = is_main and not self._tables
-            is_first |= split == "train" and not reads_as_before(0, 9)
+            is_first |= split == "train"
             layout = detect_layout(table, settings, is_first, folders, has_episodes)
             # Rows may lack an answer if the answer column is optional, or if `answer_format=any`.
             # With `any`, only reward functions read the answers, and each function may apply to

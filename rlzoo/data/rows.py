@@ -56,7 +56,6 @@ from rlzoo.data.tables import (
 from rlzoo.types import ACCEPTED, TOLERANCE, Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash
-from rlzoo.utils.data_release import Release, reads_as_before
 from rlzoo.utils.input_limits import TEXT, find_excess
 
 log = logging.getLogger(__name__)
@@ -110,7 +109,7 @@ class RowReader:
         row = with_standard_chat(row, columns)
         system = read_system(row, columns)
         row, stored, turns, question, media = self.split_row(row, columns, system)
-        source = plain_cells(stored, keeps_floats=not reads_as_before(0, 9))
+        source = plain_cells(stored, keeps_floats=True)
         is_text = turns is None and (columns.is_prompt or system is not None)
         arguments = read_template_arguments(row, columns)
         row_hash = self.row_hash(row, system if is_text else None, arguments)
@@ -133,7 +132,7 @@ class RowReader:
             answer = answers[0] if self.has_declared_lists else answer
             source |= {ACCEPTED: answers} if len(answers) > 1 else {}
         name = columns.tolerance
-        if name is not None and has_tolerance(get_cell(row, name)):
+        if name is not None and is_filled(get_cell(row, name)):
             source[TOLERANCE] = convert_cell(row, name, "tolerance_column", read_tolerance)
         elif TOLERANCE in source and not is_filled(source[TOLERANCE]):
             source[TOLERANCE] = None
@@ -213,7 +212,7 @@ def with_standard_chat(row: Row, columns: Columns) -> Row:
 
 def has_unexpected_answer(row: Row, columns: Columns) -> bool:
     """Returns whether a row's answer is of a kind that its column's format cannot read."""
-    if columns.options or columns.answer_format == ANY_OF or reads_as_before(0, 9):
+    if columns.options or columns.answer_format == ANY_OF:
         return False
     cell = get_cell(row, columns.answer or "")
     if columns.answer_format == "plain" and isinstance(cell, str) and "####" in cell:
@@ -375,11 +374,10 @@ def read_solution(row: Row, columns: Columns) -> str | None:
     try:
         text = to_text(value)
         has_mark = columns.solution == columns.answer and columns.answer_format == "hashes"
-        if has_mark and (reads_as_before(0, 9) or ends_with_answer(text)):
+        if has_mark and ends_with_answer(text):
             # For GSM8K, remove the calculator notes and put the answer in a box, as the prompts
             # request.
-            note = "<<.*?>>" if reads_as_before(0, 9) else CALCULATOR_NOTE
-            text = re.sub(note, "", text.rpartition("####")[0]).strip()
+            text = re.sub(CALCULATOR_NOTE, "", text.rpartition("####")[0]).strip()
             return f"{text}\n\\boxed{{{hashes(value)}}}"
     except InvalidRow:
         return None
@@ -411,10 +409,6 @@ def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> 
         raise InvalidRow(f"column {name!r} (data.{key}) {problem}") from None
 
 
-def has_tolerance(cell: Any) -> bool:
-    return cell not in (None, "") if reads_as_before(0, 9) else is_filled(cell)
-
-
 def read_tolerance(value: Any) -> str:
     text = to_text(value)
     with suppress(ValueError, ZeroDivisionError):
@@ -424,6 +418,6 @@ def read_tolerance(value: Any) -> str:
 
 
 @lru_cache(2**16, typed=True)
-def parse_answer_cell(value: Any, answer_format: str, release: Release) -> str:
-    """Parses an answer once for all rows that have it. `release` is only a key of the cache."""
+def parse_answer_cell(value: Any, answer_format: str) -> str:
+    """Parses an answer once for all rows that have it."""
     return answer_parser(answer_format)(value)

@@ -20,7 +20,6 @@ from rlzoo.data.tables import parse
 from rlzoo.errors import UserError
 from rlzoo.types.images import vision
 from rlzoo.utils.atomic_files import write_shared_file
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import ROW, find_excess
 
 log = logging.getLogger(__name__)
@@ -36,7 +35,7 @@ REPEAT = "rlzoo_repeat"
 MAX_REPEATED = 16
 # If a column's cells are nested deeper than this limit, the column is stored as JSON, since Parquet
 # readers refuse deep schemas.
-ARROW_CELL = ROW._replace(depth=30, can_be_lifted=False)
+ARROW_CELL = ROW._replace(depth=30)
 
 
 def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
@@ -135,7 +134,7 @@ def to_column(name: str, cells: list[Any]) -> pyarrow.Array:
     dict, the column is stored as JSON.
     """
     types = {*map(type, cells)}
-    if np.float32 in types and types & {float, np.float64} and not reads_as_before(0, 9):
+    if np.float32 in types and types & {float, np.float64}:
         # Arrow would widen the float32 0.1 to 0.1000000015.
         cells = [array_values(x) if isinstance(x, np.float32) else x for x in cells]
     nested = {i: cell for i, cell in enumerate(cells) if isinstance(cell, dict | list | tuple)}
@@ -204,7 +203,7 @@ def to_json(cell: Any) -> str:
             return array_values(value)
         raise TypeError(f"A {type(value).__name__} can't be serialized as JSON.")
 
-    return json.dumps(cell, default=None if reads_as_before(0, 9) else convert)
+    return json.dumps(cell, default=convert)
 
 
 def has_image_objects(value: Any) -> bool:

@@ -20,7 +20,6 @@ from rlzoo.data.tables import Table, first_rows, has_column, parse
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 from rlzoo.types.sources import SOURCE_COLUMN, checked_weights
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.plain_values import leaves
 
 log = logging.getLogger(__name__)
@@ -82,8 +81,6 @@ def read_sources(table: Table, setting: str, is_required: bool) -> SourceIndex |
 
 def has_late_value(table: Table, column: str) -> bool:
     """Searches all rows for a column, since the first lines of a JSON file may lack it."""
-    if reads_as_before(0, 9):
-        return False
     pattern = re.escape(column.partition(".")[0].lower())
 
     def is_in(batch: pyarrow.RecordBatch) -> bool:
@@ -131,7 +128,7 @@ def scan_column(table: Table, column: str) -> dict[str, Array]:
 
 def source_name(cell: Any) -> str:
     # Some Parquet writers store text as bytes.
-    if isinstance(cell, bytes) and not reads_as_before(0, 9):
+    if isinstance(cell, bytes):
         cell = cell.decode(errors="replace")
     return str(cell) if is_filled(cell) else UNKNOWN
 

@@ -5,7 +5,6 @@ import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import copy_context
 from fractions import Fraction
 from functools import partial
 from typing import NamedTuple
@@ -49,7 +48,6 @@ from rlzoo.rewards.math.values import tight
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash, text_key
-from rlzoo.utils.data_release import data_release
 from rlzoo.utils.input_limits import TEXT
 
 log = logging.getLogger(__name__)
@@ -243,12 +241,7 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     batches = zip(table.starts.tolist(), table.batches, strict=False)
     # With two threads, one can parse JSON in Arrow while the other holds the GIL.
     pool = ThreadPoolExecutor(2)
-    # The threads need this one's context, which has the `parser_version`.
-    tasks = [
-        partial(copy_context().run, index_columns, reader, found.kinds, batch)
-        for batch in table.batches
-    ]
-    indexed = pool.map(lambda task: task(), tasks)
+    indexed = pool.map(partial(index_columns, reader, found.kinds), table.batches)
     for start, batch in tqdm(batches, "Reading rows", disable=hide):
         # Release the memory-mapped pages of the row batches that were already read.
         table.free_memory()
@@ -392,10 +385,7 @@ def index_columns(
         if any(map(may_be_too_long, (rows[question], rows[answer]))):
             return None
         answers = rows[answer].to_pylist()
-        parsed = {
-            value: parse_answer_cell(value, columns.answer_format, data_release())
-            for value in set(answers)
-        }
+        parsed = {value: parse_answer_cell(value, columns.answer_format) for value in set(answers)}
         answer_hashes = {value: text_hash(text) for value, text in parsed.items()}
         cells = rows[question].to_pylist()
         questions = [cell.strip() if type(cell) is str else to_text(cell) for cell in cells]

@@ -28,7 +28,6 @@ from rlzoo.data.oversized import read_excess, screen, to_metadata
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
 from rlzoo.utils.open_files import allow_open_files
 
@@ -219,7 +218,7 @@ def is_converted(field: pyarrow.Field) -> bool:
     Nested values count too.
     """
     has_type = any(word in str(field.type) for word in ("float", "arrow.json", *SPARSE))
-    has_map = "map<" in str(field.type) and not reads_as_before(0, 9)
+    has_map = "map<" in str(field.type)
     return has_type or has_map or field.name in SPARSE
 
 

@@ -57,7 +57,6 @@ from rlzoo.logs.details import details
 from rlzoo.types import Prompt
 from rlzoo.types.images import SMALLER_IMAGES, vision
 from rlzoo.types.prompts import text_hash
-from rlzoo.utils.data_release import reading_as, reads_as_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import plain_value, unescape
 from rlzoo.utils.values import AtLeast1
@@ -455,8 +454,7 @@ class PromptTemplate:
         """Parses tool call arguments from JSON strings to dicts, if the chat template needs it."""
         if not text_arguments(messages):
             return messages
-        if not reads_as_before(0, 9):
-            messages = map_arguments(messages, str, lambda text: text or "{}")
+        messages = map_arguments(messages, str, lambda text: text or "{}")
         if takes_text_arguments(messages, apply):
             return messages
         self.warn_once(
@@ -638,15 +636,11 @@ def has_answers(prompts: Sequence[Prompt]) -> bool:
     """
     if isinstance(prompts, LazyPrompts):
         prompts = [*prompts.create(sample_indices(prompts))]
-    elif reads_as_before(0, 9):
-        prompts = prompts[:NUM_PROBED]
     return any(p.turns is None and (p.answer or p.solution) for p in prompts)
 
 
 def sample_indices(prompts: LazyPrompts) -> Array:
     """Chooses prompts with a reference answer and prompts without, regardless of their order."""
-    if reads_as_before(0, 9):
-        return np.arange(min(NUM_PROBED, len(prompts)))
     order = np.argsort(prompts.hashes.questions)
     is_empty = prompts.hashes.answers[order] == np.uint64(text_hash(""))
     return np.union1d(order[is_empty][:NUM_PROBED], order[~is_empty][:NUM_PROBED])
@@ -663,11 +657,6 @@ def takes_text_arguments(messages: list[Message], apply: Render) -> bool:
             return apply(chat)
         return ""
 
-    if reads_as_before(0, 9):
-        text = render(messages)
-        return bool(text) and all(
-            x in text and f'"{x}"' not in text for x in text_arguments(messages)
-        )
     parsed = [*map(parse_arguments, messages)]
     text = render(parsed)
     writers: list[Callable[[Any], str]] = [partial(json.dumps, ensure_ascii=False), str]
@@ -755,7 +744,7 @@ def encode_split(
         source.require(solution=False)
     prompts = source.load(split)
     template = source.template
-    with naming_row(source), reading_as(source):
+    with naming_row(source):
         if split == "train" and isinstance(prompts, LazyPrompts):
             return encode_lazily(prompts, source, tokenizer, max_prompt_tokens, on_too_long)
         encoded = as_lazy(template.encode(prompts, tokenizer, max_prompt_tokens, on_too_long))
@@ -790,14 +779,13 @@ def encode_lazily(
     """
     template = source.template
 
-    @reading_as(source)
     def create(indices: Array) -> list[Prompt]:
         return template.encode([*prompts.create(indices)], tokenizer, max_prompt_tokens, "keep")
 
     sample = create(sample_indices(prompts))
     added = count_added_tokens(sample, tokenizer)
     # An environment's observation can have any length.
-    if template.observe is not None and on_too_long == "error" and not reads_as_before(0, 9):
+    if template.observe is not None and on_too_long == "error":
         added = ANY_LENGTH
     # An upper bound on each prompt's token count. It starts from the question's size in bytes,
     # since every token has at least one byte.

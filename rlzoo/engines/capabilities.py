@@ -69,8 +69,6 @@ def capabilities(engine: object) -> Capabilities:
     They are read from its current attributes. A class has the default in place of a property.
     """
     defaults = Capabilities(
-        # `beside` is the old name of the attribute `runs_in_own_process`.
-        runs_in_own_process=attribute_value(engine, "beside", False),
         takes_follow_ups=has_follow_ups_parameter(engine),
         class_name=getattr(engine, "__name__", type(engine).__name__),
     )

@@ -19,7 +19,8 @@ from transformers import PreTrainedTokenizerBase
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from rlzoo.errors import UserError
-from rlzoo.models.loading import explain_errors, limits_of, model_directory, model_file
+from rlzoo.models.loading import explain_errors, limits_of, model_file
+from rlzoo.models.paths import model_directory
 from rlzoo.utils.plain_values import unescape
 from rlzoo.utils.weak_cache import weak_cache
 

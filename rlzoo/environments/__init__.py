@@ -5,7 +5,7 @@ Begin with `environment.py`. `agents/` is for programs that call the policy them
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.environments.environment import Environment as Environment

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rlzoo.engines.base import Request, Response
-from rlzoo.environments.chat import Call
+from rlzoo.environments.calls.syntax import Call
 from rlzoo.environments.record import EpisodeRecord, PolicyCall, as_ids, turn_seed
 from rlzoo.environments.tools import Tool, ToolResult, ToolRunner
 from rlzoo.errors import EnvironmentFailure, UserError

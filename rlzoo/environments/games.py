@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from rlzoo.config.environment_class import is_for_gymnasium
+from rlzoo.data.environment_targets import is_for_gymnasium
 from rlzoo.environments.chat import ToolFormat
 from rlzoo.errors import UserError
 from rlzoo.rewards.calling import close

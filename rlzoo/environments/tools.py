@@ -15,9 +15,10 @@ from typing import Annotated, Any, NamedTuple, get_type_hints
 
 from transformers.utils.chat_template_utils import get_json_schema
 
-from rlzoo.config.environment_class import check_environment_class, import_path, tool_name
+from rlzoo.data.environment_targets import check_environment_class, import_path, tool_name
 from rlzoo.declarations import Effect
-from rlzoo.environments.chat import Call, ToolFormat, encodable
+from rlzoo.environments.calls.syntax import Call
+from rlzoo.environments.chat import ToolFormat, encodable
 from rlzoo.environments.games import Game, create_instance
 from rlzoo.environments.instances import Instances
 from rlzoo.errors import EnvironmentFailure, UserError, one_line

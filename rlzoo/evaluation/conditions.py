@@ -13,14 +13,14 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any
 
-from rlzoo.compatibility.records import upgrade_conditions
-from rlzoo.config.comparison import Difference, compare
-from rlzoo.config.effects import ALLOW, Caller
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.records import Record
 from rlzoo.errors import UserError
 from rlzoo.evaluation.scores import evaluated_suites, read_columns, suite_folder
 from rlzoo.logs.run_settings import read_settings, resume_files
+from rlzoo.migration import migrated_conditions
+from rlzoo.records.comparison import Difference, compare
+from rlzoo.records.effects import ALLOW, Caller
+from rlzoo.records.record import Record
 from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.plain_values import value_at
 
@@ -41,14 +41,9 @@ TRAINING = "training"
 TASK_SOURCE = r"rlzoo\.[\w.]+\.ReasoningGymPrompts"
 
 
-def as_record(conditions: Conditions, other: Conditions) -> Record:
-    """Converts a benchmark's stored settings to a `Record`, the format for comparing them.
-
-    Args:
-        other: the conditions that they will be compared with. These are needed to interpret the
-            formats of earlier rlzoo versions.
-    """
-    settings = upgrade_conditions(conditions, other)
+def as_record(conditions: Conditions) -> Record:
+    """Converts a benchmark's stored settings to a `Record`, the format for comparing them."""
+    settings = migrated_conditions(conditions)
     settings.pop(TRAINING, None)
     parts = [Record.from_dict(settings.pop(name, {})) for name in (REWARD, GENERATION)]
     reward, generation = parts
@@ -64,7 +59,7 @@ def as_record(conditions: Conditions, other: Conditions) -> Record:
 
 def changed_conditions(old: Conditions, new: Conditions) -> list[Difference]:
     """Returns the differences between two evaluations' settings that can affect the results."""
-    differences = compare(as_record(old, new), as_record(new, old))
+    differences = compare(as_record(old), as_record(new))
     return [x for x in differences if x.action(Caller.EVALUATION) is not ALLOW]
 
 
@@ -104,7 +99,7 @@ def has_only_tasks(evaluation: Path, suite: str) -> bool:
 def check_rescorable(evaluation: Path) -> None:
     """Raises a UserError if an evaluation cannot be rescored because it ran an agent program."""
     for suite in evaluated_suites(evaluation):
-        environment = as_record(read_conditions(evaluation, suite), {}).settings.get("environment")
+        environment = as_record(read_conditions(evaluation, suite)).settings.get("environment")
         if isinstance(environment, Mapping) and is_agent_node(environment):
             raise UserError(
                 f"rescore={evaluation} contains agent episodes. Its files store the policy's "

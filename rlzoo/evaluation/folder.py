@@ -6,8 +6,8 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import TRAINING, Conditions, read_conditions
 from rlzoo.evaluation.provenance import have_same_weights
 from rlzoo.evaluation.scores import FIGURES, response_files, stored_suites, suite_folder
+from rlzoo.launch.run_dir import LOG
 from rlzoo.logs.warning_files import WARNINGS
-from rlzoo.loop.launch.run_dir import LOG
 from rlzoo.utils.own_files import next_earlier_name, read_record, require_own
 
 TOKENIZER = "tokenizer"  # the folder that stores the tokenizer for decoding the responses

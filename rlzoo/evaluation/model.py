@@ -27,9 +27,9 @@ from rlzoo.logs.run_settings import read_settings
 from rlzoo.logs.status import has_ended, has_final_policy, read_json, read_status
 from rlzoo.models.checkpoints import best_weights, is_checkpoint, last_checkpoint
 from rlzoo.models.images import reads_images
-from rlzoo.models.loading import model_directory
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.lora.notices import warn_of_unmerged_adapters
+from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import eos_token_ids

@@ -7,8 +7,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-from rlzoo.config.digests import MODEL_WEIGHTS
-from rlzoo.config.records import Record
 from rlzoo.evaluation.conditions import (
     GENERATION,
     TRAINING,
@@ -16,10 +14,12 @@ from rlzoo.evaluation.conditions import (
     as_record,
     changed_conditions,
 )
+from rlzoo.launch.run_dir import locate_checkpoint
 from rlzoo.logs.run_settings import latest_settings, resume_files
 from rlzoo.logs.status import has_ended, has_final_policy, last_step, read_summary
-from rlzoo.loop.launch.run_dir import locate_checkpoint
 from rlzoo.models.weight_digests import weight_digests
+from rlzoo.records.digests import MODEL_WEIGHTS
+from rlzoo.records.record import Record
 from rlzoo.utils.plain_values import value_at
 
 
@@ -71,7 +71,7 @@ def weight_conditions(weights: Path) -> dict[str, Any]:
 
 def have_same_weights(old: Conditions, new: Conditions) -> bool | None:
     """Returns whether two measurements are of the same weights, or None if one does not say."""
-    if any(MODEL_WEIGHTS not in x.digests for x in (as_record(old, new), as_record(new, old))):
+    if any(MODEL_WEIGHTS not in x.digests for x in map(as_record, (old, new))):
         return None
     return all(difference.key != MODEL_WEIGHTS for difference in changed_conditions(old, new))
 

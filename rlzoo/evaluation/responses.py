@@ -22,9 +22,6 @@ from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.callbacks.source_metrics import failed_episodes, prompt_rewards
-from rlzoo.compatibility.records import rewrote_curated_rows
-from rlzoo.config.comparison import summary, with_action
-from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.data.rollout_files import (
     GRADER,
     MEDIA,
@@ -44,7 +41,7 @@ from rlzoo.data.thoughts import ends_in_thought
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import CONDITIONS as CONDITIONS
-from rlzoo.evaluation.conditions import GENERATION, REWARD, changed_conditions
+from rlzoo.evaluation.conditions import GENERATION, changed_conditions
 from rlzoo.evaluation.scores import (
     CURRENT,
     Ungraded,
@@ -54,6 +51,8 @@ from rlzoo.evaluation.scores import (
     response_files,
 )
 from rlzoo.models.tokenizer import response_text
+from rlzoo.records.comparison import summary, with_action
+from rlzoo.records.effects import REFUSE, WARN, Caller
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import mark_source_verdicts
 from rlzoo.rewards.calling import ScoreTable
@@ -537,9 +536,7 @@ def open_folder(folder: Path, conditions: Mapping[str, Any]) -> StoredResponses:
         )
     next_file = 1 + int(files[-1].stem.removeprefix("part_")) if files else 0
     columns = ("prompt_id", "answer", "prompt_ids", "length")
-    is_released = REWARD in new and rewrote_curated_rows(old)
-    optional = [MEDIA] if is_released else [MEDIA, ROW]
-    responses = read_columns(folder, *columns, optional=optional).to_pandas()
+    responses = read_columns(folder, *columns, optional=[MEDIA, ROW]).to_pandas()
     check_no_gaps(folder)
     questions = responses.drop_duplicates("prompt_id").reindex(
         columns=[*columns, MEDIA, ROW], fill_value=""

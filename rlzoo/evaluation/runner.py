@@ -20,14 +20,10 @@ from rlzoo.config.answers import accept_missing_answers, reads_answers
 from rlzoo.config.assembly.images import resolve_image_columns
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.assembly.templates import resolve_template
-from rlzoo.config.comparison import summary
-from rlzoo.config.digests import model_digests
-from rlzoo.config.effects import Caller
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.import_guard import StoredRun
 from rlzoo.config.names import to_container
 from rlzoo.config.origins import is_set_by_user, user_settings
-from rlzoo.config.records import make_record, without_policy
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.settings import add_settings, freeze
 from rlzoo.data.environment import Environment, context_tokens, make_environment, with_turn_ends
@@ -80,6 +76,13 @@ from rlzoo.evaluation.suites import (
     make_suite,
     warn_of_own_template,
 )
+from rlzoo.launch.process_state import (
+    redirect_library_logs,
+    restored_process,
+    set_up_process,
+)
+from rlzoo.launch.run_dir import describe, installed
+from rlzoo.logs.folder_lock import lock_folder, make, unlock
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import read_settings
 from rlzoo.logs.warning_files import (
@@ -89,15 +92,18 @@ from rlzoo.logs.warning_files import (
     save_warnings,
     write_warnings,
 )
-from rlzoo.loop.launch.process_state import redirect_library_logs, restored_process, set_up_process
-from rlzoo.loop.launch.run_dir import describe, installed, lock_folder, make, unlock
 from rlzoo.memory.fitting import resolve_engine_auto
 from rlzoo.models.adapter_paths import find_adapter
-from rlzoo.models.loading import load_config, model_directory
+from rlzoo.models.loading import load_config
+from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import IMAGES_REFUSED
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
 from rlzoo.models.trained_template import trained_template
+from rlzoo.records.comparison import summary
+from rlzoo.records.digests import model_digests
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import make_record, without_policy
 from rlzoo.rewards.checks import find_sparse_columns
 from rlzoo.rewards.math.verifier import VerifierPool
 from rlzoo.types import Prompt

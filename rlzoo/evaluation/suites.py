@@ -25,6 +25,7 @@ from rlzoo.data.long_rows import at_least, row_prefix
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.templates import ANY_LENGTH, PromptSource
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.declarations import Effect
 from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
@@ -36,7 +37,6 @@ from rlzoo.logs.scores import scored_mean
 from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.weighted import WeightedReward
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.sources import SOURCE_COLUMN
 from rlzoo.utils.cluster import is_first

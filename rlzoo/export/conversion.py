@@ -1,7 +1,6 @@
 """Converts a checkpoint to a Hugging Face model directory."""
 
 import logging
-import tempfile
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -10,21 +9,20 @@ from typing import Any
 from transformers import (
     GenerationConfig,
     PreTrainedModel,
-    PreTrainedTokenizerBase,
 )
 
 from rlzoo.config.import_guard import StoredRun
 from rlzoo.engines.base import empty_model
-from rlzoo.errors import UserError, one_line
+from rlzoo.errors import UserError
 from rlzoo.export.card import summary_at, write_card
 from rlzoo.export.settings import run_of
 from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.checkpoints import checkpoint_format, data_state, policy_weights, read_state
 from rlzoo.models.gather import stored_weights
-from rlzoo.models.loading import disable_noise, load_config, model_directory, short_list
+from rlzoo.models.loading import disable_noise, load_config, short_list
 from rlzoo.models.lora.adapters import PolicyWeights
-from rlzoo.models.model_files import generation_fault
 from rlzoo.models.origin import ORIGIN, Origin, as_list, trained_tokenizer, unpacked
+from rlzoo.models.paths import model_directory
 from rlzoo.models.saving import save_policy
 from rlzoo.models.staging import UNFINISHED
 from rlzoo.models.stored_paths import RunLocation
@@ -177,31 +175,3 @@ def matching_weights(checkpoint: Path, model: PreTrainedModel) -> PolicyWeights:
             f" {short_list(different)}. Pass the model that was trained with --model."
         )
     return weights
-
-
-def check_export(
-    policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, run_dir: Path
-) -> str | None:
-    """Tests the export before training starts, so that no compute is wasted if it would fail.
-
-    Everything except the weights is written to a temporary folder.
-
-    Returns:
-        An error message with advice, or None if the export works.
-    """
-    try:
-        with tempfile.TemporaryDirectory(dir=run_dir, prefix=".rehearsal-") as folder:
-            save_policy(policy, tokenizer, Path(folder), PolicyWeights({}))
-    except Exception as error:
-        return (
-            "The trained policy could not be exported, because its config or tokenizer cannot be"
-            f" saved: {type(error).__name__}: {one_line(error)}. Fix the files in model.path, or"
-            " disable the export with callbacks.export=null."
-        )
-    fault = generation_fault(getattr(policy, "generation_config", None))
-    if fault:
-        log.warning(
-            "The model's generation_config.json is inconsistent, so it was copied to policy/ as is:"
-            f" {fault}"
-        )
-    return None

@@ -26,8 +26,7 @@ class GroupSchedules(LRScheduler):
         frozen_groups: returns the names of the groups that the present update leaves unchanged.
 
     Attributes:
-        frozen_updates: the number of updates for which each group was frozen, by name. None in a
-            resumed run of an older version, whose schedules also advance while a group is frozen.
+        frozen_updates: the number of updates for which each group was frozen, by name.
     """
 
     def __init__(
@@ -38,7 +37,7 @@ class GroupSchedules(LRScheduler):
     ) -> None:
         self.optimizer = optimizer
         self.frozen_groups = frozen_groups
-        self.frozen_updates: dict[str, int] | None = {}
+        self.frozen_updates: dict[str, int] = {}
         self.names = [group.get("name", "") for group in optimizer.param_groups]
         self.schedules: list[Any] = []
         for index in range(len(self.names)):
@@ -61,17 +60,17 @@ class GroupSchedules(LRScheduler):
 
     def step(self, epoch: int | None = None) -> None:
         for index, name in enumerate(self.names):
-            if self.frozen_updates is not None and name in self.frozen_groups():
+            if name in self.frozen_groups():
                 self.frozen_updates[name] = self.frozen_updates.get(name, 0) + 1
                 continue
             with self.changing_only(index):
                 self.schedules[index].step()
 
-    def advance(self, updates: int, frozen_updates: dict[str, int] | None) -> None:
+    def advance(self, updates: int, frozen_updates: dict[str, int]) -> None:
         """Advances freshly built schedules to the position that a checkpoint had reached."""
         self.frozen_updates = frozen_updates
         for index, name in enumerate(self.names):
-            num_trained = updates - (frozen_updates or {}).get(name, 0)
+            num_trained = updates - frozen_updates.get(name, 0)
             with self.changing_only(index):
                 advance_schedule(self.schedules[index], num_trained)
 
@@ -88,13 +87,13 @@ class GroupSchedules(LRScheduler):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         first = dict(state_dict)
-        self.frozen_updates = first.pop(FROZEN_UPDATES, None)
+        self.frozen_updates = first.pop(FROZEN_UPDATES, None) or {}
         others = first.pop("other_groups", [first] * (len(self.schedules) - 1))
         for schedule, state in zip(self.schedules, [first, *others], strict=True):
             schedule.load_state_dict(copy.deepcopy(state))
 
 
-def count_frozen_updates(schedules: Iterable[Any]) -> dict[str, int] | None:
+def count_frozen_updates(schedules: Iterable[Any]) -> dict[str, int]:
     """Returns the number of updates for which each parameter group was frozen.
 
     A resumed run needs these counts to rebuild its schedules.

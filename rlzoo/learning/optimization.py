@@ -18,7 +18,6 @@ from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.models.gather import HALF, lost_update_fraction
 from rlzoo.types import OptimizerFactory, SchedulerFactory
-from rlzoo.utils.first_release import began_before
 from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.values import LearningRate
 
@@ -77,7 +76,7 @@ def for_auto_lr(scheduler: SchedulerFactory) -> SchedulerFactory:
     of any later peak.
     """
     factory = scheduler if isinstance(scheduler, partial) else partial(scheduler)
-    if getattr(factory.func, "__name__", "") != POLYNOMIAL or began_before(0, 9):
+    if getattr(factory.func, "__name__", "") != POLYNOMIAL:
         return scheduler
     return partial(factory.func, *factory.args, **{"lr_end": 0.0} | factory.keywords)
 
@@ -149,22 +148,10 @@ def held_factor(factor: Callable[[int], float], end: int, update: int) -> float:
 
 
 class ShiftedSchedule(LambdaLR):
-    """A schedule that shifts the warm-up by one update, so the first learning rate is not 0.
-
-    A resumed run of format 1 or 2 keeps the schedule that it started with, in which the first
-    update had a learning rate of 0. Checkpoints of these formats lack `first_update_trains`.
-    """
+    """A schedule that shifts the warm-up by one update, so the first learning rate is not 0."""
 
     def __init__(self, optimizer: Optimizer, factors: Sequence[Callable[[int], float]]) -> None:
-        self.first_update_trains = True
         super().__init__(optimizer, [partial(shifted_factor, factor) for factor in factors])
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)
-        self.first_update_trains = state_dict.get("first_update_trains", False)
-        if not self.first_update_trains:
-            shifted = [factor for factor in self.lr_lambdas if isinstance(factor, partial)]
-            self.lr_lambdas = [factor.args[0] for factor in shifted]
 
 
 def shifted_factor(factor: Callable[[int], float], update: int) -> float:

@@ -16,8 +16,8 @@ from typing import Any
 
 import yaml
 
-from rlzoo.compatibility import upgrade_config
 from rlzoo.errors import UserError, one_line
+from rlzoo.migration import migrate_settings
 from rlzoo.utils.plain_values import ESCAPED
 
 # These settings control how a process starts, such as from which checkpoint. They are not training
@@ -40,7 +40,7 @@ def stored_settings(content: Any, source: object) -> dict[str, Any]:
         raise damaged(source, "they are not a mapping")
     try:
         settings: dict[str, Any] = escaped(content or {})
-        upgrade_config(settings)
+        migrate_settings(settings)
     except (AttributeError, LookupError, TypeError, RecursionError) as error:
         raise damaged(source, one_line(error)) from error
     return settings

@@ -10,6 +10,7 @@ from rlzoo.errors import UserError, describe_raised
 from rlzoo.loop.error_exit import PostponedErrors, ValidationStage
 from rlzoo.loop.lightning import LoopCallback
 from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.utils.ranks import all_gather
 
 
 class Boundary:
@@ -45,7 +46,7 @@ class Boundary:
                 self._call_on_boundary(callback)
         loop.run.row |= loop.step_metrics.report(loop.algo)
         if callbacks:
-            loop.stops.end_if_requested(self.trainer)
+            self._end_if_requested()
 
     def add_hook_values(self) -> None:
         """Adds the values that Lightning's hooks logged in this step to its metrics row.
@@ -72,7 +73,17 @@ class Boundary:
         self.errors.raise_first()
         if self.has_validation:
             self._call_hooks("on_validation_end")
-            self.loop.stops.end_if_requested(self.trainer)
+            self._end_if_requested()
+
+    def _end_if_requested(self) -> None:
+        """Ends the run with this step if `trainer.should_stop` has been set on any rank.
+
+        This covers requests made after the step's updates. All ranks must call it.
+        """
+        run = self.loop.run
+        if any(all_gather(self.trainer.should_stop)) and run.ended_by is None:
+            run.ended_by = "trainer.should_stop"
+            run.progress = self.loop.estimate_progress()
 
     def _call_hooks(self, *names: str) -> None:
         """Calls Lightning's validation hooks, since rlzoo runs the validation itself."""

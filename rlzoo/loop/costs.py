@@ -14,7 +14,7 @@ from rlzoo.loop.epochs import limited_length
 from rlzoo.loop.prompt_choice import describe_choice
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.rewards.trainer_state import RunLength
-from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.rollouts.data import RolloutData
 from rlzoo.samplers.base import Sampler
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 class ExpectedCosts:
     """The costs and the length of a run, as far as they follow from its settings."""
 
-    data: RolloutDataModule
+    data: RolloutData
     limits: Limits
     updates_per_step: int
 
@@ -93,7 +93,7 @@ class ExpectedCosts:
 
 
 def describe_costs(
-    data: RolloutDataModule,
+    data: RolloutData,
     costs: StepCosts,
     limits: Limits,
     validation: Validation | None,
@@ -187,7 +187,7 @@ def describe_ends(length: tuple[int, str] | None, limits: Limits) -> str:
 
 
 def describe_validation(
-    validation: Validation, data: RolloutDataModule, interval: int, length: tuple[int, str] | None
+    validation: Validation, data: RolloutData, interval: int, length: tuple[int, str] | None
 ) -> str:
     """Describes the responses of a validation, then those of benchmarks with their own interval."""
     texts = [f"{validation.cost(data):,} responses {describe_interval(interval, length)}"]

@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning import Trainer
 
-from rlzoo.compatibility.checkpoints import upgrade_epoch_count
+from rlzoo.migration.checkpoints import migrate_epoch_count
 from rlzoo.types import Update
 
 
@@ -99,7 +99,7 @@ def restore_epochs(
     """
     progress = progress_after(num_updates, epoch_length)
     if exact:
-        upgrade_epoch_count(checkpoint, progress)
+        migrate_epoch_count(checkpoint, progress)
     else:
         trainer.fit_loop.load_state_dict(progress)
         # This counter is `trainer.global_step`.

@@ -31,8 +31,7 @@ from rlzoo.callbacks.checkpoint import Checkpoint
 from rlzoo.callbacks.preemption import Preempted
 from rlzoo.errors import UserError, describe_raised, one_line
 from rlzoo.loop.epochs import is_update_applied
-from rlzoo.loop.stops import wait_until_saved
-from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.loop.trainer_state import get_callbacks, wait_until_saved
 from rlzoo.models.gather import not_finite
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.overriding import overrides
@@ -149,7 +148,7 @@ class ErrorExit:
             try:
                 self.finish_trained_step(trainer, error)
                 if signal := self.handle(error, trainer):
-                    self.loop.stops.stop_for_signal(trainer, signal)
+                    self.loop.stop_for_signal(trainer, signal)
             except Preempted as preempted:
                 reason = error if isinstance(error, UserError) else describe_raised(error)
                 if trainer.is_global_zero:

@@ -7,16 +7,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from rlzoo.config.assembly.data_builder import callback_sampler
 from rlzoo.data.lazy import LazyPrompts, hash_id
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.logs.prompt_counts import NO_SOURCE, DataShape, PromptCounts
-from rlzoo.samplers.base import Sampler
+from rlzoo.samplers.base import Sampler, callback_sampler
 from rlzoo.samplers.hook_results import checked_bounds
 from rlzoo.utils.overriding import overrides
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
     from rlzoo.types import Rollouts
 
 # Matches the suffix, as in ID#2, that `rlzoo.data.order.number_repeats` gives a repeated
@@ -43,7 +42,7 @@ def chooses_prompts(sampler: Sampler, num_prompts: int, num_responses: int) -> b
     return checked_bounds(sampler, num_prompts, num_responses)[0] == 0
 
 
-def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
+def describe_choice(data: RolloutData, has_settings: bool) -> str | None:
     """Returns the start-up notice for a sampler that may leave out prompts, or else None.
 
     Args:
@@ -64,7 +63,7 @@ def describe_choice(data: RolloutDataModule, has_settings: bool) -> str | None:
     )
 
 
-def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutDataModule) -> None:
+def count_prompts(counts: PromptCounts, rollouts: Rollouts, data: RolloutData) -> None:
     """Adds to `counts` each prompt of this step that has a response kept for training.
 
     Only prompts of the training data count, not replayed ones or those that `extend_rollouts`
@@ -97,7 +96,7 @@ def id_in_data(prompt_id: str, train_prompts: LazyPrompts) -> str:
     return prompt_id if is_in_data else original_id
 
 
-def data_shape(data: RolloutDataModule) -> DataShape:
+def data_shape(data: RolloutData) -> DataShape:
     """Returns each data set's size and its share of the prompts under `sampler=uniform`."""
     order = data.order
     sizes = {NO_SOURCE: len(order.prompts)}

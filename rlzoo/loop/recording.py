@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from lightning import Trainer
 
-from rlzoo.compatibility.records import record_of_hyperparameters
-from rlzoo.config.assembly.initial_weights import is_init_from_replaced
-from rlzoo.config.assembly.legacy_defaults import keep_released_arguments, keep_released_lr
-from rlzoo.config.assembly.run_record import algorithm_node, check_differences, trainer_record
-from rlzoo.config.comparison import compare
-from rlzoo.config.cross_version_prompts import describe_data_files
-from rlzoo.config.descriptions import Describer
-from rlzoo.config.digests import INITIAL_WEIGHTS
-from rlzoo.config.effects import Caller
-from rlzoo.config.records import Record
+from rlzoo.algos.base.initial_weights import is_init_from_replaced
+from rlzoo.algos.base.settings import recorded_lr
+from rlzoo.loop.run_record import algorithm_node, check_differences, trainer_record
 from rlzoo.models.checkpoints import run_state
+from rlzoo.records.comparison import compare
+from rlzoo.records.cross_version_prompts import began_in_other_version, describe_data_files
+from rlzoo.records.descriptions import Describer
+from rlzoo.records.digests import INITIAL_WEIGHTS
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import Record
+from rlzoo.utils.introspection import defaulted_arguments
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -53,7 +53,7 @@ class Recording:
         if stage == "fit":
             self.data_files = describe_data_files(Record.from_dict(self.record))
 
-    def complete(self, algo: Any, data: Any) -> None:
+    def complete(self, algo: Any) -> None:
         """Updates the recorded settings with defaults taken from the model or a checkpoint.
 
         These are the defaults set since `start`.
@@ -62,9 +62,6 @@ class Recording:
             return
         settings = self.record["settings"]
         settings["algo"] = Describer().describe("algo", algorithm_node(algo))
-        # The supervised data module has no sampler.
-        if defaults := getattr(data, "released_defaults", None):
-            settings["sampler"] |= defaults
 
     def check_resume(self, trainer: Trainer, checkpoint: dict[str, Any]) -> None:
         """Warns of settings that differ from the checkpoint's and will take effect.
@@ -75,15 +72,22 @@ class Recording:
         if self.is_given:
             return
         algo = cast("PolicyAlgorithm", trainer.lightning_module)
-        stored = run_state(checkpoint)["record"] or record_of_hyperparameters(checkpoint)
-        before = Record.from_dict(stored)
-        if "auto_lr" not in checkpoint:
-            keep_released_lr(algo, before)
-        keep_released_arguments(algo, before)
-        self.complete(algo, vars(trainer)["datamodule"])
+        before = Record.from_dict(run_state(checkpoint)["record"] or {})
+        if began_in_other_version(checkpoint) and algo.lr_choice.is_default:
+            if isinstance(lr := recorded_lr(before.settings), float):
+                algo.lr_choice.fix(lr)
+        self.complete(algo)
         if INITIAL_WEIGHTS in before.digests and is_init_from_replaced(algo, before):
             self.record["digests"][INITIAL_WEIGHTS] = before.digests[INITIAL_WEIGHTS]
         differences = compare(before, Record.from_dict(self.record))
+        sampler = getattr(vars(trainer)["datamodule"], "sampler", None)
+        if sampler is not None and began_in_other_version(checkpoint):
+            # The program has constructed the sampler, which therefore has today's defaults. Their
+            # change gives a warning, since no setting states them.
+            defaults = {f"sampler.{name}" for name in defaulted_arguments(sampler)}
+            differences = [
+                x._replace(num_stated=0) if x.key in defaults else x for x in differences
+            ]
         fix = (
             "start a new fit from just the weights, without ckpt_path:"
             f" {type(algo).__name__}.load_from_checkpoint(FILE, lr=...)"

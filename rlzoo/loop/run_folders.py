@@ -15,6 +15,7 @@ from rlzoo.callbacks.checkpoint_folder import find_trunk, is_saved_by_rlzoo
 from rlzoo.callbacks.export import Export
 from rlzoo.callbacks.rollout_log import RolloutLog
 from rlzoo.callbacks.status import StatusFile
+from rlzoo.logs.folder_lock import lock_folder, unlock
 from rlzoo.logs.loggers import read_csv, read_rows
 from rlzoo.logs.run_folder import (
     BEST,
@@ -30,7 +31,6 @@ from rlzoo.logs.run_folder import (
     step_of,
 )
 from rlzoo.logs.status import STATUS_FILE, read_status
-from rlzoo.loop.launch.run_dir import lock_folder, unlock
 from rlzoo.memory import oom_fallbacks
 from rlzoo.models.checkpoints import data_state, last_checkpoint, read_state, run_state
 from rlzoo.utils.own_files import move_into, move_own, next_earlier_name

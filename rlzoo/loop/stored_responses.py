@@ -25,14 +25,13 @@ from rlzoo.utils.ranks import all_gather
 ScoreGroups = Callable[[Sequence[Rollouts]], None]
 
 
-def get_stored_responses(algo: PolicyAlgorithm, rollouts: Rollouts) -> Rollouts | None:
-    """Returns the responses from the hook `stored_responses`, or None if there are none.
+def checked_stored_responses(
+    algo: PolicyAlgorithm, responses: Sequence[StoredResponse], rollouts: Rollouts
+) -> Rollouts | None:
+    """Converts what `stored_responses` returned to `Rollouts`, or to None if it is empty.
 
     Their prompts are those of `rollouts`, followed by any others. All ranks must call it.
     """
-    if not len(rollouts):
-        return None
-    responses = algo.stored_responses(rollouts)
     source = f"{type(algo).__name__}.stored_responses returned"
     if problem := find_problem(responses):
         raise UserError(f"{source} {problem}")

@@ -39,3 +39,12 @@ def publish(trainer: Trainer, row: Mapping[str, float]) -> None:
     trainer.callback_metrics.update({name: torch.tensor(x) for name, x in numbers.items()})
     shown = (name for name in numbers if name in ("reward", "loss") or name.startswith(AVG))
     trainer.progress_bar_metrics.update({name: numbers[name] for name in shown})
+
+
+def wait_until_saved(trainer: Trainer) -> None:
+    """Waits until a background thread has written the checkpoint. All ranks must call it.
+
+    Launchers and SLURM kill all ranks when the first one exits, so no rank may exit earlier.
+    """
+    trainer.strategy.checkpoint_io.teardown()
+    trainer.strategy.barrier("rlzoo.saved")

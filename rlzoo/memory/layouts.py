@@ -21,7 +21,7 @@ SHARDINGS: tuple[Sharding, ...] = ("ddp", "zero2", "zero3", "fsdp")
 # `tensor_parallel=auto` may choose tensor parallelism for runs with these features. Each feature is
 # tested under each strategy in `SHARDINGS`, and so is resuming
 # (tests/simulated_gpu/test_tensor_parallel.py). If a run uses any other feature from
-# `rlzoo.config.assembly.layout_limits.engine_features`, `auto` keeps one GPU per engine.
+# `rlzoo.memory.layout_limits.engine_features`, `auto` keeps one GPU per engine.
 RUN_WITH_TENSOR_PARALLELISM = {
     "LoRA",
     "a critic",

@@ -200,7 +200,7 @@ def configured_saves(cfg: Node) -> Saves:
     node = value_at(cfg, "callbacks.checkpoint")
     if not node:
         return Saves()
-    # A callback object that the user passed is in `instance`; see `rlzoo.config.local.node`.
+    # A callback object that the user passed is in `instance`; see `rlzoo.records.local.node`.
     if (callback := getattr(target_of(node), "instance", None)) is not None:
         return callback_saves([callback])
     keeps_best = bool(node.get("monitor")) and node.get("keep_best") != 0

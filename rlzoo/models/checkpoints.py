@@ -22,9 +22,9 @@ from lightning.pytorch.strategies import DeepSpeedStrategy, ModelParallelStrateg
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
-from rlzoo.compatibility import find_data_state, upgrade_checkpoint
 from rlzoo.errors import UnreadableCheckpoint, UserError, first_line
 from rlzoo.logs.run_folder import BEST, SAVED, numbered_files
+from rlzoo.migration import find_data_state, migrate_checkpoint
 from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.lora.frozen_weights import with_frozen_weights
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
@@ -139,7 +139,7 @@ def read_state(path: Path) -> dict[str, Any]:
         UserError: the checkpoint cannot be read; the message gives the cause.
     """
     state = read_stored_state(path)
-    upgrade_checkpoint(state)
+    migrate_checkpoint(state)
     return state
 
 
@@ -297,9 +297,6 @@ def run_state(state: dict[str, Any]) -> dict[str, Any]:
     Raises:
         UserError: see `data_state`.
     """
-    # A Trainer loads checkpoints without calling `read_state`, which upgrades old key names. So the
-    # names are upgraded here too.
-    upgrade_checkpoint(state)
     if "Loop" not in state.get("callbacks", {}):
         # Called only for its check: it raises a UserError if rlzoo did not write the checkpoint.
         data_state(state)

@@ -23,7 +23,8 @@ from rlzoo.models.dequantization import was_dequantized
 from rlzoo.models.draft_heads import remove_draft_head
 from rlzoo.models.gather import collect_on_cpu
 from rlzoo.models.images import takes_images
-from rlzoo.models.loading import has_remote_code, model_directory, model_file
+from rlzoo.models.loading import has_remote_code, model_file
+from rlzoo.models.paths import model_directory
 from rlzoo.models.quantization import plain_config
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.private_names import set_private

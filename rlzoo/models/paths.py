@@ -7,7 +7,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from rlzoo.compatibility.folders import RUN_FILES, is_run
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import read_settings, resume_files
 from rlzoo.models.adapter_paths import (
@@ -17,6 +16,7 @@ from rlzoo.models.adapter_paths import (
     is_mistyped_folder,
     local_base,
 )
+from rlzoo.utils.known_files import RUN_FILES, is_run
 
 TINY = Path(__file__).parent / "tiny"  # the policy that comes with rlzoo
 # The names of the models that are included in rlzoo, with their directories.

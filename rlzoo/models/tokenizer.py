@@ -29,10 +29,9 @@ from rlzoo.models.loading import (
     explain_errors,
     load_config,
     longest_sequence,
-    model_directory,
     model_file,
 )
-from rlzoo.models.paths import INCLUDED, LOADED_MODEL, no_tokenizer
+from rlzoo.models.paths import INCLUDED, LOADED_MODEL, model_directory, no_tokenizer
 from rlzoo.utils.weak_cache import weak_cache
 
 log = logging.getLogger(__name__)

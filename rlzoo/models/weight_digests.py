@@ -4,6 +4,7 @@ A copy that `save_pretrained` has written may have other files, tensor names and
 buffers and tied weights. So each tensor has its own digest, of its values as bfloat16.
 """
 
+import hashlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -12,7 +13,6 @@ import xxhash
 from safetensors import safe_open
 from torch import Tensor
 
-from rlzoo.compatibility.digests import leading_values_digest, released_digests
 from rlzoo.errors import UserError
 from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.checkpoints import is_checkpoint, saved_weights
@@ -24,6 +24,7 @@ from rlzoo.models.paths import model_directory
 WEIGHT_FILES = (".safetensors", ".bin", ".ckpt")
 # This many values are converted to bfloat16 at a time.
 CHUNK_VALUES = 2**20
+NUM_LEADING_VALUES = 4096
 
 
 def weight_digests(path: str) -> Digests | None:
@@ -72,24 +73,27 @@ def stored_tensors(file: Path) -> Iterator[tuple[str, Tensor]]:
 
 
 def tensor_digest(tensor: Tensor) -> str:
-    """Returns two hashes of a tensor, joined by a colon as "OLD:NEW".
-
-    OLD covers only the leading values, and is what rlzoo 0.5.0 stored. NEW covers all values.
-    """
+    """Returns two hashes of a tensor, joined by a colon as "LEADING:ALL"."""
     digest = xxhash.xxh3_64()
     for chunk in tensor.detach().flatten().split(CHUNK_VALUES):
         digest.update(chunk.bfloat16().cpu().contiguous().view(torch.int16).numpy().data)
     return f"{leading_values_digest(tensor)}:{digest.hexdigest()}"
 
 
-def are_same_weights(digests: Digests | list[str], others: Digests | list[str]) -> bool:
+def leading_values_digest(tensor: Tensor) -> str:
+    """Hashes the first values of a tensor. The result is empty for a scalar."""
+    if not tensor.dim():
+        return ""
+    values = tensor.detach().flatten()[:NUM_LEADING_VALUES].cpu().bfloat16().float()
+    return hashlib.blake2b(values.numpy().tobytes(), digest_size=6).hexdigest()
+
+
+def are_same_weights(digests: Digests, others: Digests) -> bool:
     """Returns whether two results of `weight_digests` belong to the same model.
 
     Tensors of the same name must be equal. One of the two models may have additional tensors, but
-    no additional adapters. rlzoo 0.5.0 stored the digests as a list.
+    no additional adapters.
     """
-    if isinstance(digests, list) or isinstance(others, list):
-        return is_either_subset(released_digests(digests), released_digests(others))
     if any(digests[name] != others[name] for name in digests.keys() & others.keys()):
         return False
     if adapter_digests(digests) != adapter_digests(others):

@@ -8,12 +8,13 @@ from typing import Any
 
 from torch import Tensor
 
-from rlzoo.compatibility.rewards import announce_choice
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import RewardBySource
+from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.correctness_source import is_guess
 from rlzoo.rewards.declaration import declared, is_verifier
+from rlzoo.rewards.inference import announce_choice
 from rlzoo.rewards.math.references import unusable_reference
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.parts import leading_number, strict_match
@@ -26,7 +27,7 @@ from rlzoo.rewards.smoke_checks import (
     try_groups,
     try_part,
 )
-from rlzoo.rewards.weighted import ScoreTable, WeightedReward
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.types.sources import naming_source
 from rlzoo.utils.overriding import effective_class

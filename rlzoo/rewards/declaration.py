@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rlzoo.compatibility.rewards import Guess, guess_reward
+from rlzoo.rewards.inference import Guess, guess_reward
 from rlzoo.rewards.inspection import (
     PER_RESPONSE_ARGUMENTS,
     SWIFT_ARGUMENTS,

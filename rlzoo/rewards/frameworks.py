@@ -20,12 +20,12 @@ from uuid import uuid4
 import torch
 from torch import Tensor
 
-from rlzoo.compatibility.rewards import announce_guess, asks_for_messages
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import is_agent_column
 from rlzoo.rewards.base import NO_VERDICT, ROUNDING, Scores, Verdict
 from rlzoo.rewards.declaration import Declaration, declared
 from rlzoo.rewards.failures import failure_column
+from rlzoo.rewards.inference import announce_guess, asks_for_messages
 from rlzoo.rewards.inspection import (
     ALL_RESPONSES,
     ONE_RESPONSE,

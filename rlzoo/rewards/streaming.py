@@ -12,9 +12,10 @@ from torch import Tensor
 
 from rlzoo.rewards.agent_outcomes import AgentOutcome
 from rlzoo.rewards.base import Scores
+from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.concurrency import as_same_work
 from rlzoo.rewards.inputs import without_stop
-from rlzoo.rewards.weighted import ScoreTable, WeightedReward
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.utils.thread_device import on_same_gpu
 

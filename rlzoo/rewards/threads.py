@@ -11,7 +11,6 @@ threads the replacements call the originals. A module that has imported one of t
 blocking call such as `time.sleep` finishes before the alarm's exception is raised.
 """
 
-import asyncio
 import ctypes
 import inspect
 import math
@@ -128,14 +127,6 @@ def wait_for(result: Any) -> Any:
     if inspect.iscoroutine(result):
         return LoopThread.shared("rlzoo-reward-loop").submit(result).result()
     return result
-
-
-def event_loop(thread: str, process: int) -> asyncio.AbstractEventLoop:
-    """Returns the event loop of `LoopThread.shared`. Kept for callers of earlier releases.
-
-    Callers of those versions pass their own process id, which is ignored.
-    """
-    return LoopThread.shared(thread).loop
 
 
 @contextmanager

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Literal
 import torch
 from torch import Tensor
 
-from rlzoo.compatibility.rewards import announce_guess
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.logs.scores import AGENT
@@ -21,6 +20,7 @@ from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
 from rlzoo.rewards.correctness_source import deciding_parts
 from rlzoo.rewards.declaration import declared, is_verifier
 from rlzoo.rewards.failures import counted_scores, failure_column
+from rlzoo.rewards.inference import announce_guess
 from rlzoo.rewards.inputs import (
     copy_messages,
     copy_prompt,

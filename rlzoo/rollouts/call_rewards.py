@@ -5,11 +5,10 @@ from dataclasses import dataclass
 from types import MethodType
 from typing import Any
 
-from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.rewards.declaration import declared
 from rlzoo.rewards.inputs import copy_containers
 from rlzoo.rewards.threads import wait_for
-from rlzoo.rewards.weighted import WeightedReward, add_rewards
+from rlzoo.rewards.weighted import WeightedReward, add_rewards, to_weighted
 from rlzoo.utils.cleanup import warn_on_error
 
 
@@ -55,19 +54,22 @@ class CallRewards:
             even if calls use them.
     """
 
-    def __init__(self, run_reward: WeightedReward) -> None:
+    def __init__(
+        self, run_reward: WeightedReward, make_reward: Callable[[Any], WeightedReward] = to_weighted
+    ) -> None:
+        self.make_reward = make_reward
         self.run_reward = run_reward
         self.entries: list[OpenReward] = []
         self.latest: WeightedReward | None = None
 
     def get(self, choice: Any) -> WeightedReward:
-        """Returns `as_reward(choice)`, reusing the rewards that earlier calls have built."""
+        """Returns `make_reward(choice)`, reusing the rewards that earlier calls have built."""
         if isinstance(choice, list | tuple):
             self.latest = add_rewards([*map(self.get, choice)])
             return self.latest
         entry = next((x for x in self.entries if x.is_for(choice)), None)
         if entry is None:
-            entry = OpenReward(choice, copy_containers(choice), as_reward(choice))
+            entry = OpenReward(choice, copy_containers(choice), self.make_reward(choice))
             self.entries.append(entry)
         entry.is_used = True
         self.latest = entry.reward

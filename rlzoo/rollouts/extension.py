@@ -21,7 +21,7 @@ from rlzoo.models.loading import limits_of
 from rlzoo.models.tokenizer import end_ids_of
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.call_rewards import CallRewards
-from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.rollouts.data import RolloutData
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.rollouts.prefixes import ResponseStart, given_response, prefix_response
 from rlzoo.rollouts.provisional_rewards import ProvisionalRewards, markers_of
@@ -50,7 +50,7 @@ class ResponseGenerator:
     """
 
     def __init__(
-        self, generator: RolloutGenerator, data: RolloutDataModule, wake_engine: Callable[[], None]
+        self, generator: RolloutGenerator, data: RolloutData, wake_engine: Callable[[], None]
     ) -> None:
         self.tokenizer = data.tokenizer
         self._generator = generator
@@ -58,7 +58,7 @@ class ResponseGenerator:
         self._wake_engine = wake_engine
         self._vocabulary = limits_of(self.tokenizer).vocabulary or len(self.tokenizer)
         self._warn_once = WarnOnce(log)
-        self._rewards = CallRewards(generator.reward)
+        self._rewards = CallRewards(generator.reward, data.make_reward)
         # For each data set, caches the object that tokenizes responses supplied as text.
         self._written_answers: dict[str | None, WrittenAnswers] = {}
         # The step's original responses, followed by the result of each call of `generate` or

@@ -7,9 +7,9 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.compatibility.checkpoints import order_state
 from rlzoo.data.order import PromptOrder
 from rlzoo.errors import UserError
+from rlzoo.migration.checkpoints import order_state
 from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.hook_results import checked_num_spare

@@ -29,7 +29,7 @@ from rlzoo.types import Prompt, Rollouts
 from rlzoo.utils.ranks import raise_errors_of_others
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
 
 
 class RolloutStream:
@@ -52,7 +52,7 @@ class RolloutStream:
 
     def __init__(
         self,
-        data: RolloutDataModule,
+        data: RolloutData,
         generator: RolloutGenerator,
         learner: Learner,
         log: StreamLog,
@@ -365,8 +365,13 @@ class RolloutStream:
         start = self.step_start
         return start.data_state if start is not None and start.is_restored else None
 
-    def take_over(self, earlier: RolloutStream) -> None:
-        """Continues with the work that an earlier stream has left, and repeats its failed step."""
+    def take_over(self, earlier: RolloutStream | None) -> None:
+        """Continues with the work that an earlier stream has left, and repeats its failed step.
+
+        It does so only if that stream has the same data and ledger, as in a second `fit`.
+        """
+        if earlier is None or earlier.data is not self.data or earlier.ledger is not self.ledger:
+            return
         self.partial = earlier.partial
         self.pilots = earlier.pilots
         self.queue.resume(earlier.queue.steps)

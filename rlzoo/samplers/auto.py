@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from rlzoo.compatibility.checkpoints import with_missing_keys
 from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.samplers.rates import AcceptRateEstimates
 from rlzoo.types import Prompt
@@ -150,7 +149,7 @@ class Auto(Uniform):
         return self.difficulty.state_dict() | state | {"sums": self.sums.tolist()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        state = with_missing_keys(state, Auto.state_dict(self))
+        state = Auto.state_dict(self) | state
         self.difficulty.load_state_dict(state)
         self.memory.load_state_dict(state["memory"])
         self.probabilities = {**state["probabilities"]}

@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlzoo.compatibility.checkpoints import with_missing_keys
 from rlzoo.errors import UserError
 from rlzoo.learning.requirements import learns_from
 from rlzoo.rewards.base import ROUNDING
@@ -136,7 +135,7 @@ class Dynamic(Uniform):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if self.oversample:
-            state = with_missing_keys(state, Dynamic.state_dict(self))
+            state = Dynamic.state_dict(self) | state
             self._num_needed = state["num_needed"]
             self._num_mixed = state["num_mixed"]
             self._num_observed = state["num_observed"]

@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.algos.base.microbatch import checked_loss
 from rlzoo.errors import UserError
-from rlzoo.loop import updates
+from rlzoo.loop import step as updates
 from rlzoo.loop.checks.mistakes.hook_results import check_token_values
 from rlzoo.loop.extension import seeded_random
 from rlzoo.models.logit_transform import transform_of

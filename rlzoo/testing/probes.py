@@ -21,7 +21,7 @@ from torch.overrides import TorchFunctionMode
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.learning.losses import LossOutput, as_loss_output
 from rlzoo.learning.microbatching import Assignment, TokenWeights, microbatch, token_weights
-from rlzoo.loop import updates
+from rlzoo.loop import step as updates
 from rlzoo.loop.extension import seeded_random
 from rlzoo.samplers import Sampler
 from rlzoo.testing.findings import Undecided

@@ -20,11 +20,10 @@ from lightning import LightningModule, Trainer, seed_everything
 from lightning.fabric.plugins.environments.lightning import LightningEnvironment
 
 from rlzoo.algos import PolicyAlgorithm
+from rlzoo.datamodule import RolloutDataModule
+from rlzoo.launch.process_state import restored_process
 from rlzoo.loop.extension import seeded_random
-from rlzoo.loop.launch.process_state import restored_process
-from rlzoo.loop.rollout import RolloutLoop
-from rlzoo.rollouts.datamodule import RolloutDataModule
-from rlzoo.rollouts.stream import RolloutStream
+from rlzoo.loop.step import RolloutLoop
 from rlzoo.samplers import Sampler, round_to_total
 from rlzoo.testing import state
 from rlzoo.types import Rollouts, Update
@@ -167,11 +166,11 @@ class CheckedLoop(RolloutLoop):
                 group["eps"] = ADAM_EPS
         self.initial_weights = state.copy_weights(self.algo)
 
-    def next_rollouts(self, stream: RolloutStream) -> Rollouts:
+    def next_rollouts(self) -> Rollouts:
         if not self.algo.extends_rollouts:
-            return super().next_rollouts(stream)
+            return super().next_rollouts()
         before = state.comparable_attributes(self.algo)
-        rollouts = super().next_rollouts(stream)
+        rollouts = super().next_rollouts()
         self.set_by_extension = state.differing_attributes(
             before, state.comparable_attributes(self.algo)
         )

@@ -8,7 +8,6 @@ from difflib import get_close_matches
 from types import FrameType
 from typing import TYPE_CHECKING, NamedTuple
 
-from rlzoo.compatibility import renamed_attribute
 from rlzoo.errors import UserError
 from rlzoo.types.images import Images
 from rlzoo.types.prompts import InputKey
@@ -185,7 +184,6 @@ class RolloutBatch:
     ref_logprobs: Tensor
     entropy: Tensor
 
-    sampler_logprobs = renamed_attribute("engine_logprobs")
     # The images of each row's prompt, [B]. Empty if no row has an image.
     prompt_images: Sequence[Images | None] = ()
     # The experts that the engine chose for each row, [B], on the CPU. Empty if no row has routes.

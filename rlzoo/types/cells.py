@@ -6,7 +6,6 @@ from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.input_limits import OverLimit, load_json
 
 # Matches a quoted string. The closing quote is optional, so that a search takes linear time.
@@ -41,11 +40,6 @@ def parse_literal(text: str) -> Any:
 
 def without_numpy_syntax(text: str) -> str:
     """Rewrites printed NumPy arrays and numbers as Python literals. Strings stay unchanged."""
-    if reads_as_before(0, 9):
-        # These releases rewrite the insides of strings too, and the ids of prompts depend on that.
-        text = re.sub(r"\barray\(|,\s*dtype=\w+\)", "", text)
-        has_commas = re.search(r"""['"],\s*['"]""", text)
-        return text if has_commas else re.sub(r"""(?<=['"])\s+(?=['"])""", ", ", text)
     text = STRING_OR_TYPE.sub(r"\1", text)
     strings = iter(STRING.findall(text))
     outline = STRING.sub("'", text)

@@ -441,7 +441,6 @@ class TrainKwargs(TypedDict, total=False):
     options_column: Any
     overlong_buffer: Any
     overlong_penalty: Any
-    parser_version: Any
     partial_rollout_tokens: Any
     parts: Any
     passes: Any

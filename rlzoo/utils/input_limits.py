@@ -10,14 +10,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.errors import UserError
-from rlzoo.utils.data_release import reads_as_before
 
 MAX_DEPTH = 100
-
-
-def data_limits_lifted() -> bool:
-    """Returns whether rows may have any size, as they may in the releases before 0.8."""
-    return reads_as_before(0, 8)
 
 
 class Excess(NamedTuple):
@@ -39,13 +33,9 @@ class InputLimits(NamedTuple):
     values: int  # total elements in all lists and objects
     size: int  # bytes in a file, or characters of a text
     unit: str = "bytes"
-    # Whether `data_limits_lifted` turns these limits off.
-    can_be_lifted: bool = True
 
     def excess(self, depth: int = 0, values: int = 0, size: int = 0) -> Excess | None:
         """Checks a depth, a size and a value count; returns the first exceeded limit, or None."""
-        if self.can_be_lifted and data_limits_lifted():
-            return None
         if depth > self.depth:
             return self.too_deep()
         if size > self.size:
@@ -71,7 +61,7 @@ TEXT = InputLimits("a text", MAX_DEPTH, 200_000, 20_000_000, "characters")
 DOCUMENT = InputLimits("a single line or document", MAX_DEPTH, 20_000_000, 512_000_000)
 # The limits for settings are low, because OmegaConf needs many stack frames per level and Hydra
 # parses values slowly.
-SETTINGS = InputLimits("settings", 32, 20_000, 1_000_000, can_be_lifted=False)
+SETTINGS = InputLimits("settings", 32, 20_000, 1_000_000)
 
 
 class OverLimit(ValueError):

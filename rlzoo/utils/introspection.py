@@ -350,15 +350,3 @@ def defaulted_arguments(instance: object) -> set[str]:
     that names them.
     """
     return {name for name, is_unset in vars(instance).get(DEFAULTS, {}).items() if is_unset}
-
-
-def unset_arguments(instance: object, cls: type) -> list[str]:
-    """Returns the constructor arguments of `cls` that the user has not set on `instance`.
-
-    Such an argument was not passed, and its attribute still has the default value.
-
-    `cls` must be an rlzoo class that is decorated with `checks_arguments` or `checked`.
-    """
-    parameters = inspect.signature(vars(cls)["__init__"]).parameters
-    names = defaulted_arguments(instance) & parameters.keys() if isinstance(instance, cls) else ()
-    return [name for name in names if getattr(instance, name, None) == parameters[name].default]

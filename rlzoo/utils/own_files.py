@@ -20,9 +20,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from rlzoo.compatibility.folders import has_unrecorded_run, released_files
 from rlzoo.errors import UserError
 from rlzoo.utils.atomic_files import atomic_write
+from rlzoo.utils.known_files import has_unrecorded_run, recognized_files
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ def read_record(folder: Path) -> dict[str, list[str]]:
     digests = recorded_files(folder)
     if digests and not has_unrecorded_run(folder, digests):
         return digests
-    return {name: [ANY_CONTENT] for name in released_files(folder)} | digests
+    return {name: [ANY_CONTENT] for name in recognized_files(folder)} | digests
 
 
 def recorded_files(folder: Path) -> dict[str, list[str]]:

@@ -10,11 +10,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from rlzoo.compatibility import present_name
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.utils.overriding import effective_class
 
 Node = Mapping[Any, Any]
+IMPORT_PATH = r"\w+(?:\.\w+)+"
+# The packages whose classes the files in conf/ refer to.
+KNOWN_PACKAGES = ("rlzoo", "lightning", "torch", "transformers")
 
 
 class MissingObject(UserError, AttributeError):
@@ -47,7 +49,7 @@ def target_of(node: Node) -> Callable[..., Any]:
     path = node["_target_"]
     reason = "there is no such class or function."
     try:
-        target = pydoc.locate(present_name(path)) if isinstance(path, str) else None
+        target = pydoc.locate(path) if isinstance(path, str) else None
     except pydoc.ErrorDuringImport as error:
         target = None
         reason = f"{describe_raised(error.value or error)}."
@@ -113,3 +115,8 @@ def build(node: Node, /, *args: Any, **kwargs: Any) -> Any:
         if isinstance(cause, ImportError) and isinstance(cause.__cause__, ModuleNotFoundError):
             refuse_missing_object(cause.__cause__.name or "")
         raise
+
+
+def is_known(path: str) -> bool:
+    """Returns whether an import path is in rlzoo or in another library that conf/ refers to."""
+    return path.partition(".")[0] in KNOWN_PACKAGES

@@ -7,7 +7,7 @@ import torch
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
-from rlzoo.loop.updates import training_groups
+from rlzoo.loop.step import training_groups
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import RolloutBatch
 from tests.algos.scored_steps import step

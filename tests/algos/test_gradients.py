@@ -12,7 +12,7 @@ from rlzoo.algos import GRPO, RAFT, PolicyAlgorithm
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import AGGREGATIONS
 from rlzoo.loop import prepare_updates
-from rlzoo.loop.updates import compute_advantages, make_updates, training_groups
+from rlzoo.loop.step import compute_advantages, make_updates, training_groups
 from rlzoo.models.logprobs import response_scores
 from rlzoo.types import RolloutBatch, Rollouts, Update
 from tests.conftest import make_tiny_model

@@ -12,10 +12,9 @@ from lightning import Callback, seed_everything
 from lightning.pytorch.loggers import CSVLogger
 
 import rlzoo
-from rlzoo import GRPO, GVM, PPO, Auto, RolloutDataModule
+from rlzoo import GRPO, GVM, PPO, Auto, RolloutDataModule, datamodule
 from rlzoo.config.assembly import memory as assembly
 from rlzoo.config.composition import compose_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.environments import Environment
@@ -26,8 +25,8 @@ from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.weighted import WeightedReward
-from rlzoo.rollouts import datamodule
 from rlzoo.samplers import Uniform
+from rlzoo.utils.conf_folder import conf_dir
 from tests.api.plain_trainers import SIZES, plain_trainer
 from tests.helpers import warm
 from tests.helpers.number_run import share_of_digits

@@ -11,9 +11,9 @@ from transformers import AutoModelForCausalLM
 
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
+from rlzoo.algos.base.settings import recorded_lr
 from rlzoo.cli.plan import plan_run
 from rlzoo.config.assembly.resolve import resolve
-from rlzoo.config.assembly.run_config import recorded_lr
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings

@@ -14,7 +14,7 @@ from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 
 # Imported before a test patches a function that this module would then keep.
-from rlzoo.loop.launch import training  # noqa: F401
+from rlzoo.launch import training  # noqa: F401
 from rlzoo.loop.supervised import SFT
 from tests.helpers import warm
 

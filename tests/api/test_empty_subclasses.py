@@ -11,27 +11,25 @@ import pytest
 from omegaconf import OmegaConf
 
 import rlzoo
-from rlzoo.config import local
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.answers import has_verifier, reads_answers
 from rlzoo.config.assembly.memory import described_sampler
 from rlzoo.config.choices import algorithm_choice, reward_choice, sampler_choice
 from rlzoo.config.composition import algorithm_file, compose_config
 from rlzoo.config.config_file import sum_rewards
-from rlzoo.config.effects import declared_effects
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.python_overrides import configured_by
-from rlzoo.config.reward_presets import remove_added_presets
 from rlzoo.config.schema import check_settings, wrong_kind
 from rlzoo.config.signatures import signature_of
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.evaluation.report.html import budget_data
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.evaluation.report.steps import verifies_all_sources
-from rlzoo.logs.run_settings import without_calls
-from rlzoo.loop.launch.preflight import max_updates
+from rlzoo.launch.preflight import max_updates
 from rlzoo.loop.prompt_choice import chooses_prompts
 from rlzoo.loop.replay import restore_step, training_record
+from rlzoo.records import local
+from rlzoo.records.effects import declared_effects
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.overriding import effective_class
 from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import target_of
@@ -112,12 +110,8 @@ def test_reward_chosen_by_class_has_the_settings_of_its_parent(path):
     for key, choice in (("reward.parts.custom", copy_of(path)), ("reward", load(copy_of(path)))):
         given = {f"{key}.{name}": value for name, value in required.items()}
         with configured_by(settings, reward_choice(choice) | given) as cfg:
-            released = OmegaConf.to_container(cfg)
             check_settings(cfg)
-            remove_added_presets(cfg, without_calls(OmegaConf.to_container(cfg)))
             assert arguments(OmegaConf.select(cfg, key)) == arguments(expected)
-            remove_added_presets(cfg, without_calls(released))
-            assert OmegaConf.to_container(cfg.reward) == released["reward"]
 
 
 @pytest.mark.parametrize("members", [{"pool": 1}, {"_keep": len}, {"__call__": len}])

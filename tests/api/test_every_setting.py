@@ -23,7 +23,6 @@ import torch
 from omegaconf import OmegaConf
 
 import rlzoo
-from rlzoo.compatibility import is_old_key
 from rlzoo.config.texts import text
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.errors import UserError
@@ -348,8 +347,6 @@ def test_no_setting_is_ignored(group, way, tmp_path, monkeypatch):
         return
     batches = {}
     for setting in settings_of(group, by_class=way == "trainer"):
-        if way != "trainer" and is_old_key(setting.key):  # it stands for another setting
-            continue
         if way == "trainer" and group == "logger" and not is_own_argument(setting):
             continue
         batch = setting.choice, setting.node, setting.name == "weight"

@@ -19,8 +19,8 @@ import pytest
 import torch
 
 from rlzoo.config.composition import compose_config
-from rlzoo.loop.launch.process_state import redirect_library_logs, restored_process
-from rlzoo.loop.launch.training import train
+from rlzoo.launch.process_state import redirect_library_logs, restored_process
+from rlzoo.launch.training import train
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm
 from tests.loop.whole_runs import SMALL

@@ -16,13 +16,13 @@ from rlzoo.config.assembly.templates import choose_template
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.export import export
 from rlzoo.loop.supervised import SFTDataModule
 from rlzoo.loop.supervised import data as supervised_data
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from tests.evaluation.evaluations import passed
 from tests.helpers import warm

@@ -18,8 +18,8 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 import rlzoo
 from rlzoo.algos.base import module
 from rlzoo.callbacks import Checkpoint, RolloutLog, StepTable, Validation, WeightSync
-from rlzoo.config import local
 from rlzoo.errors import UserError
+from rlzoo.records import local
 from rlzoo.samplers import Uniform
 from tests.helpers import toy_runs
 from tests.helpers.heap import maps_large_blocks

@@ -10,11 +10,11 @@ from transformers import AutoModelForCausalLM
 
 import rlzoo
 from rlzoo.api.train import trained_run
-from rlzoo.config import local
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.errors import UserError
 from rlzoo.models.paths import TINY
 from rlzoo.models.policy import load_policy
+from rlzoo.records import local
 from rlzoo.utils.targets import build, target_of
 from tests.helpers import warm
 
@@ -125,7 +125,7 @@ def test_mapping_of_trainer_settings_keeps_the_gpu(settings_of, monkeypatch):
 def test_missing_object_is_explained_and_is_no_attribute(load):
     assert not hasattr(local, "absent")
     with pytest.raises(UserError, match="as a Python object"):
-        load({"_target_": "rlzoo.config.local.absent"})
+        load({"_target_": "rlzoo.records.local.absent"})
 
 
 @pytest.mark.slow

@@ -7,19 +7,14 @@ from pathlib import Path
 import pytest
 import torch
 from hydra.utils import get_class
-from omegaconf import OmegaConf
 from safetensors.torch import load_file
 
 import rlzoo
 from rlzoo import GSPO, PPO, RolloutDataModule
 from rlzoo.config.algorithm_nodes import class_files
-from rlzoo.config.assembly.connection import connect
-from rlzoo.config.assembly.legacy_defaults import restore_omitted_settings
-from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.composition import algorithm_file, compose_config, compose_node
-from rlzoo.config.python_overrides import configured_by
-from rlzoo.config.schema import check_settings
-from rlzoo.loop.launch import training
+from rlzoo.launch import training
+from rlzoo.loop.connection import connect
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.api.plain_trainers import plain_trainer
@@ -215,30 +210,6 @@ def test_setting_with_the_parents_value_overrides_a_subclass(way, algorithm, bui
 def test_configured_optimizer_has_the_lr_of_the_subclass(built_by):
     _, defaults = settings_of(built_by("command", Declared, weight_decay=0.5))["optimizer"]
     assert (defaults["lr"], defaults["weight_decay"]) == (3e-5, 0.5)
-
-
-@pytest.mark.slow
-def test_run_of_a_released_version_resumes_with_its_values():
-    with configured_by((), algorithm_choice(Declared)) as cfg:
-        check_settings(cfg)
-        restore_omitted_settings(cfg, {"clip_low": 3e-4, "optimizer": {"lr": 1.0}})
-        assert cfg.algo.clip_low == 3e-4 and "optimizer" not in cfg.algo
-
-
-@pytest.mark.parametrize(
-    "algorithm, resumed, expected",
-    [
-        (Declared, {"clip_low": 0.125}, 0.125),
-        (Declared, {"clip_low": 0.5}, 3e-4),
-        (Fixed, {}, None),
-    ],
-)
-def test_released_run_resumes_without_a_default_that_its_file_repeats(algorithm, resumed, expected):
-    """Released versions did not pass such a value to the class."""
-    cfg = OmegaConf.create({"algo": {"_target_": f"{__name__}.{algorithm.__name__}"}})
-    cfg.algo.clip_low = 3e-4
-    restore_omitted_settings(cfg, resumed)
-    assert cfg.algo.get("clip_low") == expected
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from rlzoo.errors import UserError
+from rlzoo.launch.process_state import LIBRARIES
 from rlzoo.loop import RolloutLoop
-from rlzoo.loop.launch.process_state import LIBRARIES
 from rlzoo_bench import __main__ as command
 from rlzoo_bench.helpers import _runs
 from rlzoo_bench.rewards import gold

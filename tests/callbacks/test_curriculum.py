@@ -11,9 +11,9 @@ import torch
 
 from rlzoo.callbacks.curriculum import Curriculum
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt, Rollouts
 from tests.helpers import warm

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rlzoo.engines.weight_sync import WeightSync
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.policy import load_policy
+from rlzoo.rollouts.weight_sync import WeightSync
 from tests.models.families import saved
 
 pytestmark = pytest.mark.slow

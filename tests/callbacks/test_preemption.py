@@ -15,7 +15,7 @@ import rlzoo
 from rlzoo.callbacks import preemption
 from tests.helpers import warm
 from tests.helpers.forked import Ranks
-from tests.loop.launch.two_ranks import TWO_RANKS
+from tests.launch.two_ranks import TWO_RANKS
 from tests.loop.whole_runs import ONLY_TRAINING, assert_same_run, finish, start, wait_for
 
 INT, TERM, HUP = signal.SIGINT, signal.SIGTERM, signal.SIGHUP

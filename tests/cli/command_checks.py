@@ -12,8 +12,8 @@ import pytest
 from rlzoo.__main__ import COMMANDS as COMMANDS_OF_RLZOO
 from rlzoo.__main__ import main
 from rlzoo.config.composition import compose_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_settings
+from rlzoo.utils.conf_folder import conf_dir
 
 READERS = re.compile(r"(=|: |\[)(mine|my_rewards)\.")  # functions in modules of the reader
 HYDRA = {"run": "train", "evaluate": "evaluate", "curate": "curate"}

@@ -12,8 +12,8 @@ import pytest
 from rlzoo import __main__ as commands
 from rlzoo.cli import usage
 from rlzoo.config.composition import compose_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from tests.helpers.doc_pages import ROOT, rows_of
 
 

@@ -16,9 +16,7 @@ CALL = re.compile(r"(?:-m rlzoo[. ]|^rlzoo )([a-z_.]+) +(\S.*)$")
 
 def calls(lines: list[str]) -> set[tuple[str, str]]:
     """Module and arguments of each line that calls one of rlzoo's commands."""
-    lines = [
-        line for line in lines if "experiment=" not in line
-    ]  # tests/loop/launch/test_recipes.py
+    lines = [line for line in lines if "experiment=" not in line]  # tests/launch/test_recipes.py
     matches = filter(None, (CALL.search(line.partition(" #")[0]) for line in lines))
     return {(match[1], " ".join(match[2].split())) for match in matches if match[2] != "--help"}
 

@@ -8,10 +8,10 @@ from omegaconf import OmegaConf
 
 from rlzoo.cli import evaluate
 from rlzoo.cli.curate import __main__ as curate
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.texts import text
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.introspection import constructor_arguments
 from rlzoo.utils.plain_values import leaves
 from rlzoo.utils.targets import build

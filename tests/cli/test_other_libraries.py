@@ -6,11 +6,12 @@ import pytest
 
 from rlzoo.config.composition import UnknownKeys, hydra_config
 from rlzoo.config.names import all_keys
-from rlzoo.config.other_libraries import KEY, advice_for_program, full_key, settings, translate
+from rlzoo.config.other_libraries import full_key, translate
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
 from rlzoo.run import message_of
+from rlzoo.utils.other_libraries import KEY, advice_for_program, settings
 from tests.helpers.doc_pages import ROOT
 
 ANSWERS = {

@@ -14,14 +14,14 @@ from transformers import AutoConfig
 from experiments.layouts import published
 from rlzoo.cli import plan
 from rlzoo.cli.estimates import SIZES, read_config
-from rlzoo.config.choices import option_names
 from rlzoo.config.composition import compose_config
 from rlzoo.config.schema import GPU_NAMES
 from rlzoo.engines.base import empty_model
-from rlzoo.loop.launch.inputs import check_start
+from rlzoo.launch.inputs import check_start
 from rlzoo.memory.formulas import shape_of
 from rlzoo.memory.speed import GenerationWork, decoding_seconds, passing_seconds
 from rlzoo.models.gpu_specs import GPUS, Gpu
+from rlzoo.utils.conf_folder import option_names
 from rlzoo.utils.targets import target_of
 from tests.config.composed import compose
 from tests.helpers import warm

@@ -8,7 +8,7 @@ from omegaconf import OmegaConf
 
 from rlzoo.cli import plan_data
 from rlzoo.cli.plan_work import count_work
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.targets import build
 from tests.config.composed import compose
 

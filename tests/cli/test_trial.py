@@ -13,14 +13,14 @@ from rlzoo.cli.trial_callback import load_template
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import Signal
 from rlzoo.cli.trial_time import duration, run_hours, run_work, time_lines
-from rlzoo.config.choices import option_names
 from rlzoo.config.schema import check_settings
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run
-from rlzoo.loop.launch.run_dir import check_run_dir
+from rlzoo.launch.run_dir import check_run_dir
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.samplers import Auto, Uniform
+from rlzoo.utils.conf_folder import option_names
 from tests.config.composed import compose
 from tests.helpers import toy_runs, warm
 from tests.helpers.manual import read_blocks

@@ -2,114 +2,30 @@
 
 import csv
 import json
-import pickle
-import runpy
 import shutil
 import sys
-import warnings
 from pathlib import Path
 from unittest import mock
 
 import pyarrow.parquet as pq
 import pytest
 import torch
-from hydra.utils import get_class, instantiate
-from omegaconf import OmegaConf
 from transformers import AutoModelForCausalLM
 
-import rlzoo
 from rlzoo.__main__ import main
-from rlzoo.algos import GRPO, PolicyAlgorithm
+from rlzoo.algos import GRPO
 from rlzoo.algos.distillation import SDPO
-from rlzoo.algos.distillation.teachers import Teachers
-from rlzoo.compatibility import MODULES, NAMES, OldNameWarning, file_of
-from rlzoo.config.composition import hydra_config
-from rlzoo.config.schema import check_settings
 from rlzoo.data.rollout_files import read_rollouts, rollout_files
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.export import export
-from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.samplers import GVM, Sampler
-from tests.algos.scored_steps import step
 from tests.compatibility import trainer_checkpoints
-from tests.conftest import make_tiny_model
 from tests.evaluation.evaluations import passed
 from tests.evaluation.report.generated import page_data
 from tests.helpers import warm
 from tests.helpers.released import FIXTURES, RUNS, fill
-
-
-@pytest.fixture
-def old_modules_forgotten(monkeypatch):
-    """The next import of an old name is the first one."""
-    for name in {*MODULES} & {*sys.modules}:
-        monkeypatch.delitem(sys.modules, name)
-    for name in (*NAMES, *MODULES):
-        module, _, attribute = name.rpartition(".")
-        if module in sys.modules:
-            monkeypatch.delitem(vars(sys.modules[module]), attribute, raising=False)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("old", [*MODULES, *NAMES])
-def test_an_old_name_can_be_imported(old):
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        module, _, name = old.rpartition(".")
-        scope: dict[str, object] = {}
-        exec(f"from {module} import {name} as found", scope)
-    assert old in NAMES or file_of(old) is None, "a module that exists hides the old one"
-
-
-@pytest.mark.parametrize(
-    "program, words",
-    [
-        (
-            "from rlzoo.algos.clipped import ClippedPolicyAlgorithm",
-            "is now rlzoo.algos.base.policy_algorithm",
-        ),
-        ("from rlzoo import losses", "rlzoo.losses is now rlzoo.learning.losses"),
-        ("import rlzoo.losses", "rlzoo.losses is now rlzoo.learning.losses"),
-        ("from rlzoo.allocators import GVM", "GVM is rlzoo.samplers.GVM"),
-    ],
-)
-def test_an_old_import_warns_once_with_the_new_name(program, words, old_modules_forgotten):
-    with pytest.warns(DeprecationWarning) as caught:
-        exec(compile(program, "mine.py", "exec"), {})
-    assert [str(each.message).count(words) for each in caught] == [1]
-    assert caught[0].filename == "mine.py"
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_configurations_and_pickles_find_old_names():
-    assert get_class("rlzoo.loggers.CSVLogger") is CSVLogger
-    assert get_class("rlzoo.allocators.GVM") is GVM
-    assert pickle.loads(b"crlzoo.algos.clipped\nClippedPolicyAlgorithm\n.") is PolicyAlgorithm
-
-
-@pytest.mark.filterwarnings("ignore:rlzoo.command is now")
-@pytest.mark.parametrize("package", [False, True])
-def test_python_m_runs_a_module_by_its_old_name(package, monkeypatch, capsys):
-    monkeypatch.setitem(
-        MODULES, "rlzoo.command", "rlzoo.evaluation.report" if package else "rlzoo.__main__"
-    )
-    monkeypatch.setattr(sys, "argv", ["rlzoo.command", "--help"])
-    with pytest.warns(DeprecationWarning, match="python -m rlzoo.command is now python -m rlzoo."):
-        try:
-            runpy.run_module("rlzoo.command", run_name="__main__", alter_sys=True)
-        except SystemExit as ended:
-            assert not ended.code
-    assert "rlzoo" in capsys.readouterr().out
-
-
-def test_a_name_that_never_was_is_not_found():
-    for path in ("rlzoo.nothing", "rlzoo.losses.nothing", "rlzoo.allocators.nothing"):
-        with pytest.raises(ImportError):
-            exec(f"import {path}", {})
-    assert not hasattr(rlzoo, "losses_of_then")
-
 
 # --- run directories ----------------------------------------------------------------------------
 
@@ -119,7 +35,7 @@ RECORDED = (  # the command in tests/fixtures/README.md, without its sampler
     *("datamodule.prompts_per_epoch=8", "datamodule.responses_per_step=16"),
     *("datamodule.val_responses=2", "datamodule.max_response_tokens=32", "algo.updates=2"),
 )
-WITH_GVM = ("sampler=gvm", "sampler.callback.pilots=2")
+WITH_GVM = ("sampler=gvm", "sampler.pilots=2")
 COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min", "budget/max")
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
 VARIANTS = {  # the settings that these runs have in place of WITH_GVM
@@ -313,175 +229,3 @@ def test_a_trainers_checkpoint_is_loaded_and_exported(kind, checkpoint, tmp_path
     export(checkpoint, tmp_path / "policy", "tiny")
     exported = AutoModelForCausalLM.from_pretrained(tmp_path / "policy")
     assert_same_logits(exported, algo.policy)
-
-
-# --- settings -----------------------------------------------------------------------------------
-
-OLD_SETTINGS = (  # given together: each with today's keys and their values
-    {
-        "algo.max_tokens_per_microbatch=4096": {"algo.tokens_per_microbatch": 4096},
-        "algo.overlong_filter=true": {"reward.truncated": "drop"},
-        "reward.num_workers=3": {"reward.parts.accuracy.num_workers": 3},
-        "reward.memory_mb=512": {"reward.parts.accuracy.memory_mb": 512},
-        "callbacks.training_phase=null": {},
-        "sampler.callback.pilots=2": {"sampler.pilots": 2, "sampler.alpha": 1e-3},
-        "trainer.accumulate_grad_batches=16": {},
-        "algo.graded_rewards=true": {},
-        "doctor=true": {"trial": True},
-    },
-    {
-        "algo.overlong_filter=false": {"reward.truncated": "score"},
-        "sampler.callback.max_tokens=4096": {"sampler.pilots": GVM().pilots},
-        "callbacks.sampler=null": {"sampler.pilots": GVM().pilots},
-    },
-    {
-        "reward.truncated_is_wrong=true": {"reward.truncated": "wrong"},
-        "sampler.allocator.alpha=0.5": {"sampler.pilots": GVM().pilots, "sampler.alpha": 0.5},
-    },
-    {"~callbacks.training_phase": {}},
-)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("settings", OLD_SETTINGS, ids=lambda settings: next(iter(settings)))
-def test_old_settings_act_under_todays_keys(settings):
-    with (
-        warnings.catch_warnings(record=True) as caught,
-        hydra_config(["sampler=gvm", *settings]) as cfg,
-    ):
-        check_settings(cfg)
-    messages = "\n".join(str(w.message) for w in caught if w.category is OldNameWarning)
-    for override, today in settings.items():
-        old = override.strip("~").partition("=")[0]
-        assert {key: OmegaConf.select(cfg, key) for key in today} == today
-        assert OmegaConf.select(cfg, old) is None
-        named = "sampler.allocator.NAME" if old.startswith("sampler.") else old
-        assert override[0] == "~" or named in messages
-
-
-@pytest.mark.slow
-def test_an_old_setting_in_a_config_file_acts_under_todays_key(tmp_path):
-    (tmp_path / "algo").mkdir()
-    file = tmp_path / "algo" / "mine.yaml"
-    file.write_text("defaults: [grpo, _self_]\noverlong_filter: true\n")
-    search = f"hydra.searchpath=[file://{tmp_path}]"
-    with pytest.warns(OldNameWarning, match="algo.overlong_filter is now reward.truncated: use"):
-        with hydra_config(["algo=mine", search]) as cfg:
-            check_settings(cfg)
-            assert cfg.reward.truncated == "drop"
-
-
-def test_grpo_with_a_teacher_needs_no_class_of_it():
-    algo = GRPO(make_tiny_model, torch.optim.SGD, teacher="tiny", teacher_coef=0.1)
-    assert type(algo.teachers) is Teachers
-
-
-SAMPLER = """
-allocator:
-  _target_: {target}
-  n_max: 7
-callback:
-  _target_: rlzoo.callbacks.{callback}
-  run_dir: ${{run_dir}}
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "target, callback, pilots, needs",
-    [
-        ("rlzoo.allocators.GVM", "GVM", 8, "norms"),
-        ("rlzoo.allocators.Neyman", "Pilots", 4, "nothing"),
-        ("rlzoo.allocators.Neyman", "Replan", 0, "nothing"),
-        ("tests.compatibility.test_released.OwnSampler", "GVM", 8, "norms"),
-        ("tests.compatibility.test_released.OwnSampler", "Replan", 0, "nothing"),
-    ],
-)
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_a_sampler_file_with_an_allocator_and_a_callback_is_read(
-    tmp_path, target, callback, pilots, needs
-):
-    (tmp_path / "sampler").mkdir()
-    file = tmp_path / "sampler" / "mine.yaml"
-    file.write_text(SAMPLER.format(target=target, callback=callback))
-    with hydra_config(["sampler=mine", f"hydra.searchpath=[file://{tmp_path}]"]) as cfg:
-        check_settings(cfg)
-        sampler = instantiate(cfg.sampler)
-    assert type(sampler) is get_class(target)
-    assert (sampler.n_max, sampler.pilots, sampler.needs) == (7, pilots, needs)
-    assert not sampler.reuse and getattr(sampler, "cost", "responses") == "responses"
-
-
-class OwnSampler(Sampler):
-    def __init__(self, n_max: int) -> None:
-        self.n_max = n_max
-
-
-@pytest.mark.slow
-def test_custom_reward_keeps_an_argument_named_as_an_old_key():
-    own = "reward={_target_: tests.compatibility.test_released.Judge, num_workers: 2}"
-    with hydra_config(["~reward", f"+{own}", "reward.num_workers=3"]) as cfg:
-        assert cfg.reward.num_workers == 3
-
-
-class Judge:
-    def __init__(self, num_workers: int) -> None:
-        self.num_workers = num_workers
-
-
-# --- programs -----------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def package_mine(monkeypatch):
-    """Makes `fixtures/mine` importable. Other tests have a module of the same name."""
-
-    def forget():
-        for name in [name for name in sys.modules if name.partition(".")[0] == "mine"]:
-            del sys.modules[name]
-
-    monkeypatch.syspath_prepend(str(FIXTURES))
-    forget()
-    yield
-    forget()
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::rlzoo.compatibility.OldNameWarning")
-def test_the_algorithm_in_the_readme_of_format_1_trains(
-    tmp_path, package_mine, own_warning_filters
-):
-    search = f"hydra.searchpath=[file://{FIXTURES / 'mine' / 'conf'}]"
-    old_keys = ["trainer.accumulate_grad_batches=16", "reward.num_workers=1"]
-    with pytest.warns(OldNameWarning, match="trainer.accumulate_grad_batches has no effect"):
-        warm.passed(tmp_path / "run", "algo=rank_grpo", search, *old_keys)
-    assert rows(tmp_path / "run" / "metrics.csv")[-1]["updates"] > 0
-
-
-def test_an_argument_without_effect_warns():
-    with pytest.warns(OldNameWarning, match="graded_rewards has no effect"):
-        assert GRPO(None, None, graded_rewards=True, kl_coef=0.5).kl_coef == 0.5
-
-
-@pytest.mark.filterwarnings("ignore:PolicyAlgorithm.training_groups")
-def test_hooks_and_declarations_of_format_1_act():
-    with pytest.warns(OldNameWarning) as caught:
-
-        class Pairs(PolicyAlgorithm):
-            needs_old_logprobs = False
-            needs_reference_always = True
-            credits_tokens = True
-
-            def units(self, rollouts):
-                return [[0, 1]]
-
-            def piece_scores(self, batch):
-                return super().piece_scores(batch) | {"extra": batch}
-
-    assert len(caught) == 5 and {each.filename for each in caught} == {__file__}
-    assert Pairs.scores == ("ref_logprobs",) and Pairs.credit_scores == ("old_logprobs",)
-    algo = Pairs(None, None, rejected="zero")
-    rollouts = step([1.0, 0.0, 1.0])
-    assert algo.training_groups(rollouts) == [[0, 1]]
-    with mock.patch.object(PolicyAlgorithm, "piece_scores", lambda self, batch: {"logprobs": 0}):
-        assert algo.policy_scores(1) == {"logprobs": 0, "extra": 1}

@@ -8,12 +8,7 @@ from omegaconf import open_dict
 
 from rlzoo.cli.evaluate import command_overrides, configuration
 from rlzoo.cli.study.changes import changed_jobs
-from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.variants import Job, read_study
-from rlzoo.compatibility.records import upgrade_stage_record
-from rlzoo.config.comparison import compare
-from rlzoo.config.digests import file_digest
-from rlzoo.config.records import Record
 from rlzoo.evaluation.conditions import changed_conditions
 from rlzoo.evaluation.runner import generation_conditions, reward_conditions
 from rlzoo.models.paths import TINY
@@ -106,28 +101,3 @@ def test_evaluation_notices_an_edited_token_row(tmp_path):
 
 
 # The digests of the tiny policy's file, as 77276bc7, 2b4baf28 and 4e2dcc30 compute them
-@pytest.mark.parametrize(
-    "released", ["c7f70008", "c7f70008:2a14650f", "c7f70008:2a14650f:c5ea3ad3"]
-)
-def test_released_study_keeps_its_runs_and_evaluations(released, tmp_path):
-    digest = file_digest(TINY / "model.safetensors")
-    edit_last_token(copy_of_tiny(tmp_path / "model"))
-    edited = file_digest(tmp_path / "model/model.safetensors")
-    for stored, is_stale in ((released, False), ("0" * 8, True), (edited, True)):
-        records = (Record(digests={"model.safetensors": x}) for x in (stored, digest))
-        assert bool(compare(*records)) == is_stale
-    before, now = (Evaluation((), (x,), {}) for x in (released, digest))
-    assert (now.continued_in(tmp_path).folder == before.folder) == (released == digest)
-    (tmp_path / "grpo_0" / before.folder).mkdir(parents=True)
-    assert now.continued_in(tmp_path).folder == before.folder
-
-
-def test_released_stage_of_a_curation_is_compared():
-    metadata = {"settings": {"_target_": "mine.stage", "limit": 3, "file mine.py": "aa"}}
-    now = Record({"curate": {"short": {"_target_": "mine.stage", "limit": 4, "new": 1}}})
-    now.digests["mine.py"] = "bb"
-    before = Record.from_dict(upgrade_stage_record(metadata, "short", now.digests))
-    assert [*map(str, compare(before, now))] == [
-        "mine.py has changed",
-        "curate.short.limit: 3 -> 4",
-    ]

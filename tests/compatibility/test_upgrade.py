@@ -6,21 +6,15 @@ import sys
 
 import pytest
 import torch
-from omegaconf import OmegaConf
 
-from rlzoo.callbacks.state import Run
-from rlzoo.compatibility import (
-    OldNameWarning,
-    add_data_position,
-    update_settings,
-    upgrade_checkpoint,
-    upgrade_config,
-    upgrade_data_state,
-)
 from rlzoo.errors import UserError
-from rlzoo.logs.ledger import Ledger, Limits
-from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import latest_settings
+from rlzoo.migration import (
+    add_data_position,
+    migrate_checkpoint,
+    migrate_data_state,
+    migrate_settings,
+)
 from rlzoo.models.checkpoints import data_state, read_state, run_state
 from rlzoo.models.paths import training_settings
 from rlzoo.rollouts.saved import restore_rollouts
@@ -51,11 +45,11 @@ def test_a_released_checkpoint_is_read_with_the_keys_of_the_last_release(version
 def test_a_second_upgrade_changes_nothing(version):
     state = recorded_state(version)
     before = repr(state)
-    upgrade_checkpoint(state)
+    migrate_checkpoint(state)
     assert repr(state) == before
     settings = latest_settings(FIXTURES / version)
     upgraded = copy.deepcopy(settings)
-    upgrade_config(upgraded)
+    migrate_settings(upgraded)
     assert upgraded == settings
 
 
@@ -74,7 +68,7 @@ def test_a_checkpoint_of_another_program_is_not_resumed():
 @pytest.mark.parametrize("shard, end", [(None, [1, 8]), ([4, 3], [4, 3])])
 def test_an_old_position_in_the_data_is_kept(shard, end):
     state = {"rollout_step": 6, "total_budget": 32, "shard": shard}
-    upgrade_data_state(state)
+    migrate_data_state(state)
     add_data_position(state, steps_per_epoch=2, prompts_per_epoch=8, num_prompts=20)
     assert state["shard"]["end"] == end
     assert state["steps_per_plan"] == 2
@@ -94,27 +88,14 @@ def test_prefetched_rollouts_with_old_fields_are_restored():
         "rollout_step": 0,
         "num_unparsed_golds": 2,
     }
-    state = run_state({"callbacks": {"Loop": {"ahead": ahead}}})
+    checkpoint = {"callbacks": {"Loop": {"ahead": ahead}}}
+    migrate_checkpoint(checkpoint)
+    state = run_state(checkpoint)
     rollouts = restore_rollouts(state["queue"][0]["finished"], [Prompt("a", "1 + 1?", "2")])
     assert rollouts.engine_logprobs == logprobs
     assert rollouts.num_unparsed_references == 2
 
 
-def test_merged_nodes_of_a_sampler_keep_their_references():
-    allocator = {"_target_": "rlzoo.allocators.GVM", "seed": "${seed}", "own": {"x": "${seed}"}}
-    config = OmegaConf.create({"seed": 1, "sampler": {"allocator": allocator, "callback": None}})
-    update_settings(config)
-    config.seed = 2
-    assert config.sampler.seed == 2
-    assert config.sampler.own.x == 2
-
-
 def test_the_package_imports_no_large_library():
-    program = "import sys, rlzoo.compatibility; print(*{'torch', 'omegaconf'} & {*sys.modules})"
+    program = "import sys, rlzoo.migration; print(*{'torch', 'omegaconf'} & {*sys.modules})"
     assert not subprocess.check_output([sys.executable, "-c", program], text=True).strip()
-
-
-def test_run_still_tells_whether_it_will_continue():
-    run = Run(Limits(max_updates=4), Ledger(), ProgressBars(enabled=False))
-    with pytest.warns(OldNameWarning, match="run.progress"):
-        assert [run.will_continue(3), run.will_continue(4)] == [True, False]

@@ -3,8 +3,8 @@
 import hydra
 from omegaconf import DictConfig
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.origins import record_overrides
+from rlzoo.utils.conf_folder import conf_dir
 
 
 def compose(*overrides: str) -> DictConfig:

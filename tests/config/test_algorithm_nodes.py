@@ -20,10 +20,10 @@ from rlzoo.config.assembly.algorithm import build_algorithm
 from rlzoo.config.choices import algorithm_choice
 from rlzoo.config.composition import compose_config
 from rlzoo.config.default_values import as_defaults, is_default
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.introspection import VARIADIC, constructor_signature
 from rlzoo.utils.plain_values import leaves
 
@@ -156,8 +156,8 @@ has_torch = "torch" in sys.modules
 from generators.algorithm_settings import algorithm_sections
 from rlzoo.config.assembly.algorithm import build_algorithm
 from rlzoo.config.assembly.run_config import make_config
-from rlzoo.config.assembly.run_record import command_record
-from rlzoo.config.comparison import compare
+from rlzoo.loop.run_record import command_record
+from rlzoo.records.comparison import compare
 
 algos = [build_algorithm(cfg) for cfg in configs]
 records = [command_record(make_config(cfg, algo), algo) for cfg, algo in zip(configs, algos)]

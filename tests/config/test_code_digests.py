@@ -8,9 +8,9 @@ from types import ModuleType
 import pytest
 
 from rlzoo.cli.study.evaluation import Evaluation
-from rlzoo.config.comparison import compare
-from rlzoo.config.digests import code_digests, short_digest
-from rlzoo.config.records import Record
+from rlzoo.records.comparison import compare
+from rlzoo.records.digests import code_digests
+from rlzoo.records.record import Record
 
 SCRIPT = """
 LOW, HIGH = 1, 5
@@ -77,28 +77,7 @@ def test_a_python_that_prints_other_quotes_finds_no_change(record, monkeypatch):
     assert evaluation(before).folder == evaluation(after).folder
 
 
-def test_released_digest_still_matches(record):
-    text = ast.unparse(ast.parse(SCRIPT).body[1])
-    released = Record(digests={"__main__.py": short_digest(text.encode())})
-    assert not compare(released, record(paths=["__main__.short"]))
-    assert compare(released, record(SCRIPT.replace("LOW <", "LOW >"), ["__main__.short"]))
-
-
-def test_released_digest_of_a_script_that_calls_eval_still_matches(record):
-    code = "def score(x): return eval(x)\nsettings = dict(reward=score, epochs=4)"
-    released = Record(digests={"__main__.py": short_digest(ast.unparse(ast.parse(code)).encode())})
-    assert not compare(released, record(code))
-    assert not compare(record(code), record(code.replace("4", "5")))
-
-
 def test_the_end_of_a_long_chain_of_branches_counts(record):
     branches = "".join(f"    elif x == {i}: return {i}\n" for i in range(300))
     code = f"def score(x):\n    if x: pass\n{branches}settings = dict(reward=score)"
     assert compare(record(code), record(code.replace("return 299", "return 0")))
-
-
-def test_released_study_keeps_the_folder_of_its_evaluation(record, tmp_path):
-    released = Evaluation((), (short_digest(b"LIMIT = 1"), "a:b:c"), {})
-    (tmp_path / "run" / released.folder).mkdir(parents=True)
-    now = Evaluation((), (*code_digests(["digested.LIMIT"], ()).values(), "a:b:c"), {})
-    assert now.with_stored_folder(tmp_path).folder == released.folder

@@ -13,8 +13,8 @@ import torch
 from hydra.utils import get_class, instantiate
 
 import rlzoo.logs.trackers
-from rlzoo.config.folder import conf_dir
-from rlzoo.loop.launch.training import build, build_trainer
+from rlzoo.launch.training import build, build_trainer
+from rlzoo.utils.conf_folder import conf_dir
 from tests.config.composed import compose
 from tests.conftest import make_tiny_model
 from tests.rewards.classifiers import save_classifier

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-import rlzoo.config.folder
+import rlzoo.utils.conf_folder
 from rlzoo.cli.usage import choices
 from rlzoo.config.composition import hydra_config, near_matches, quoted_homes
 from rlzoo.config.config_file import expand_config_file
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import all_keys
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 
 FILES = {
     "train.yaml": "defaults: [{algo: grpo}, {sampler: gvm}, {experiment: null}, _self_]\nseed: 0\n",
@@ -148,7 +148,7 @@ def test_the_packages_own_conf_is_found_before_one_beside_it(
     package = tmp_path / "site" / "rlzoo"
     package.mkdir(parents=True)
     file = package / "launch" / "configuration.py"
-    monkeypatch.setattr(rlzoo.config.folder, "__file__", str(file))
+    monkeypatch.setattr(rlzoo.utils.conf_folder, "__file__", str(file))
     with pytest.raises(UserError, match="installation of rlzoo is incomplete"):
         conf_dir()
     beside, inside = tmp_path / "site" / "conf", package / "conf"

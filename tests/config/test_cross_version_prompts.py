@@ -10,16 +10,16 @@ from lightning import Callback
 
 import rlzoo
 from rlzoo import GRPO, RolloutDataModule
-from rlzoo.compatibility import find_data_state
-from rlzoo.config.cross_version_prompts import (
+from rlzoo.data.prompts import FilePrompts
+from rlzoo.errors import UserError
+from rlzoo.migration import find_data_state
+from rlzoo.records.cross_version_prompts import (
     allow_corrections,
     describe_data_files,
     source_digest,
     unexplained_changes,
 )
-from rlzoo.config.records import Record
-from rlzoo.data.prompts import FilePrompts
-from rlzoo.errors import UserError
+from rlzoo.records.record import Record
 from tests.api.plain_trainers import plain_trainer
 from tests.helpers import warm
 
@@ -30,7 +30,6 @@ NOTICE = "different version of rlzoo"
     ("version", "change", "is_edited", "accepted"),
     [
         ("0.9.0", {}, False, [False, True]),
-        ("0.9.0", {"parser_version": 4}, False, [False, True]),
         ("0.9.0", {}, True, [True]),
         ("0.9.0", {"path": "copy.jsonl"}, False, [True]),
         ("0.9.0", {"path": "other/hub-name"}, False, []),
@@ -47,7 +46,7 @@ def test_only_changes_by_rlzoo_are_accepted(
     for name, time in times.items():
         (tmp_path / name).touch()
         os.utime(name, (time, time))
-    data = {"path": "rows.jsonl", "answer_column": "a", "parser_version": 3}
+    data = {"path": "rows.jsonl", "answer_column": "a"}
     assert accepted_cases(data, data | change, version) == accepted
 
 

@@ -14,9 +14,9 @@ from hydra.utils import get_object, instantiate
 from rlzoo.algos import GSPO, PPO
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.composition import compose_node
-from rlzoo.config.folder import conf_dir
 from rlzoo.learning.optimization import learning_rates
 from rlzoo.loop.supervised import SFT
+from rlzoo.utils.conf_folder import conf_dir
 from tests.conftest import make_tiny_model
 
 PRESETS = {  # settings in which a file differs from its class on purpose

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import torch
 
-from rlzoo.config.comparison import compare
-from rlzoo.config.effects import Caller
-from rlzoo.config.records import keys_of_outputs, make_record
-from rlzoo.config.user_code import ModuleCode
+from rlzoo.records.comparison import compare
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import keys_of_outputs, make_record
+from rlzoo.records.user_code import ModuleCode
 
 
 def reward(words, completions):

@@ -7,7 +7,7 @@ import pytest
 from rlzoo.algos import GRPO, RAFTPlusPlus
 from rlzoo.config.choices import algorithm_choice, sampler_choice
 from rlzoo.config.python_overrides import configured_by
-from rlzoo.loop.launch.inputs import check_start
+from rlzoo.launch.inputs import check_start
 from rlzoo.samplers import GVM, Uniform
 
 pytestmark = pytest.mark.slow

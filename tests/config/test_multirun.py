@@ -9,7 +9,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from rlzoo.config.composition import compose_config
-from rlzoo.loop.launch.summary import best_score
+from rlzoo.launch.summary import best_score
 from tests.helpers import warm
 
 LISTS = {
@@ -40,7 +40,7 @@ def test_job_has_the_settings_of_a_single_run(group, tmp_path):
 
 @pytest.mark.slow
 def test_job_that_calls_exit_fails_and_the_others_run(tmp_path):
-    with mock.patch("rlzoo.loop.launch.training.train_checked", side_effect=SystemExit(1)) as train:
+    with mock.patch("rlzoo.launch.training.train_checked", side_effect=SystemExit(1)) as train:
         outcome = warm.run(tmp_path, "-m", "seed=0,1", small=False)
     assert outcome.code == 2 and "SystemExit: 1" in outcome.output, outcome.output
     assert train.call_count == 2

@@ -8,10 +8,10 @@ from omegaconf import OmegaConf
 
 from rlzoo.config.algorithm_nodes import class_files, class_node
 from rlzoo.config.composition import compose_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import full_name, is_misspelt
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.signatures import signature_of
+from rlzoo.utils.conf_folder import conf_dir
 
 
 def nodes(value):

@@ -2,11 +2,11 @@
 
 import pytest
 
-from rlzoo.config.comparison import compare
 from rlzoo.config.composition import compose_config
-from rlzoo.config.effects import ALLOW, Caller
 from rlzoo.config.names import to_container
-from rlzoo.config.records import make_record
+from rlzoo.records.comparison import compare
+from rlzoo.records.effects import ALLOW, Caller
+from rlzoo.records.record import make_record
 
 pytestmark = pytest.mark.slow
 

@@ -65,12 +65,6 @@ def test_command_tells_the_saved_run_from_the_user(flags, saved_run, tmp_path):
         assert origin_of(cfg, key) is Origin.SAVED_RUN
 
 
-def test_old_key_counts_under_its_present_name():
-    with pytest.warns(Warning, match="are now"):
-        cfg = compose_config(["sampler=gvm", "sampler.allocator.n_max=16"], "train")
-    assert is_set_by_user(cfg, "sampler.n_max")
-
-
 @pytest.mark.slow
 def test_settings_of_a_mixture_count_for_its_data_sets():
     overrides = ["data=[a.jsonl,b.jsonl]", "min_val_prompts=8", "data.sources.a.skip_totals=true"]

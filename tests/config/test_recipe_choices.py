@@ -6,13 +6,13 @@ from hydra.core.global_hydra import GlobalHydra
 from rlzoo.cli.evaluate import configuration
 from rlzoo.config.composition import PARTS, complete_arguments, compose_config, hydra_config
 from rlzoo.config.config_file import with_saved_settings
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.names import to_container
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.recipes import read_layers, recipe_warnings
 from rlzoo.config.sweeps import JobLoader
 from rlzoo.errors import UserError
-from rlzoo.loop.launch.inputs import check_start
+from rlzoo.launch.inputs import check_start
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import value_at
 
 FOLDER = conf_dir() / "experiment"

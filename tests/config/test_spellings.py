@@ -2,11 +2,11 @@
 
 import pytest
 
-from rlzoo.config.comparison import are_equal, compare
 from rlzoo.config.composition import compose_config, expand_choices, flags_first
-from rlzoo.config.records import Record
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
+from rlzoo.records.comparison import are_equal, compare
+from rlzoo.records.record import Record
 
 
 def check(*overrides: str) -> str:

@@ -10,16 +10,16 @@ import yaml
 import rlzoo
 from rlzoo.callbacks import Checkpoint, RolloutLog
 from rlzoo.callbacks.export import Export
-from rlzoo.config.comparison import compare
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.import_guard import StoredRun
-from rlzoo.config.records import Record
 from rlzoo.evaluation.model import find_model
 from rlzoo.evaluation.report.__main__ import main as report
 from rlzoo.export.__main__ import main as export
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.policy import load_policy
+from rlzoo.records.comparison import compare
+from rlzoo.records.record import Record
 from rlzoo.rewards.judges.judge import Judge
 from tests.helpers import toy_runs
 from tests.lightning_table.programs import fit, make_data

@@ -15,11 +15,11 @@ from rlzoo.config.schema import check_settings
 from rlzoo.data.environment import make_environment
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
+from rlzoo.launch.preflight import warn_unused
+from rlzoo.launch.resume import strategy_kind
+from rlzoo.launch.training import build
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.loop import RolloutLoop
-from rlzoo.loop.launch.preflight import warn_unused
-from rlzoo.loop.launch.resume import strategy_kind
-from rlzoo.loop.launch.training import build
 from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.samplers.base import Uniform
 from rlzoo.utils.targets import target_of

@@ -9,22 +9,20 @@ from omegaconf import OmegaConf
 
 from rlzoo.cli.evaluate import command_overrides, configuration
 from rlzoo.cli.study.metric import why_not_validated
-from rlzoo.compatibility.records import upgrade_fingerprint
-from rlzoo.config import local
 from rlzoo.config.choices import reward_choice, tool_choice
-from rlzoo.config.comparison import compare, with_action
 from rlzoo.config.composition import UnknownKeys, compose_config
 from rlzoo.config.config_file import expand_config_file, repeated_settings
-from rlzoo.config.effects import REFUSE, WARN, Caller
 from rlzoo.config.placeholders import num_validated
 from rlzoo.config.python_overrides import set_values
-from rlzoo.config.records import make_record
 from rlzoo.errors import UserError
 from rlzoo.evaluation import runner
+from rlzoo.records import local
+from rlzoo.records.comparison import compare, with_action
+from rlzoo.records.effects import REFUSE, WARN, Caller
+from rlzoo.records.record import make_record
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.utils.own_files import write_text
-from rlzoo.utils.plain_values import leaves
 
 
 class Verifier(MathReward): ...
@@ -114,12 +112,6 @@ def test_suite_has_avg_at_1_only_with_one_response(suite, run, is_logged):
 def test_saved_suite_without_a_path_gets_no_reference_to_one():
     saved = {"trainer": {}, "eval": {"mine": {"data": {"test_path": None}}}}
     assert repeated_settings(saved)["eval"]["mine"]["data"]["test_path"] is None
-
-
-def test_released_fingerprint_keeps_the_dots_of_names():
-    numbers = {"v1": 1, "v1.5": 2}
-    settings = {"data": {"weights": numbers}, "counts": numbers, "environment": None}
-    assert upgrade_fingerprint(dict(leaves(settings)), {})["settings"] == settings
 
 
 @pytest.mark.slow

@@ -5,10 +5,9 @@ from dataclasses import dataclass
 import pytest
 
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
-from rlzoo.compatibility.records import upgrade_fingerprint
-from rlzoo.config.comparison import compare, with_action
-from rlzoo.config.effects import REFUSE, WARN, Caller
-from rlzoo.config.records import Record, make_record
+from rlzoo.records.comparison import compare, with_action
+from rlzoo.records.effects import REFUSE, Caller
+from rlzoo.records.record import make_record
 from rlzoo.rewards.judges.judge import Judge
 
 WEIGHTED = "rlzoo.rewards.weighted.WeightedReward"
@@ -91,17 +90,6 @@ def test_argument_may_change_on_resume_only(target, name):
     before, after = (record(target, name, value) for value in (5, 9))
     assert refused(before, after, Caller.STORED_RESULT) == [f"reward.parts.x.{name}"]
     assert refused(before, after, Caller.EXACT) == []
-
-
-def test_released_fingerprint_is_compared_in_what_it_has():
-    stored = {"rlzoo version": "0.4.0", "reward._target_": WEIGHTED, "reward.verdict": "x"}
-    stored |= {"reward.parts.x._target_": f"{__name__}.short", "reward.parts.x.bonus": 1}
-    before = Record.from_dict(upgrade_fingerprint(stored, {}))
-    assert compare(before, record("short", "bonus", 1)) == []
-    (added,) = compare(before, record("short", "max_tokens", 50))
-    assert added.action(Caller.STORED_RESULT) is WARN
-    changed = refused(before, record("short", "bonus", 2), Caller.STORED_RESULT)
-    assert changed == ["reward.parts.x.bonus"]
 
 
 @pytest.mark.parametrize("name", ["max_tokens", "bonus"])

@@ -11,7 +11,6 @@ from rlzoo.data.messages import missing_part
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import begun_in
 
 ADD = {"role": "system", "content": "Add."}
 ASK = {"role": "user", "content": "1+1"}
@@ -228,9 +227,7 @@ def test_messages_as_text_are_read_like_a_list(tmp_path, write, question, answer
     assert read(write) == read(list)
 
 
-def test_other_lists_and_those_of_older_runs_stay_text():
+def test_other_lists_stay_text():
     assert not is_chat('[{"name": "Ann", "role": "user"}]')
     assert not is_chat('[{"from": "Ann", "value": 5}]')
     assert not is_chat('[{"name": "Ann"}] has how many items?')
-    with begun_in("0.8.0"):
-        assert not is_chat(json.dumps([{"name": "Ann", **ASK}]))

@@ -26,15 +26,11 @@ from rlzoo.data.templates import encode_split
 from rlzoo.errors import UserError
 from rlzoo.evaluation.suites import Suite
 from rlzoo.loop.supervised.data import SFTDataModule
-from rlzoo.models.resumed_release import release_of
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.judges.rubric_judge import read_rubric
 from rlzoo.types.sources import Source
 from rlzoo.utils import input_limits
-from rlzoo.utils.first_release import begun_in
 from rlzoo.utils.input_limits import DOCUMENT, MAX_DEPTH, load_json_file
-from tests.helpers import warm
-from tests.helpers.released import FIXTURES
 
 pytestmark = pytest.mark.slow
 TOKENIZER = load_tokenizer("tiny")
@@ -305,35 +301,6 @@ def test_yaml_over_the_limits_is_refused(tmp_path, text, cause):
         read_settings(tmp_path / "variants.yaml")
     with pytest.raises(UserError, match=f"variants.yaml{cause}"):
         read_study(tmp_path)
-
-
-@pytest.mark.usefixtures("small_limits")
-@pytest.mark.parametrize("file_format", ["jsonl", "parquet"])
-@pytest.mark.parametrize("cells", [{"question": "x" * 4001}, {"extra": [0] * 2001}], ids=len)
-def test_run_from_before_the_limits_keeps_its_large_rows(tmp_path, file_format, cells):
-    path = write(tmp_path, file_format, make_rows(**cells))
-    for run, expected in (("format_1", "123456"), ("format_11", "12456"), ("format_10", "123456")):
-        with release_of(FIXTURES / run / "checkpoints" / "last.ckpt"):
-            assert answers(source_of(path, on_bad_row="skip").load("train")) == expected
-
-
-@pytest.mark.slow
-def test_run_without_limits_resumes_without_them(tmp_path):
-    path = write(tmp_path, "jsonl", make_rows(extra=nested(MAX_DEPTH + 1)))
-    settings = [x for x in warm.TOY if not x.startswith("data.")]
-    settings += [f"data={path}", "datamodule.prompts_per_epoch=4"]
-    with begun_in("0.7.0"):
-        warm.passed(tmp_path / "run", *settings, "limits.max_responses=16", small=False)
-    warm.passed(tmp_path / "run", *settings, "ckpt_path=last", small=False)
-    assert "levels of nesting" in warm.refused(tmp_path / "new", *settings, small=False)
-
-
-def test_limits_are_chosen_for_any_ckpt_path(monkeypatch):
-    monkeypatch.setenv("HOME", str(FIXTURES))
-    released = "~/format_10/checkpoints/last.ckpt"
-    for path in (released, FIXTURES, "memory://bucket/last.ckpt?" + "x" * 5000):
-        with release_of(path):
-            assert input_limits.data_limits_lifted() == (path == released)
 
 
 def test_stored_json_is_read_within_the_limits(tmp_path):

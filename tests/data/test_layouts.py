@@ -308,10 +308,9 @@ def test_name_of_a_compressed_file_is_no_url(tmp_path):
     assert pairs_in(str(path)) == [("Q", "7")]
 
 
-@pytest.mark.parametrize(("version", "letter"), [(3, "A"), (4, "B")])
-def test_power_names_the_option_of_its_parser_version(tmp_path, version, letter):
+def test_power_names_its_own_option(tmp_path):
     rows = [{"question": "Q", "choices": ["102", "10²"], "answer": "The answer is 10²"}]
-    assert load(tmp_path, rows, parser_version=version)[0].answer == letter
+    assert load(tmp_path, rows)[0].answer == "B"
 
 
 def test_floats_of_two_widths_keep_their_digits(tmp_path):

@@ -14,9 +14,9 @@ from rlzoo.data.lazy import LazyPrompts, as_lazy, index_prompts, uniform
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import open_table
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import normalize_spaces
@@ -133,7 +133,7 @@ def test_only_what_is_drawn_is_made(path: str, lazily: pytest.MonkeyPatch) -> No
     )
     for name in ("templates.NUM_PROBED", "lazy.NUM_COMPARED"):
         lazily.setattr(f"rlzoo.data.{name}", 2)
-    for name in ("datamodule", "position"):
+    for name in ("data", "position"):
         lazily.setattr(f"rlzoo.rollouts.{name}.NUM_CHECKED", 2)
     data = module(path)
     before = len(made) - len(data.val_prompts)

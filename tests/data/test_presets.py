@@ -10,7 +10,7 @@ import pytest
 from hydra.utils import instantiate
 
 from rlzoo.cli.evaluate import configuration
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 from tests.data.shared_data import DATA, needs_data
 from tests.helpers.overrides import compose
 

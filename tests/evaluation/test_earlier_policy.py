@@ -7,8 +7,8 @@ from omegaconf import OmegaConf
 
 from rlzoo.errors import UserError
 from rlzoo.evaluation.model import find_model
+from rlzoo.launch import training
 from rlzoo.logs.status import RunStatus, write_status
-from rlzoo.loop.launch import training
 from rlzoo.models.loading import TINY
 
 

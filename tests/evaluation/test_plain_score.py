@@ -6,8 +6,8 @@ import pandas
 import pytest
 import yaml
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.rewards.math.scientific_notation import as_written
+from rlzoo.utils.conf_folder import conf_dir
 from tests.evaluation.evaluations import passed
 from tests.helpers import warm
 

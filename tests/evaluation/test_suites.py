@@ -7,11 +7,11 @@ from hydra.utils import instantiate
 
 from rlzoo.cli.evaluate import configuration, find_copy
 from rlzoo.config.answers import adapt_suites
-from rlzoo.config.folder import conf_dir
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.evaluation.suites import FEW, MANY, ask
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.utils.conf_folder import conf_dir
 
 SHARED = Path(__file__).parents[2].parent / "shared" / "data"
 NAMES = sorted(path.stem for path in (conf_dir() / "eval").glob("*.yaml") if path.stem != "shared")

@@ -24,12 +24,12 @@ from rlzoo.data.question_keys import (
 )
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.data.templates import PromptTemplate
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.evaluation.suites import Suite
 from rlzoo.logs.warning_files import read_warnings
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.weighted import to_weighted
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
 from rlzoo.types.prompts import row_key

@@ -36,7 +36,7 @@ DEPENDENTS = {
     "requirements/cpu.txt": ("tests/",),
     "rlzoo/": ("tests/test_planted.py",),
     "rlzoo/__main__.py": ("tests/cli/test_command_line.py", "tests/cli/test_help.py"),
-    "rlzoo/run.py": ("tests/loop/launch/", "tests/config/test_multirun.py"),
+    "rlzoo/run.py": ("tests/launch/", "tests/config/test_multirun.py"),
     "setup.": ("tests/test_installation.py", "tests/test_packaging.py", "tests/test_extras.py"),
     "tests/fixtures/": ("tests/compatibility/",),
 }

@@ -16,11 +16,11 @@ import transformers.trainer_utils  # noqa: F401
 from transformers.models.qwen2 import modeling_qwen2, tokenization_qwen2  # noqa: F401
 
 import rlzoo.algos
+import rlzoo.datamodule
 import rlzoo.engines.transformers.engine
-import rlzoo.loop.launch.training
-import rlzoo.loop.rollout
+import rlzoo.launch.training
+import rlzoo.loop.step
 import rlzoo.rewards.math.verifier
-import rlzoo.rollouts.datamodule
 import rlzoo.samplers
 import rlzoo.strategies  # noqa: F401
 

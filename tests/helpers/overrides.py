@@ -10,12 +10,12 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.config.composition import compose_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.origins import record_overrides
 from rlzoo.config.schema import check_settings
-from rlzoo.loop.launch.preflight import check_schedule
-from rlzoo.loop.launch.training import build
+from rlzoo.launch.preflight import check_schedule
+from rlzoo.launch.training import build
 from rlzoo.run import explain
+from rlzoo.utils.conf_folder import conf_dir
 
 
 @functools.cache

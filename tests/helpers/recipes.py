@@ -2,7 +2,7 @@
 
 import yaml
 
-from rlzoo.config.folder import conf_dir
+from rlzoo.utils.conf_folder import conf_dir
 
 PAPERS = ("minimalist", "gvm", "open_rs")
 MODELS = ("qwen25_math_7b", "qwen25_math_15b", "llama32_3b")

@@ -14,10 +14,10 @@ from omegaconf import OmegaConf
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.algos.distillation import OPD
 from rlzoo.algos.distillation.teachers import Teachers
-from rlzoo.config.folder import conf_dir
 from rlzoo.loop import prepare_updates
-from rlzoo.loop.updates import compute_advantages, make_updates, training_groups
+from rlzoo.loop.step import compute_advantages, make_updates, training_groups
 from rlzoo.types import RolloutBatch, Rollouts, Update
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.ranks import world
 from tests.conftest import make_tiny_model
 

@@ -9,11 +9,11 @@ import torch
 from torch.optim import lr_scheduler
 
 from rlzoo import GRPO
-from rlzoo.config.assembly.run_record import algorithm_node
 from rlzoo.errors import UserError
 from rlzoo.learning.auto_lr import START_LR, AutoLR, PolicyChange, target_share
 from rlzoo.learning.group_schedules import set_peak_lr
 from rlzoo.learning.optimization import learning_rates
+from rlzoo.loop.run_record import algorithm_node
 from rlzoo.loop.supervised import SFT
 
 TARGET = 0.03

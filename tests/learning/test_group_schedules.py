@@ -9,7 +9,7 @@ import transformers
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR, SequentialLR, StepLR
 
 from rlzoo.learning.group_schedules import GroupSchedules, set_peak_lr
-from rlzoo.learning.optimization import advance_schedule, build_schedule, learning_rates
+from rlzoo.learning.optimization import advance_schedule, build_schedule
 from tests.helpers.toy_runs import LAST, train
 
 RATES = {"policy": 0.1, "critic": 0.3}
@@ -53,14 +53,6 @@ def test_group_has_the_rate_of_its_own_updates(kind, seed):
     rebuilt = GroupSchedules(factory, optimizer(), tuple)
     rebuilt.advance(12, schedule.frozen_updates)
     assert rebuilt.get_last_lr() == schedule.get_last_lr()
-
-
-@pytest.mark.parametrize("factory", FACTORIES.values(), ids=FACTORIES)
-def test_released_run_keeps_one_schedule(factory):
-    released = build_schedule(factory, optimizer())
-    advance_schedule(released, 2)
-    twice = resumed(resumed(released, factory, ["policy"]), factory, ["policy"])
-    assert learning_rates(twice, 8) == learning_rates(released, 8)
 
 
 def test_automatic_rate_reaches_the_policys_schedule():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from rlzoo.algos import GRPO
 from rlzoo.learning.losses import LossOutput, zero_without_advantage
-from rlzoo.loop.updates import training_groups
+from rlzoo.loop.step import training_groups
 from rlzoo.models.policy import load_policy
 from rlzoo.testing import check_algorithm
 from rlzoo.types import Rollouts, Update

@@ -12,6 +12,8 @@ from rlzoo.algos import GRPO
 from rlzoo.config import composition as configuration
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
+from rlzoo.launch.inputs import check_start
+from rlzoo.launch.preflight import build_trial, check_schedule
 from rlzoo.learning.optimization import (
     advance_schedule,
     build_schedule,
@@ -20,9 +22,6 @@ from rlzoo.learning.optimization import (
     is_relative,
     learning_rates,
 )
-from rlzoo.loop.launch.inputs import check_start
-from rlzoo.loop.launch.preflight import build_trial, check_schedule
-from rlzoo.utils.first_release import begun_in
 
 LR = 1e-4
 RUN = ["limits.max_responses=3072"]  # 12 rollout steps of 4 updates
@@ -179,5 +178,3 @@ def test_polynomial_schedule_ends_at_zero_under_auto_lr():
     schedule = partial(function, num_warmup_steps=0, num_training_steps=4)
     assert shares(for_auto_lr(schedule), 6)[-1] == 0
     assert shares(for_auto_lr(partial(schedule, lr_end=LR / 2)), 6)[-1] == pytest.approx(0.5)
-    with begun_in("0.8.0"):
-        assert for_auto_lr(schedule) is schedule

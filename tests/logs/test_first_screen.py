@@ -65,7 +65,7 @@ def noisy_run(tmp_path_factory):
     run_dir = tmp_path_factory.mktemp("noisy")
     options = (f"reward={__name__}.log_from_everywhere", "limits.max_responses=16")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("rlzoo.loop.launch.overview.TIGHT_SHARE", 1e-6)
+        patch.setattr("rlzoo.launch.overview.TIGHT_SHARE", 1e-6)
         output = warm.passed(run_dir, *warm.TOY, *options, small=False)
     return output, (run_dir / "log.txt").read_text()
 

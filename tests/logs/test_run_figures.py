@@ -12,9 +12,9 @@ import torch
 from rlzoo import as_reward
 from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.evaluation.report.at_end import RunReport
+from rlzoo.launch.summary import paragraph, reward_line, validation_scores
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
-from rlzoo.loop.launch.summary import paragraph, reward_line, validation_scores
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rollouts import generate as draw
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate

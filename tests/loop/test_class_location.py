@@ -10,8 +10,8 @@ from lightning.pytorch.callbacks import TQDMProgressBar
 
 import rlzoo
 from rlzoo import GRPO, PPO, PolicyAlgorithm, RolloutDataModule
+from rlzoo.algos.base.initial_weights import why_init_from_is_needed
 from rlzoo.config.algorithm_nodes import class_files
-from rlzoo.config.assembly.initial_weights import why_init_from_is_needed
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.subclasses import keep_only_set_arguments
 from rlzoo.errors import UserError

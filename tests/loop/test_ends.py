@@ -15,8 +15,8 @@ from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.at_end import RunReport
 from rlzoo.export import export
+from rlzoo.launch.run_dir import check_run_dir, find_checkpoint
 from rlzoo.logs.loggers import read_rows
-from rlzoo.loop.launch.run_dir import check_run_dir, find_checkpoint
 from rlzoo.models.gather import not_finite
 from rlzoo.models.loading import TINY
 from rlzoo_bench.helpers._equal import equal_but_time

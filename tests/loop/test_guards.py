@@ -20,11 +20,11 @@ from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.engines.vllm.engine import VLLMEngine
-from rlzoo.engines.weight_sync import refuse_broken
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import Ledger
 from rlzoo.memory.offload import NoOffload
 from rlzoo.rollouts.generate import check_finite
+from rlzoo.rollouts.weight_sync import refuse_broken
 from rlzoo.samplers.gvm import GVM
 from rlzoo.types import Prompt
 from tests.conftest import make_tiny_model

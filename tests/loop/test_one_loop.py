@@ -9,12 +9,12 @@ from lightning import Callback
 
 from rlzoo import RolloutDataModule
 from rlzoo.callbacks import Checkpoint, StepTable, StopAtLimits, Validation
-from rlzoo.config.comparison import compare
-from rlzoo.config.effects import ALLOW, RESUMES
-from rlzoo.config.records import Record
 from rlzoo.logs.limits import Limits
 from rlzoo.loop import RolloutLoop
 from rlzoo.models.checkpoints import data_state, run_state
+from rlzoo.records.comparison import compare
+from rlzoo.records.effects import ALLOW, RESUMES
+from rlzoo.records.record import Record
 from tests.helpers import warm
 from tests.helpers.toy_runs import varied
 from tests.lightning_table.programs import SIZES, fit

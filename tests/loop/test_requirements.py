@@ -14,7 +14,6 @@ from rlzoo import GRPO, RAFT, MaxRL, Source
 from rlzoo.algos.distillation import OPSD
 from rlzoo.algos.reinforce import Reinforce
 from rlzoo.callbacks.curriculum import Curriculum
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.lazy import as_lazy
 from rlzoo.errors import UserError
 from rlzoo.learning.requirements import (
@@ -26,6 +25,7 @@ from rlzoo.learning.requirements import (
 )
 from rlzoo.loop.checks.requirement_checks import RequirementChecks
 from rlzoo.samplers.base import Sampler
+from rlzoo.utils.conf_folder import conf_dir
 from tests.helpers import forked, toy_runs, zoo
 from tests.helpers.recorded import judged, recorded_rollouts
 from tests.helpers.recorded_episodes import Call, with_calls

@@ -12,9 +12,10 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 import rlzoo
 from rlzoo.callbacks import Checkpoint, Export, RolloutLog, Validation
 from rlzoo.errors import UserError
+from rlzoo.launch.run_dir import check_run_dir, claim
+from rlzoo.logs.folder_lock import lock_folder
 from rlzoo.logs.loggers import CSVLogger, read_rows
 from rlzoo.logs.run_folder import set_run_aside, step_of
-from rlzoo.loop.launch.run_dir import check_run_dir, claim, lock_folder
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.own_files import RECORD, file_digest, is_own, reserve, write_text

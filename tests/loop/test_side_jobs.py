@@ -174,7 +174,7 @@ class UnreachableLogger(Logger):
 @pytest.mark.slow
 def test_run_is_whole_if_logger_and_reports_fail(uninterrupted, tmp_path, monkeypatch):
     for name in ("write_card", "instantiate"):
-        monkeypatch.setattr(f"rlzoo.loop.launch.summary.{name}", mock.Mock(side_effect=KeyError))
+        monkeypatch.setattr(f"rlzoo.launch.summary.{name}", mock.Mock(side_effect=KeyError))
     logger = f"+logger.remote._target_={__name__}.UnreachableLogger"
     output = warm.passed(tmp_path, *SAVES_AT_END, "report=true", logger, small=False)
     assert "no route" in output and "report.html could not be written" in output

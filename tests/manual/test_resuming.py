@@ -3,8 +3,8 @@
 import pytest
 
 import rlzoo
-from rlzoo.config.effects import declared_effects
 from rlzoo.declarations import Effect
+from rlzoo.records.effects import declared_effects
 from tests.helpers.manual import follow_page
 from tests.manual.short_runs import NO_EXPORT, NO_VALIDATION, TRAINING_ONLY, in_runs
 from tests.manual.short_steps import SETTINGS, STEP, shorter_limits

@@ -9,13 +9,13 @@ from transformers import Qwen3MoeConfig
 
 from rlzoo.callbacks import Checkpoint
 from rlzoo.cli import plan
-from rlzoo.config import local
 from rlzoo.config.assembly import memory
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.memory.forecast import forecast_phases
 from rlzoo.memory.host import check_host_memory, host_memory, host_note
 from rlzoo.memory.workload import Saves, configured_saves, trainer_hardware
+from rlzoo.records import local
 from tests.config.composed import compose
 from tests.memory.forecasts import LARGE, foreseen
 

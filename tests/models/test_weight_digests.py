@@ -10,11 +10,11 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from rlzoo.config.comparison import are_same_digests
-from rlzoo.config.digests import file_digest
 from rlzoo.models import digest_cache
 from rlzoo.models import weight_digests as module
 from rlzoo.models.weight_digests import are_same_weights, weight_digests
+from rlzoo.records.comparison import are_same_digests
+from rlzoo.records.digests import file_digest
 
 SHAPES = [(), (5000,), (90, 70), (90, 70), (3, 40, 50), (1100, 1000)]
 

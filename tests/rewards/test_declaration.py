@@ -102,9 +102,10 @@ def test_printed_declaration_replaces_the_guess(function, caplog):
     assert not caplog.text
 
 
-def test_rewards_read_no_bytecode():
-    for file in Path(rlzoo.rewards.__file__).parent.rglob("*.py"):
-        assert not re.search(r"(import|from) dis\b|__code__|co_names", file.read_text()), file
+def test_only_the_inference_reads_bytecode():
+    files = Path(rlzoo.rewards.__file__).parent.rglob("*.py")
+    pattern = re.compile(r"(import|from) dis\b|__code__|co_names")
+    assert [file.name for file in files if pattern.search(file.read_text())] == ["inference.py"]
 
 
 def above_others(completions):

@@ -13,11 +13,11 @@ import torch
 from omegaconf import OmegaConf
 
 from rlzoo.api.train import reward_choice
-from rlzoo.config import local
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.records import local
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.checks import check_parts, find_sparse_columns, try_reward
 from rlzoo.rewards.threads import wait_for

@@ -17,13 +17,13 @@ from omegaconf import OmegaConf
 
 import rlzoo
 from rlzoo.config.assembly.rewards import as_reward
-from rlzoo.config.folder import conf_dir
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import start_time
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.verifier import MathReward, VerifierPool
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.types import TOLERANCE, Prompt
+from rlzoo.utils.conf_folder import conf_dir
 
 RIGHT, WRONG, UNVERIFIABLE = Verdict.RIGHT, Verdict.WRONG, Verdict.UNVERIFIABLE
 LIMIT = 0.5  # seconds per answer

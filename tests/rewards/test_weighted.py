@@ -10,9 +10,9 @@ import requests
 import torch
 from omegaconf import OmegaConf
 
-from rlzoo.config.assembly.checks import check_reward
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.errors import UserError
+from rlzoo.loop.checks.parts import check_reward
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import MAX_TIMEOUTS, Part
 from rlzoo.rewards.checks import try_reward

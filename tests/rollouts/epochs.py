@@ -1,6 +1,6 @@
 """Starts an epoch of a data module."""
 
-from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.datamodule import RolloutDataModule
 
 
 def begin_epoch(data: RolloutDataModule, budgets: list[int]) -> None:

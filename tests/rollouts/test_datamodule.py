@@ -6,9 +6,9 @@ import torch
 
 from rlzoo.data.lazy import as_lazy
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.errors import UserError
 from rlzoo.models.loading import limits_of
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, add_further_rounds
 from rlzoo.samplers import GVM, Dynamic, Neyman, Observation, TwoRounds, Uniform
 from rlzoo.types import Rollouts

@@ -2,12 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rlzoo.models.checkpoints import read_state, run_state
-from rlzoo.rollouts import generate
 from rlzoo.rollouts.rank_assignment import LONG_SLICE, RESPONSE_SLICES, Slice, split_over_ranks
-from rlzoo.types import Prompt
-from tests.helpers.released import FIXTURES
-from tests.rollouts.generators import drawer_of
 
 PROMPTS = st.lists(st.tuples(st.integers(1, 300), st.integers(1, 150)), max_size=20)
 LENGTH = st.floats(1, 1000)
@@ -82,18 +77,3 @@ def test_longer_responses_spread_a_group_over_more_ranks(length, size):
     for share in shares:
         assert {stop - start for _, start, stop in share} == {size}
         assert len({piece.prompt for piece in share}) == len(share)
-
-
-@pytest.mark.parametrize("is_released, size", [(True, 8), (False, 4)])
-def test_a_run_keeps_its_split_through_two_resumes(is_released, size, monkeypatch):
-    monkeypatch.setattr(generate, "world", lambda: (0, 2))
-    state = drawer_of(None).state_dict()
-    if is_released:
-        state = run_state(read_state(FIXTURES / "format_9/checkpoints/last.ckpt"))
-    prompts = [Prompt(f"p{i}", "", "", token_ids=(3,)) for i in range(64)]
-    for _ in range(2):
-        generator = drawer_of(None)
-        generator.load_state_dict(state)
-        requests = generator.request(prompts, [8] * 64, "train", 0).requests
-        assert {len(request.seeds) for request in requests} == {size}
-        state = generator.state_dict()

@@ -3,8 +3,8 @@
 import torch
 
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.samplers import Sampler, Uniform
 from rlzoo.types import Rollouts

@@ -7,10 +7,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rlzoo.config.assembly.checks import check_sampler
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.loop import prepare_updates
+from rlzoo.rollouts.checks import check_sampler
 from rlzoo.samplers.base import Observation, Uniform, round_to_total
 from rlzoo.samplers.gvm import GVM, gvm_weights, rates_and_norms, response_weights
 from tests.helpers.recorded import judged, recorded_rollouts

@@ -14,7 +14,6 @@ from hydra.utils import get_class
 from lightning import Trainer
 
 import rlzoo
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.lazy import as_lazy
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.data.order import PromptOrder
@@ -24,6 +23,7 @@ from rlzoo.logs.prompt_counts import DataShape, PromptCounts, describe_prompts, 
 from rlzoo.loop.prompt_choice import chooses_prompts, count_prompts, describe_choice
 from rlzoo.samplers import GVM, PODS, Auto, Neyman, Sampler, Uniform
 from rlzoo.types import Prompt
+from rlzoo.utils.conf_folder import conf_dir
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.toy_runs import varied

@@ -6,17 +6,17 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
+from rlzoo.datamodule import RolloutDataModule
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.logs.ledger import TOKEN_USES
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
 from rlzoo.models.tokenizer import load_tokenizer
-from rlzoo.rollouts.datamodule import RolloutDataModule
 from rlzoo.rollouts.generate import RolloutGenerator, concatenate
 from rlzoo.samplers import PODS, Sampler
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.rng import STREAMS
 from rlzoo_bench.helpers._equal import equal_but_time
 from tests.helpers import warm, zoo

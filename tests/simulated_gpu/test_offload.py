@@ -20,7 +20,6 @@ from transformers import AutoModelForCausalLM, modeling_utils
 from rlzoo import PPO, RolloutDataModule
 from rlzoo.data.rollout_files import write_rollouts
 from rlzoo.engines.transformers.engine import TransformersEngine
-from rlzoo.engines.weight_sync import CHECKED_SYNCS, WeightSync
 from rlzoo.errors import UserError
 from rlzoo.memory import formulas, inputs, offload
 from rlzoo.memory.host_state import HostState
@@ -29,6 +28,7 @@ from rlzoo.models.gpu_specs import GPUS
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.rollouts.weight_sync import CHECKED_SYNCS, WeightSync
 from rlzoo_bench.gpu._gpu_workspace import (
     random_rollouts,
     save_policy,

@@ -14,10 +14,10 @@ from lightning.pytorch.plugins.environments import LightningEnvironment
 from rlzoo import FSDP, GRPO, RolloutDataModule, strategies
 from rlzoo.cli.study.changes import variant_record
 from rlzoo.cli.study.variants import Variant
-from rlzoo.config.comparison import compare, with_action
-from rlzoo.config.effects import REFUSE, Caller
 from rlzoo.engines.vllm import engine as vllm_engine
 from rlzoo.errors import UserError
+from rlzoo.records.comparison import compare, with_action
+from rlzoo.records.effects import REFUSE, Caller
 from rlzoo.utils.ranks import all_gather, exchange_timeout, explaining_timeouts
 from tests.api.plain_trainers import TOY_SIZES, plain_trainer
 from tests.helpers import forked

@@ -21,7 +21,6 @@ from transformers import get_linear_schedule_with_warmup
 import rlzoo
 from rlzoo import GRPO, GVM, RolloutDataModule, Sampler
 from rlzoo.config.algorithm_nodes import class_files
-from rlzoo.config.local import path_of
 from rlzoo.config.schema import check_settings
 from rlzoo.config.signatures import signature_of
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
@@ -29,6 +28,7 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits
 from rlzoo.models.lora.adapters import lora_settings
+from rlzoo.records.local import path_of
 from rlzoo.utils.introspection import (
     VARIADIC,
     constructor_arguments,

@@ -10,8 +10,8 @@ from omegaconf import OmegaConf
 from rlzoo.callbacks.checkpoint_folder import keep_foreign_checkpoints
 from rlzoo.errors import UserError
 from rlzoo.export import write_card
+from rlzoo.launch.run_dir import check_run_dir, describe, find_checkpoint
 from rlzoo.logs.run_folder import FILES, FOLDERS, set_run_aside
-from rlzoo.loop.launch.run_dir import check_run_dir, describe, find_checkpoint
 from rlzoo.utils.own_files import RECORD, foreign_files, remove_own, reserve, write_text
 from tests.helpers.released import FIXTURES, RUNS
 

@@ -13,7 +13,6 @@ from lightning.pytorch.strategies import DeepSpeedStrategy
 from peft.tuners.tuners_utils import BaseTunerLayer
 
 from rlzoo import FSDP, GRPO, DeepSpeed, RolloutDataModule
-from rlzoo.compatibility.digests import has_weights_id
 from rlzoo.errors import UserError
 from rlzoo.models.lora.adapters import adapters_off, lora_layers
 from rlzoo.models.policy import load_policy
@@ -135,13 +134,6 @@ def test_a_renamed_function_of_gradient_checkpointing_is_an_error():
     del policy.model.layers[0]._gradient_checkpointing_func
     with pytest.raises(UserError, match="no _gradient_checkpointing_func"), repeatable(policy):
         pass
-
-
-def test_a_released_evaluation_identifies_a_hub_model_by_its_commit():
-    name = "openai-community/gpt2"
-    assert has_weights_id(name, f"{name}@607a30d783dfa663caf39e06633721c8d4cfcd7e")
-    assert has_weights_id(name, f"{name}@None")  # as in 0.3.0
-    assert not has_weights_id(name, f"{name}@{'0' * 40}")
 
 
 # --- Lightning and DeepSpeed --------------------------------------------------------------------

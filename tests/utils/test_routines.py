@@ -3,8 +3,8 @@
 import inspect
 from functools import partial
 
-from rlzoo.config.descriptions import Describer, node_of
 from rlzoo.environments.tools import as_function
+from rlzoo.records.descriptions import Describer, node_of
 
 
 class PartialOfPython314(partial):

@@ -89,8 +89,8 @@ def open_and_draw(files: Sequence[Path]) -> dict[str, float]:
     """
     from rlzoo.data.mixture import Mixture
     from rlzoo.data.prompts import FilePrompts
+    from rlzoo.datamodule import RolloutDataModule
     from rlzoo.models.tokenizer import load_tokenizer
-    from rlzoo.rollouts.datamodule import RolloutDataModule
     from rlzoo.samplers import Uniform
     from rlzoo.types.sources import Source
 

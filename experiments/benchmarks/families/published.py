@@ -117,7 +117,7 @@ def import_libraries(cells: Collection[str]) -> None:
         vllm_families.import_libraries()
     import torch
 
-    import rlzoo.loop.launch.training  # noqa: F401
+    import rlzoo.launch.training  # noqa: F401
     import rlzoo_bench.families._published.table  # noqa: F401
 
     torch.set_num_threads(1)

@@ -76,7 +76,7 @@ def import_libraries() -> None:
         import vllm.v1.worker.gpu_worker  # noqa: F401
         from vllm.model_executor.models import registry
 
-        import rlzoo.loop.launch.training  # noqa: F401
+        import rlzoo.launch.training  # noqa: F401
         import rlzoo_bench.families._cpu_stand_ins  # noqa: F401
         import rlzoo_bench.families._vllm_runs  # noqa: F401
         from rlzoo.utils.private_names import set_private

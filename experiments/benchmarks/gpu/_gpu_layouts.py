@@ -7,7 +7,7 @@ import json
 
 from rlzoo.cli.plan import Plan, plan_run
 from rlzoo.config.composition import compose_config
-from rlzoo.loop.launch.inputs import check_start
+from rlzoo.launch.inputs import check_start
 from rlzoo.memory.layouts import layout_of
 from rlzoo.models.nvlink import has_nvlink
 from rlzoo_bench.gpu._gpu_speed import ONE_STEP

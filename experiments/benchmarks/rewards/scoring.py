@@ -35,13 +35,13 @@ import hydra
 import torch
 from hydra import compose
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.errors import check_at_least
+from rlzoo.launch.training import train
 from rlzoo.loop import RolloutLoop
-from rlzoo.loop.launch.training import train
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo_bench.helpers._interleaved import figures, interleaved, ratio
 from rlzoo_bench.helpers._loop_gate import Gate
 from rlzoo_bench.helpers._random_policies import save_policy, write_questions

@@ -11,10 +11,10 @@ import hydra
 import torch
 from hydra import compose
 
-from rlzoo.config.folder import conf_dir
+from rlzoo.launch.training import train
 from rlzoo.loop import RolloutLoop
-from rlzoo.loop.launch.training import train
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.ranks import rank_status
 from rlzoo_bench.helpers._loop_gate import Gate, checksums
 from rlzoo_bench.helpers._slots import slots_counted

@@ -25,7 +25,7 @@ import psutil
 from lightning import Callback
 
 import rlzoo
-import rlzoo.loop.launch.training
+import rlzoo.launch.training
 from rlzoo_bench.runs.checkpoints import RESPONSES_PER_STEP, SETTINGS, arbitrary_reward
 
 MAX_GROWTH_GB = 0.7

@@ -39,7 +39,7 @@ from transformers.models.qwen2.modeling_qwen2 import Qwen2MLP
 
 from rlzoo.algos import GRPO
 from rlzoo.errors import check_at_least
-from rlzoo.loop.updates import begin_step, compute_advantages, make_updates, training_groups
+from rlzoo.loop.step import begin_step, compute_advantages, make_updates, training_groups
 from rlzoo.models.checks import packing_obstacle
 from rlzoo.models.gradient_checkpointing import enable_checkpointing
 from rlzoo.types import Prompt, Rollouts

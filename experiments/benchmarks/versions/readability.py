@@ -5,7 +5,7 @@ Prints
     lines and files of the package, lines of its core, and lines of its longest file.
 With --step it also trains for a rollout step (half a minute), and prints
     files and lines of the functions that run in a GRPO step, from the loop to the optimizer;
-    modules of the package that `import rlzoo.loop.rollout` loads.
+    modules of the package that `import rlzoo.loop.step` loads.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def source_figures() -> dict[str, float]:
 
 
 def step_figures() -> dict[str, float]:
-    count = "import sys, rlzoo.loop.rollout; print(sum(m.startswith('rlzoo') for m in sys.modules))"
+    count = "import sys, rlzoo.loop.step; print(sum(m.startswith('rlzoo') for m in sys.modules))"
     loaded = subprocess.run([sys.executable, "-c", count], stdout=subprocess.PIPE).stdout
     calls = functions_of_a_step()
     return {

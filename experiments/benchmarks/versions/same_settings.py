@@ -86,8 +86,8 @@ def checked_settings(command: str, *arguments: str) -> Outcome:
     from omegaconf import OmegaConf
 
     from rlzoo.cli.evaluate import command_overrides, configuration
-    from rlzoo.loop.launch.inputs import check_start
-    from rlzoo.loop.launch.preflight import warn_unused
+    from rlzoo.launch.inputs import check_start
+    from rlzoo.launch.preflight import warn_unused
     from rlzoo.run import expand_arguments
     from rlzoo.utils.plain_values import leaves
 

@@ -6,7 +6,7 @@ has its base class, a LightningModule.
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm as PolicyAlgorithm

@@ -9,6 +9,7 @@ from typing import Any
 
 from lightning import Trainer
 
+import rlzoo
 from rlzoo.errors import UserError
 from rlzoo.models.adapter_paths import with_base
 from rlzoo.models.source import loading_options
@@ -20,6 +21,7 @@ from rlzoo.utils.introspection import (
     constructor_signature,
     constructors,
 )
+from rlzoo.utils.other_libraries import advice_for_program
 from rlzoo.utils.plain_values import described, plain_value
 from rlzoo.utils.values import FACTORY_ARGUMENTS
 
@@ -44,14 +46,11 @@ def refuse_unknown(algorithm: type, names: Iterable[str]) -> None:
 
 
 def advice(algorithm: type, name: str) -> str:
-    # Imported lazily: both modules load Hydra.
-    from rlzoo.config.other_libraries import advice_for_program
-    from rlzoo.rollouts.datamodule import RolloutDataModule
 
     known = constructor_signature(algorithm).parameters
     if translated := advice_for_program(name, known):
         return translated
-    for owner in (RolloutDataModule, Trainer):
+    for owner in (rlzoo.RolloutDataModule, Trainer):
         if name in constructor_signature(owner).parameters:
             return f"Set {owner.__name__}({name}=...)."
     if similar := difflib.get_close_matches(name, [*known], n=1, cutoff=0.8):

@@ -7,10 +7,8 @@ from rlzoo.learning.microbatching import trained_lengths
 from rlzoo.models.flops import policy_flops, trunk_flops
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types import Rollouts
-from rlzoo.utils.old_overrides import honors_override
 
 
-@honors_override("training_flops")
 def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
     """Returns the training FLOPs of one rollout step, summed over all ranks.
 
@@ -23,7 +21,6 @@ def training_flops(algo: PolicyAlgorithm, rollouts: Rollouts) -> float | None:
     return flops * (algo.passes - rollouts.shared_tokens / float(lengths.sum()))
 
 
-@honors_override("pass_flops")
 def pass_flops(algo: PolicyAlgorithm, lengths: Tensor, responses: Tensor) -> float | None:
     """Returns the FLOPs of one training pass of the policy and any separate critic.
 

@@ -26,7 +26,6 @@ from rlzoo.algos.base.hyperparameters import HyperparameterRecord, for_loggers
 from rlzoo.algos.base.learning_rate import LRChoice
 from rlzoo.algos.base.protocols import LoopData, TrainingLoop
 from rlzoo.algos.base.trainer_patches import release_at_end, wrap_run
-from rlzoo.compatibility import update_algorithm, upgrade_checkpoint
 from rlzoo.errors import UserError
 from rlzoo.learning.auto_lr import AutoLR
 from rlzoo.learning.clipping import clip_gradients
@@ -44,6 +43,7 @@ from rlzoo.learning.traits import Traits
 from rlzoo.logs.hook_values import OPTIONS
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.log_calls import as_batch_size
+from rlzoo.migration import SCHEMA, SCHEMA_KEY, migrate_checkpoint
 from rlzoo.models.checkpoints import QUANTIZATION, is_sharded
 from rlzoo.models.cpu import is_wide, limit_kernel_caches
 from rlzoo.models.freeing import return_memory_when_freed
@@ -114,9 +114,9 @@ def postponing_stop(hook: Callable[..., None], begins_step: bool) -> Callable[..
         if self.loop is None:
             return
         if begins_step:
-            self.loop.stops.postpone(self.trainer)
+            self.loop.postpone_stop(self.trainer)
         else:
-            self.loop.stops.postpone_within_step(self.trainer)
+            self.loop.postpone_stop_within_step(self.trainer)
 
     return call
 
@@ -160,7 +160,6 @@ class PolicyModule(lightning.LightningModule):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        update_algorithm(cls)
         for name, begins_step in (("on_train_epoch_start", True), ("on_train_batch_end", False)):
             owner = next(base for base in cls.__mro__ if name in vars(base))
             is_mixin = not issubclass(owner, PolicyModule) and owner is not ModelHooks
@@ -212,9 +211,6 @@ class PolicyModule(lightning.LightningModule):
         self.float_buffers: dict[str, Tensor] = {}
         # If set, this function returns a checkpoint's weights, to load once the models are built.
         self.restored_weights: Callable[[], dict[str, Tensor]] | None = None
-        # Whether normalization layers may use a fused kernel in a bfloat16 run. A resumed run keeps
-        # its checkpoint's choice, since the fused kernel rounds differently.
-        self.fuses_bfloat16_norms = True
         # The loss's denominator in the current update (`RolloutBatch.divisor`). It is 0 if the
         # update trains on no token.
         self.divisor = 1.0
@@ -277,7 +273,7 @@ class PolicyModule(lightning.LightningModule):
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         checkpoint[self.CHECKPOINT_HYPER_PARAMS_KEY] = self.hparams_record.for_checkpoint()
         checkpoint[ORIGIN] = self.policy_origin
-        checkpoint["fuses_bfloat16_norms"] = self.fuses_bfloat16_norms
+        checkpoint[SCHEMA_KEY] = SCHEMA
         configs = getattr(self._trainer, "lr_scheduler_configs", ())
         checkpoint[FROZEN_UPDATES] = count_frozen_updates(x.scheduler for x in configs)
         if self.auto_lr is not None:
@@ -286,20 +282,14 @@ class PolicyModule(lightning.LightningModule):
             checkpoint[QUANTIZATION] = {"type": kind, "was_conv1d": replaces_conv1d(self)}
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        upgrade_checkpoint(checkpoint)
+        migrate_checkpoint(checkpoint)
         # With `lr="auto"`, restore the learning-rate search only when a Trainer resumes.
         # `load_from_checkpoint` has no Trainer, so the search then starts again.
         if self.auto_lr is not None and self._trainer is not None:
             self.auto_lr = AutoLR(**checkpoint.get("auto_lr", {}))
         self.policy_origin = checkpoint[ORIGIN]
-        if self.is_built and self._trainer is not None:
-            if self.trainer.state.fn == "fit":
-                self.frozen.check_restorable(checkpoint)
-            self.fuses_bfloat16_norms = checkpoint["fuses_bfloat16_norms"]
-            # Apply the checkpoint's choice of fused or unfused normalization layers. This is needed
-            # because DeepSpeed and FSDP restore a checkpoint after `on_fit_start` has set up those
-            # layers.
-            self._switch_bfloat16_norms()
+        if self.is_built and self._trainer is not None and self.trainer.state.fn == "fit":
+            self.frozen.check_restorable(checkpoint)
         saved = checkpoint.get(QUANTIZATION, {}).get("type")
         if self.is_built and saved != quantization_of(self):
             raise UserError(
@@ -518,7 +508,7 @@ class PolicyModule(lightning.LightningModule):
         has_bfloat16_weights = next(self.policy.parameters()).dtype == torch.bfloat16
         is_bfloat16 = has_bfloat16_weights or self.trainer.precision.startswith("bf16")
         for model in (self, *self.frozen.values()):
-            use_bfloat16_norms(model, self.fuses_bfloat16_norms and is_bfloat16)
+            use_bfloat16_norms(model, is_bfloat16)
 
     # --- optimizer --------------------------------------------------------------------------
 
@@ -587,8 +577,3 @@ class PolicyModule(lightning.LightningModule):
         """
         if metric is not None or not self.update_watch.skipped:
             super().lr_scheduler_step(scheduler, metric)
-
-
-# Maps the hook names of earlier rlzoo versions to the current ones for `PolicyModule` itself.
-# `__init_subclass__` does this only for subclasses.
-update_algorithm(PolicyModule)

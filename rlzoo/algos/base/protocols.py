@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from rlzoo.logs.step_metrics import StepMetrics
-    from rlzoo.loop.stops import Stops
 
 # The `teacher_index` of a response that has no teacher.
 NO_TEACHER = -1
@@ -23,8 +22,9 @@ class TrainingLoop(Protocol):
     step_metrics: StepMetrics
     update_loss: Tensor | None
 
-    @property
-    def stops(self) -> Stops: ...
+    def postpone_stop(self, trainer: Trainer) -> None: ...
+
+    def postpone_stop_within_step(self, trainer: Trainer) -> None: ...
 
     def attach(self, trainer: Trainer) -> None: ...
 

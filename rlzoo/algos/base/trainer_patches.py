@@ -18,7 +18,7 @@ from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.malloc import restored_malloc
-from rlzoo.models.resumed_release import CKPT_PATH, release_of
+from rlzoo.models.resumed_run import CKPT_PATH, resuming
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.private_names import require_private
@@ -89,7 +89,7 @@ def run_wrapped(
     timeout = None
     if isinstance(strategy, DDPStrategy | ModelParallelStrategy):
         timeout = strategy._timeout
-    with output_may_close(), kernel_defaults(), release_of(kwargs.get("ckpt_path")):
+    with output_may_close(), kernel_defaults(), resuming(kwargs.get("ckpt_path")):
         with explaining_timeouts(timeout):
             return run(*args, **kwargs)
 

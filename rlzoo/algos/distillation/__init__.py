@@ -6,7 +6,7 @@ loss that compares whole distributions.
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.algos.distillation.base import Distillation as Distillation

@@ -20,7 +20,7 @@ from rlzoo.models.lora.notices import warn_of_unmerged_adapters
 from rlzoo.models.paths import is_address
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
-from rlzoo.rollouts.datamodule import RolloutDataModule
+from rlzoo.rollouts.data import RolloutData
 from rlzoo.types import Credit, PolicyFactory, Prompt, RolloutBatch, Rollouts
 from rlzoo.types.prompts import get_cell
 from rlzoo.utils.introspection import checked
@@ -110,7 +110,7 @@ class Teachers:
             )
         return name
 
-    def check(self, data: RolloutDataModule) -> None:
+    def check(self, data: RolloutData) -> None:
         """Raises a UserError if a training prompt has no teacher.
 
         Without any teacher model, every replayed file must contain a teacher's log-probs.

@@ -12,12 +12,12 @@ from typing import Any
 from omegaconf import DictConfig
 
 from rlzoo.config.composition import compose_config, quoted_homes
-from rlzoo.config.folder import conf_dir
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.config.source_nodes import is_mixture
 from rlzoo.errors import UserError, describe_raised
 from rlzoo.logs.details import log_to_terminal
 from rlzoo.run import INTERRUPTED, explain
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.garbage import large_imports
 from rlzoo.utils.values import PathText, Text
 

@@ -10,12 +10,12 @@ from rlzoo.cli.curate.pipeline import report, run_stages, summary_table
 from rlzoo.cli.curate.rules import PassRate
 from rlzoo.cli.curate.source_rows import SourceRows
 from rlzoo.cli.curate.stage import load_rows, readable
-from rlzoo.config.effects import Caller
 from rlzoo.config.names import to_container
-from rlzoo.config.records import Record, make_record
 from rlzoo.data.columns import RECORDED
 from rlzoo.errors import UserError
-from rlzoo.loop.launch.run_dir import lock_folder
+from rlzoo.logs.folder_lock import lock_folder
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import Record, make_record
 from rlzoo.utils.own_files import file_digest, require_own, reserve, write_text
 
 log = logging.getLogger(__name__)

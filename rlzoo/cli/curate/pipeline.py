@@ -23,11 +23,11 @@ from datasets import Dataset, concatenate_datasets
 from numpy.typing import NDArray
 
 from rlzoo.cli.curate.stage import Sifted, Stage, short
-from rlzoo.compatibility.records import upgrade_stage_record
-from rlzoo.config.comparison import compare, summary, with_action
-from rlzoo.config.effects import REFUSE, WARN, Caller
-from rlzoo.config.records import Record
 from rlzoo.errors import UserError
+from rlzoo.migration import NOT_COMPARABLE, migrated_record
+from rlzoo.records.comparison import compare, summary, with_action
+from rlzoo.records.effects import REFUSE, WARN, Caller
+from rlzoo.records.record import Record
 from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write
 
@@ -180,8 +180,9 @@ def refused_changes(path: Path, name: str, now: Record) -> str:
 
     A changed constructor default, which no setting states, is only logged as a warning.
     """
-    stored = upgrade_stage_record(read_metadata(path), name, now.digests)
-    differences = compare(Record.from_dict(stored), now)
+    if (stored := read_metadata(path).get("record")) is None:
+        return NOT_COMPARABLE
+    differences = compare(Record.from_dict(migrated_record(stored)), now)
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
         log.warning(f"{path} was created with different defaults: {summary(doubtful)}.")
     return summary(with_action(differences, Caller.STORED_RESULT, REFUSE))

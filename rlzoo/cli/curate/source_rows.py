@@ -20,12 +20,12 @@ from rlzoo.data.cell_text import MAX_DIGITS, decimal_text, json_value
 from rlzoo.data.chats import is_chat
 from rlzoo.data.columns import RECORDED, TEMPLATE_ARGUMENTS, Columns, Layout
 from rlzoo.data.formats import JSON
-from rlzoo.data.prompts import FilePrompts, PromptSource
+from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.tables import InvalidRow, Row, parse
+from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt, get_cell
 from rlzoo.utils.atomic_files import atomic_write
-from rlzoo.utils.data_release import reading_as
 
 log = logging.getLogger(__name__)
 
@@ -104,12 +104,11 @@ class SourceRows:
         # Releases the memory-mapped pages of the previous chunk.
         self.table.free_memory()
         rows = {}
-        with reading_as(self.source):
-            for i, row in enumerate(parse(self.batches[number])):
-                if row is not None:
-                    values = row if isinstance(row, dict) else {}
-                    columns = self.layout.columns_of(values)
-                    rows[i] = values if self.is_arrow else plain_row(values, columns), columns
+        for i, row in enumerate(parse(self.batches[number])):
+            if row is not None:
+                values = row if isinstance(row, dict) else {}
+                columns = self.layout.columns_of(values)
+                rows[i] = values if self.is_arrow else plain_row(values, columns), columns
         return rows
 
     def select(self, indices: Sequence[int]) -> Iterator[pyarrow.RecordBatch]:

@@ -13,14 +13,14 @@ import pyarrow
 from datasets import Dataset
 
 from rlzoo.data.lazy import hash_prompts
-from rlzoo.data.prompts import FilePrompts, PromptSource
+from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.rows import RowReader
 from rlzoo.data.tables import InvalidRow, LongRow, Row, Table, shorten
+from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import atomic_write
-from rlzoo.utils.data_release import reading_as
 
 BATCH = 4096  # the number of rows that are read at a time
 # These columns are internal to the curation stages and are not written to the output file.
@@ -122,10 +122,9 @@ def load_rows(source: PromptSource, path: Path) -> Dataset:
         texts = []
         others = list[Row]()
         schema = pyarrow.schema([(name, pyarrow.string()) for name in TEXTS])
-        with reading_as(source):
-            while chunk := list(islice(rows, BATCH)):
-                texts.append(pyarrow.RecordBatch.from_pylist(chunk, schema))
-                others += [{k: short_cell(row[k]) for k in row.keys() - {*TEXTS}} for row in chunk]
+        while chunk := list(islice(rows, BATCH)):
+            texts.append(pyarrow.RecordBatch.from_pylist(chunk, schema))
+            others += [{k: short_cell(row[k]) for k in row.keys() - {*TEXTS}} for row in chunk]
         if not texts:
             raise UserError("The data has no training rows to curate. Check data.path.")
         columns = pyarrow.Table.from_batches(texts, schema)

@@ -9,22 +9,20 @@ from typing import Any
 
 from rlzoo.cli.study.settings import RUN_DIR, is_branch, variant_settings
 from rlzoo.cli.study.variants import Job, Variant
-from rlzoo.compatibility.defaults import idle_arguments
-from rlzoo.compatibility.records import upgrade_fingerprint
-from rlzoo.config.comparison import Difference, compare, summary, with_action
-from rlzoo.config.digests import short_digest
-from rlzoo.config.effects import REFUSE, WARN, Caller
-from rlzoo.config.records import Record, keys_of_outputs, make_record
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, first_line
 from rlzoo.evaluation.report.comparison.results import Labels, Result
-from rlzoo.logs.run_settings import START_KEYS, latest_settings, read_settings, resume_files
+from rlzoo.launch.run_dir import locate_checkpoint
+from rlzoo.logs.run_settings import START_KEYS, read_settings, resume_files
 from rlzoo.logs.status import has_ended, read_json
 from rlzoo.logs.warning_files import LoggedWarning
-from rlzoo.loop.launch.run_dir import locate_checkpoint
+from rlzoo.migration import NOT_COMPARABLE, migrated_record
 from rlzoo.models.weight_digests import weight_digests
+from rlzoo.records.comparison import compare, summary, with_action
+from rlzoo.records.digests import short_digest
+from rlzoo.records.effects import REFUSE, WARN, Caller
+from rlzoo.records.record import Record, keys_of_outputs, make_record
 from rlzoo.utils.atomic_files import write_json
-from rlzoo.utils.plain_values import leaves
 
 # The suffix of the file that records a run's settings, data and code. The file lies next to the run
 # directory.
@@ -115,10 +113,11 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
 
     A changed constructor default, which neither the variant nor conf/ sets, is only printed.
     """
-    before = Record.from_dict(upgrade_fingerprint(stored, now.digests))
+    if "settings" not in stored:
+        return [NOT_COMPARABLE]
+    before = Record.from_dict(migrated_record(stored))
     will_resume = not has_ended(run_dir) and locate_checkpoint("last", run_dir).exists()
     differences = [x for x in compare(before, now) if x.is_digest or not will_resume]
-    differences = [x for x in differences if not is_idle_default(x, before, run_dir)]
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
         print(f"{run_dir.name} was run with different defaults: {summary(doubtful)}.")
     refused = with_action(differences, Caller.STORED_RESULT, REFUSE)
@@ -166,17 +165,6 @@ def label_outdated_rows(
                 f"The stored result was produced with different settings, data or code: {change}."
             )
             result.warnings.append(LoggedWarning(message, __name__, OUTDATED_ROW))
-
-
-def is_idle_default(difference: Difference, before: Record, run_dir: Path) -> bool:
-    """Returns whether a setting merely went from its old default to an equivalent "auto"."""
-    if difference.new != "auto":
-        return False
-    # The run's config.yaml is preferred to its fingerprint file, since only config.yaml has the
-    # floating-point precision that the run chose for its hardware.
-    settings = latest_settings(run_dir) if (run_dir / "config.yaml").is_file() else before.settings
-    idle = idle_arguments(dict(leaves(settings)))
-    return difference.key in idle and difference.old in (None, idle[difference.key])
 
 
 def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:

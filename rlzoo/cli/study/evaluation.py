@@ -6,11 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlzoo.cli.evaluate import command_overrides, configuration
-from rlzoo.compatibility.digests import NUM_PARTS, portable_part, released_part
-from rlzoo.config.digests import short_digest
-from rlzoo.config.effects import Caller
 from rlzoo.config.names import to_container
-from rlzoo.config.records import make_record
 from rlzoo.config.suite_files import suite_name
 from rlzoo.config.texts import text
 from rlzoo.data.files import find_files, has_splits
@@ -18,8 +14,11 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import has_shared_limit, read_conditions
 from rlzoo.evaluation.provenance import is_of_latest_weights
 from rlzoo.evaluation.scores import FIGURES, is_finished, read_figures
+from rlzoo.launch.run_dir import locate_checkpoint
 from rlzoo.logs.status import has_final_policy
-from rlzoo.loop.launch.run_dir import locate_checkpoint
+from rlzoo.records.digests import short_digest
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import make_record
 
 SET_BY_STUDY = ("model", "model.path", "run_dir", "compare", "rescore")
 KEEPS_RESPONSES = re.compile(r"(eval|(eval\.\w+\.)?k|trainer\.devices)=")
@@ -48,30 +47,17 @@ class Evaluation(NamedTuple):
         settings, question files or code may change the scores, so they get another folder.
         """
         sampling = [x for x in self.overrides if not KEEPS_RESPONSES.match(x)]
-        content = " ".join(sorted([*sampling, *map(portable_part, self.files)]))
+        content = " ".join(sorted([*sampling, *self.files]))
         parent = "initial_evaluation" if self.is_initial else "evaluation"
         return f"{parent}/study-{short_digest(content.encode())}"
 
     def continued_in(self, runs: Path) -> "Evaluation":
         """Returns this evaluation, adjusted to match the evaluations already stored in `runs`.
 
-        It takes over their folder name and their way of limiting the response length.
+        It takes over their way of limiting the response length.
         """
-        evaluation = self.with_stored_folder(runs)
-        if any(map(has_shared_limit, runs.glob(f"*/{evaluation.folder}"))):
-            return evaluation._replace(inherited=("shared_limit=true",))
-        return evaluation
-
-    def with_stored_folder(self, runs: Path) -> "Evaluation":
-        """Returns a copy of this evaluation that reuses an older rlzoo version's folder, if any.
-
-        It looks for that folder in the run directories under `runs`. The name differs between
-        versions if a setting names the user's code, or local weights such as a reward model's.
-        """
-        for num_parts in NUM_PARTS:
-            released = self._replace(files=tuple(released_part(x, num_parts) for x in self.files))
-            if any(runs.glob(f"*/{released.folder}")):
-                return released
+        if any(map(has_shared_limit, runs.glob(f"*/{self.folder}"))):
+            return self._replace(inherited=("shared_limit=true",))
         return self
 
     def model(self, run_dir: Path) -> Path:

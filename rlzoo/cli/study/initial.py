@@ -7,12 +7,12 @@ from typing import NamedTuple
 from rlzoo.cli.study.changes import INPUTS, read_fingerprint
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.variants import Job
-from rlzoo.config.digests import file_digest
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import Conditions, changed_conditions, read_conditions
 from rlzoo.evaluation.model import find_initial_model
 from rlzoo.evaluation.scores import read_figures
 from rlzoo.logs.status import has_ended
+from rlzoo.records.digests import file_digest
 
 
 class Start(NamedTuple):

@@ -28,8 +28,8 @@ from rlzoo.evaluation.report.comparison.table import Comparison, compare_results
 from rlzoo.evaluation.report.comparison.warning_notes import warning_notes
 from rlzoo.evaluation.report.plots import save_figure
 from rlzoo.evaluation.tables import SUFFIXES, latex_document
+from rlzoo.launch.summary import report_may_fail
 from rlzoo.logs.status import has_ended
-from rlzoo.loop.launch.summary import report_may_fail
 from rlzoo.utils.own_files import require_own, write_text
 
 FIGURES = ("figure.png", "figure.pdf")

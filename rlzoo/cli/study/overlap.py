@@ -18,7 +18,6 @@ from rlzoo.cli.study.variants import Job
 from rlzoo.config.answers import accept_missing_answers, adapt_to_rewards
 from rlzoo.config.assembly.images import resolve_image_columns
 from rlzoo.config.assembly.parts import build_source
-from rlzoo.config.digests import short_digest
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
 from rlzoo.config.schema import check_settings
@@ -38,11 +37,12 @@ from rlzoo.errors import UserError, describe_raised
 from rlzoo.evaluation.overlap import is_overlap_warning, overlap_warning
 from rlzoo.evaluation.report.comparison.results import Result
 from rlzoo.evaluation.suites import make_suite
+from rlzoo.launch.run_dir import LOG
 from rlzoo.logs.status import has_ended
 from rlzoo.logs.warning_files import WARNINGS, LoggedWarning, read_warnings, write_warnings
-from rlzoo.loop.launch.run_dir import LOG
 from rlzoo.loop.supervised.data import keys_of_corpus
 from rlzoo.models.loading import load_config
+from rlzoo.records.digests import short_digest
 from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import remove_own, reserve

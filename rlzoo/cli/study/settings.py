@@ -14,7 +14,7 @@ from rlzoo.config.composition import compose_in_program
 from rlzoo.config.names import to_container
 from rlzoo.config.texts import text
 from rlzoo.errors import UserError, first_line
-from rlzoo.loop.launch.run_dir import locate_checkpoint
+from rlzoo.launch.run_dir import locate_checkpoint
 from rlzoo.run import expand_arguments
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.server_split import configured_split

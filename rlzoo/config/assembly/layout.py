@@ -14,8 +14,7 @@ import yaml
 from transformers import PreTrainedModel
 
 from rlzoo.config.assembly.build_inputs import Assumptions, Given
-from rlzoo.config.assembly.layout_limits import SHARDED, engine_features, strategy_obstacles
-from rlzoo.config.folder import conf_dir
+from rlzoo.config.assembly.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.config.names import AUTO_STRATEGY
 from rlzoo.config.settings import Settings
 from rlzoo.memory import layouts
@@ -31,11 +30,12 @@ from rlzoo.memory.forecast import (
 from rlzoo.memory.formulas import Sharding
 from rlzoo.memory.host import host_memory
 from rlzoo.memory.inputs import SLACK, MemoryInputs, with_tensor_parallel
+from rlzoo.memory.layout_limits import SHARDED, engine_features, strategy_obstacles
 from rlzoo.memory.layouts import Candidate, Layout, layout_of
 from rlzoo.memory.loading import loading_bytes
 from rlzoo.memory.speed import PROMPT_LENGTH, RESPONSE_LENGTH, with_known_speed
-from rlzoo.memory.step_time import StepSize, trainer_seconds, trainer_work
 from rlzoo.memory.workload import Workload
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.plain_values import value_at
 
 if TYPE_CHECKING:

@@ -23,7 +23,6 @@ from rlzoo.config.assembly.layout import (
     resumed_strategy,
     strategy_settings,
 )
-from rlzoo.config.assembly.layout_limits import strategy_obstacles
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
@@ -45,6 +44,7 @@ from rlzoo.memory.forecast import (
 )
 from rlzoo.memory.host import check_host_memory
 from rlzoo.memory.inputs import MemoryInputs, memory_inputs
+from rlzoo.memory.layout_limits import strategy_obstacles
 from rlzoo.memory.resumed import forecast_resumed, has_run_before
 from rlzoo.memory.speed import with_known_speed
 from rlzoo.memory.workload import Generation, Hardware, Trainee, Workload, configured_hardware
@@ -57,7 +57,7 @@ from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import build
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +210,7 @@ def with_speed(
     )
 
 
-def use_forecast(forecast: Forecast, algo: Trainee, data: RolloutDataModule) -> None:
+def use_forecast(forecast: Forecast, algo: Trainee, data: RolloutData) -> None:
     """Fills in the "auto" arguments of algorithm and data module from the memory estimate."""
     data.forecast = forecast
     data.tokens_per_microbatch = forecast.tokens

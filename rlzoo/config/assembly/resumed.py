@@ -4,29 +4,35 @@
 its result to `rlzoo.config.assembly.resolve`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from rlzoo.compatibility.defaults import keep_released_defaults
-from rlzoo.config.assembly.legacy_defaults import (
-    restore_discount,
-    restore_lr,
-    restore_omitted_settings,
-    restore_optimizer,
-    restore_sampler_settings,
-)
+from rlzoo.algos.base.settings import recorded_lr
+from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
 from rlzoo.config.import_guard import resumed_settings
-from rlzoo.config.origins import user_settings
-from rlzoo.config.records import Record
-from rlzoo.config.reward_presets import remove_added_presets
-from rlzoo.config.settings import Settings
+from rlzoo.config.origins import is_set_by_user
+from rlzoo.config.placeholders import written_values
+from rlzoo.config.settings import Settings, add_settings, set_setting
+from rlzoo.migration.settings import FIRST_GVM
 from rlzoo.models.checkpoints import data_state, run_state
-from rlzoo.utils.plain_values import value_at
+from rlzoo.records.cross_version_prompts import began_in_other_version
+from rlzoo.records.record import Record
+from rlzoo.utils.plain_values import leaves, value_at
 
 # The first versions recorded only a part of a Trainer's settings. In these groups, a missing key is
 # not taken for a setting that the version lacked.
 GROUPS_OF_OLD_TRAINERS = ("model", "algo", "sampler", "engine", "trainer")
+# The settings whose default has changed in some version. List no setting that names code, a file
+# or an address, since a checkpoint may be somebody else's.
+CHANGED_DEFAULTS = (
+    *("sizes.max_responses", "sizes.val_every", "data*.min_val_prompts", "data*.skip_totals"),
+    *("data*.tools_column", "data*.template_arguments_column", "data*.image_column"),
+    *("datamodule.end_of_turn", "datamodule.loss_keys", "environment.describe_format"),
+    *(f"algo.{name}" for name in ("tis_cap", "head_dtype", "old_logprobs", "max_logprob_gap")),
+    *(f"sampler.{name}" for name in (*FIRST_GVM, "discount")),
+)
 
 
 def keep_recorded_settings(
@@ -46,19 +52,21 @@ def keep_recorded_settings(
     """
     exact = cfg.get("resume", "exact") == "exact"
     resumed = recorded_settings(checkpoint, state, saved, exact)
-    if "algo" in cfg and saved.config:
-        restore_optimizer(cfg, resumed["algo"])
-        if exact:
-            restore_omitted_settings(cfg, resumed["algo"])
-    keep_released_defaults(cfg, resumed, user_settings(cfg))
-    remove_added_presets(cfg, resumed)
-    if saved.config or data_state(state).get("has_released_sampler"):
-        restore_sampler_settings(cfg, resumed.get("sampler") or {})
-    if data_state(state).get("has_released_discount"):
-        restore_discount(cfg)
-    if "algo" in cfg:
-        restore_lr(cfg, resumed)
+    if began_in_other_version(state):
+        for key in changed_defaults(cfg, resumed):
+            set_setting(cfg, key, value_at(resumed, key))
+        if "algo" in cfg and is_lr_unset(cfg) and keys_reading_lr(cfg):
+            if isinstance(lr := recorded_lr(resumed), float):
+                add_settings(cfg, {"lr": lr})
     return resumed
+
+
+def changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> Iterator[str]:
+    """Yields the keys of `CHANGED_DEFAULTS` that the run has recorded and the user does not set."""
+    for key, value in leaves(written_values(cfg)):
+        is_listed = any(fnmatchcase(key, pattern) for pattern in CHANGED_DEFAULTS)
+        if is_listed and not is_set_by_user(cfg, key) and value_at(resumed, key, value) != value:
+            yield key
 
 
 def recorded_settings(

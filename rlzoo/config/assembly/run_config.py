@@ -5,32 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from rlzoo.config.descriptions import plain_items
+from rlzoo.algos.base.settings import (
+    FIXED_ARGUMENTS,
+    algorithm_arguments,
+)
 from rlzoo.config.names import to_container
 from rlzoo.config.settings import Settings
 from rlzoo.config.signatures import class_path, is_listed
 from rlzoo.logs.run_settings import escaped
+from rlzoo.records.descriptions import plain_items
 from rlzoo.utils.introspection import (
-    RECORD,
     constructor_signature,
     constructors,
     defaulted_arguments,
 )
 from rlzoo.utils.overriding import effective_class
-from rlzoo.utils.plain_values import value_at
-from rlzoo.utils.values import LearningRate
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-
-# These algorithm arguments are not settings. `policy` is the model, and the others are derived from
-# the tokenizer and the reward.
-NOT_SETTINGS = ("policy", "pad_token_id", "right_reward", "overlong_filter")
-# A top-level key of config.yaml. It stores the arguments that an algorithm class hard-codes in the
-# call to its parent's constructor.
-FIXED_ARGUMENTS = "algo_fixed"
-# If one of these algorithm arguments is None, it takes the data module's value.
-OF_DATA_MODULE = ("temperature", "max_response_tokens")
 
 
 def make_config(cfg: Settings, algo: PolicyAlgorithm) -> dict[str, Any]:
@@ -40,14 +32,6 @@ def make_config(cfg: Settings, algo: PolicyAlgorithm) -> dict[str, Any]:
     if "algo" in config:
         add_unlisted_arguments(config, cfg.algo, algo)
     return config
-
-
-def recorded_lr(config: Mapping[str, Any]) -> LearningRate | None:
-    """Returns the learning rate in a run's saved configuration, or None if it has none."""
-    algo = {**config.get(FIXED_ARGUMENTS, {}), **config.get("algo", {})}
-    optimizer = algo.get("optimizer")
-    lr: LearningRate | None = algo.get("lr", value_at(optimizer, "lr"))
-    return lr
 
 
 def class_name(node: Mapping[str, Any]) -> str:
@@ -94,18 +78,3 @@ def open_arguments(algo: PolicyAlgorithm) -> set[str]:
     named = {parameter.name for parameter in next(constructors(type(algo)))}
     inherited = constructor_signature(type(algo)).parameters.keys()
     return named | (inherited & defaulted_arguments(algo))
-
-
-def algorithm_arguments(algo: PolicyAlgorithm) -> dict[str, Any]:
-    """Returns the algorithm's arguments that count as settings, including inherited ones."""
-    # These are the saved constructor arguments, including those that only a parent class accepts.
-    recorded = vars(algo)[RECORD]
-    arguments = {name: value for name, value in recorded.items() if name not in NOT_SETTINGS}
-    if arguments["lr"] is None:
-        arguments["lr"] = algo.lr_choice.configured
-    if arguments["seed"] is None:
-        arguments["seed"] = algo.seed
-    for name in OF_DATA_MODULE:
-        if arguments[name] is None:
-            del arguments[name]
-    return arguments

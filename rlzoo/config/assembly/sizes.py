@@ -177,7 +177,7 @@ def find_sampler(cfg: Settings, given: Given) -> object:
         return given.sampler
     target = target_of(cfg.sampler)
     # If the user passed a sampler object, the `_target_` is a wrapper from
-    # `rlzoo.config.local.node`, which holds the object in `instance`.
+    # `rlzoo.records.local.node`, which holds the object in `instance`.
     return getattr(target, "instance", target)
 
 

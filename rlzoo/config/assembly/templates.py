@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from rlzoo.compatibility.defaults import trained_on_bare_questions
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised, placeholder_arguments
 from rlzoo.config.settings import Settings, add_settings
@@ -28,7 +27,6 @@ from rlzoo.models.trained_template import (
 )
 from rlzoo.types.sources import naming_source
 from rlzoo.utils.cluster import is_first
-from rlzoo.utils.data_release import reading_as
 from rlzoo.utils.plain_values import unescape, value_at
 from rlzoo.utils.targets import build
 
@@ -61,7 +59,7 @@ def choose_template(
         if data.get("template"):
             own = trained and trained.get(SOURCES, {}).get(name, trained)
             with naming_source(name, nodes):
-                choose_data_template(cfg, data, own, was_recorded=bool(before))
+                choose_data_template(cfg, data, own)
             if not resumed and is_first() and (change := difference(data.template, own)):
                 owner = "this run" if name is None else f"source {name!r}"
                 log.warning(f"The prompt template of {owner} has {change}.")
@@ -74,18 +72,10 @@ def choose_template(
     choose_suite_templates(cfg.get("eval") or {}, trained, (resumed or {}).get("eval") or {})
 
 
-def choose_data_template(
-    cfg: Settings, data: Settings, trained: Template | None, was_recorded: bool
-) -> None:
-    """Resolves the template of one data set.
-
-    Args:
-        was_recorded: whether `trained` is the template of the run that is resumed.
-    """
+def choose_data_template(cfg: Settings, data: Settings, trained: Template | None) -> None:
+    """Resolves the template of one data set."""
     resolve_template(data.template, trained, partial(trains_on_answers, cfg, data))
-    if is_supervised(cfg) and was_recorded and trained_on_bare_questions(trained):
-        data.template.update(NO_TEXTS)
-    elif is_supervised(cfg):
+    if is_supervised(cfg):
         # In supervised training, every example has a solution.
         data.template.only_with_answer = False
 
@@ -145,7 +135,7 @@ def trains_on_answers(cfg: Settings, data: Settings) -> bool:
     # Only the prompt datasets `FilePrompts` and `Mixture` have the method `require`.
     if hasattr(source, "require"):
         source.require(solution=is_supervised(cfg))
-    with without_data_log(), reading_as(source):
+    with without_data_log():
         return has_answers(source.load("train"))
 
 

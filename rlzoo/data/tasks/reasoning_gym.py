@@ -13,7 +13,6 @@ from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.rewards.pool import workers_for
 from rlzoo.types import Prompt
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.values import AtLeast0, Text
@@ -96,8 +95,8 @@ class ReasoningGymPrompts:
 
     @property
     def levels(self) -> list[int | None]:
-        """The distinct levels. A run that began before 0.9 keeps repeated ones."""
-        return self._levels if reads_as_before(0, 9) else [*dict.fromkeys(self._levels)]
+        """The distinct levels."""
+        return [*dict.fromkeys(self._levels)]
 
     def load(self, split: str) -> list[Prompt]:
         """Returns the prompts of one split, cycling through the tasks and levels.

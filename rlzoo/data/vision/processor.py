@@ -16,7 +16,8 @@ from rlzoo.data.messages import Message
 from rlzoo.data.vision.files import scaled_size
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.images import check_takes_images
-from rlzoo.models.loading import limits_of, load_config, model_directory
+from rlzoo.models.loading import limits_of, load_config
+from rlzoo.models.paths import model_directory
 from rlzoo.models.tokenizer import read_tokenizer
 from rlzoo.types import Prompt
 from rlzoo.types.images import IMAGE, ImageFile, Images

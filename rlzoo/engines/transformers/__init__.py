@@ -5,7 +5,7 @@ Begin with `engine.py`. `decoding.py` has its forward passes.
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.engines.transformers.engine import TransformersEngine as TransformersEngine

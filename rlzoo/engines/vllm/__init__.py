@@ -5,7 +5,7 @@ Begin with `engine.py`. `hub_layout.py` and `model.py` load new weights into vLL
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.engines.vllm.engine import VLLMEngine as VLLMEngine

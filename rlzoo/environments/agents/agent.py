@@ -10,8 +10,8 @@ from typing import Annotated, Any
 
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.config.environment_class import check_agent, import_path, tool_name
 from rlzoo.data.environment import OnResponse
+from rlzoo.data.environment_targets import check_agent, import_path, tool_name
 from rlzoo.data.prompt_log import log_first_prompt
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.declarations import Effect

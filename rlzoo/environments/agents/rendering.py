@@ -31,7 +31,8 @@ from rlzoo.environments.agents.chat_api import (
 from rlzoo.environments.agents.reply_format import reply_instructions
 from rlzoo.environments.calls.detection import detect_calls
 from rlzoo.environments.calls.samples import CallStyle
-from rlzoo.environments.chat import PROBE, Call, ToolFormat, tokenize_after
+from rlzoo.environments.calls.syntax import Call
+from rlzoo.environments.chat import PROBE, ToolFormat, tokenize_after
 from rlzoo.errors import UserError
 from rlzoo.models.tokenizer import response_text, without_special_tokens
 from rlzoo.rewards.inputs import without_stop

@@ -10,8 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow
 
-from rlzoo.compatibility.defaults import idle_arguments
-from rlzoo.compatibility.old_names import EQUIVALENTS
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import COST_NAMES, Labels, Result
 from rlzoo.evaluation.scores import stored_suites
@@ -328,16 +326,13 @@ def used_settings(run: Run) -> dict[str, Any]:
 
     `sizes` is dropped, since it only holds defaults of other settings. The values in effect replace
     the top-level settings, as `READ_BY` lists. Paths inside the run directory become relative to
-    it. A default of an earlier version that behaves like "auto" becomes "auto".
+    it.
     """
     config = {key: without_run_dir(run, key) for key in run.config if not key.startswith("sizes.")}
     for reader, key in READ_BY.items():
         if (value := config.pop(reader, None)) is not None:
             config[key] = value
-    for key, released in idle_arguments(run.config).items():
-        if config.get(key, released) == released:
-            config[key] = "auto"
-    return {key: EQUIVALENTS.get(str(value), value) for key, value in config.items()}
+    return config
 
 
 def without_run_dir(run: Run, key: str) -> Any:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rlzoo.callbacks.state import Run
     from rlzoo.engines.base import Engine
     from rlzoo.loop.out_of_memory import Repeat
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
 
 
 class NoLogprobCheck(Callback):
@@ -39,7 +39,7 @@ class EngineChecks:
     def __init__(
         self,
         algo: PolicyAlgorithm,
-        data: RolloutDataModule,
+        data: RolloutData,
         run: Run,
         repeat: Repeat,
         logprob_check: LogprobCheck | None,

@@ -8,9 +8,9 @@ from typing import Any
 from lightning import LightningDataModule, LightningModule, Trainer
 
 from rlzoo.callbacks.state import DataPosition
-from rlzoo.config.assembly.layout_limits import REFUSED_UNDER_DEEPSPEED
 from rlzoo.loop.checks.trainer_checks import refuse, zero_stage
 from rlzoo.loop.trainer_state import get_callbacks
+from rlzoo.memory.layout_limits import REFUSED_UNDER_DEEPSPEED
 from rlzoo.utils.overriding import default_hook, overrides
 
 log = logging.getLogger(__name__)

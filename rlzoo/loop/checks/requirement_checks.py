@@ -19,7 +19,7 @@ from rlzoo.samplers.base import Sampler
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
     from rlzoo.types import Prompt, Rollouts
 
 MAX_COLUMNS = 12  # A warning lists at most this many columns of the data.
@@ -32,7 +32,7 @@ class RequirementChecks:
     followed by the fix. It returns None if the run has what is needed.
     """
 
-    def __init__(self, algo: PolicyAlgorithm, data: RolloutDataModule) -> None:
+    def __init__(self, algo: PolicyAlgorithm, data: RolloutData) -> None:
         self.algo = algo
         self.data = data
 

@@ -21,9 +21,9 @@ from lightning.pytorch.strategies.single_xla import SingleDeviceXLAStrategy
 from lightning.pytorch.strategies.xla import XLAStrategy
 
 from rlzoo.callbacks.model_checkpoint import lightnings_checkpoints
-from rlzoo.config.trainer_arguments import ACCUMULATION, FIXED
 from rlzoo.engines.auto import has_bfloat16
 from rlzoo.errors import UserError
+from rlzoo.loop.checks.trainer_arguments import ACCUMULATION, FIXED
 from rlzoo.loop.epochs import limited_length
 from rlzoo.loop.trainer_state import get_callbacks
 from rlzoo.strategies import FSDP

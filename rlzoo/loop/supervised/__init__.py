@@ -5,7 +5,7 @@ Begin with `sft.py`, the algorithm, then `data.py`.
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.loop.supervised.data import SFTDataModule as SFTDataModule

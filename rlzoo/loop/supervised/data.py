@@ -13,8 +13,6 @@ import lightning
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.compatibility.checkpoints import upgrade_data_state
-from rlzoo.config.cross_version_prompts import unexplained_changes
 from rlzoo.data.chats import read_messages
 from rlzoo.data.lazy import (
     Array,
@@ -41,11 +39,12 @@ from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
+from rlzoo.migration.checkpoints import migrate_data_state
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
+from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
 from rlzoo.types.prompts import text_hash, to_bytes
-from rlzoo.utils.data_release import reading_as, reads_as_before
 from rlzoo.utils.input_limits import ROW, find_excess
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.overriding import default_hooks
@@ -284,8 +283,7 @@ class SFTDataModule(lightning.LightningDataModule):
             return
         weights = getattr(self.source, "source_weights", None)
         if sources and weights:
-            with reading_as(self.source):
-                self._mixed_order = MixedCorpusOrder(sources, weights, self.seed)
+            self._mixed_order = MixedCorpusOrder(sources, weights, self.seed)
         if sources and world()[0] == 0:
             log.info(describe_sources(sources, source_shares(sources, weights), val))
 
@@ -377,8 +375,7 @@ class SFTDataModule(lightning.LightningDataModule):
         encoder = self._encoders[prompt.source]
         image_prompt = encoder.template.image_prompt(prompt, self.tokenizer, encoder.options)
         media = {"media_hash": prompt.media_hash, "images": image_prompt and image_prompt.images}
-        with reading_as(self.source):
-            return [row._replace(**media) for row in encoder.encode(prompt)]
+        return [row._replace(**media) for row in encoder.encode(prompt)]
 
     # --- updates ----------------------------------------------------------------------------
 
@@ -454,9 +451,8 @@ class SFTDataModule(lightning.LightningDataModule):
         return self._pool[1][start : start + self.batch_size]
 
     def _updates_per_pool(self) -> int:
-        with reading_as(self.source):
-            if not self.group_by_length or reads_as_before(0, 9):
-                return POOL
+        if not self.group_by_length:
+            return POOL
         # Sorting a pool that is larger than the corpus would fill each batch with copies of a few
         # examples.
         return min(POOL, max(1, len(self.corpus) // self.batch_size))
@@ -512,7 +508,7 @@ class SFTDataModule(lightning.LightningDataModule):
         }
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
-        upgrade_data_state(state)
+        migrate_data_state(state)
         now = self.fingerprint()
         before = state["fingerprint"] or {}
         changed = [key for key in before if key in DIGESTS and before[key] != now[key]]
@@ -551,8 +547,7 @@ class SFTDataModule(lightning.LightningDataModule):
             if not has_token_ids(pairs[0]):
                 template = self.source.template
                 limit = self.max_prompt_tokens
-                with reading_as(self.source):
-                    prompts = template.encode(prompts, self.tokenizer, limit, "keep")
+                prompts = template.encode(prompts, self.tokenizer, limit, "keep")
             targets = [row.response_ids.tolist() for pair in pairs for row in self.encode(pair)]
             sampled = range(0, len(self.corpus), sampling_step(self.corpus))
             hashes = [text_hash(further_parts(self.corpus[i])) for i in sampled]

@@ -7,7 +7,6 @@ import numpy as np
 from rlzoo.data.lazy import Array, SourceIndex
 from rlzoo.data.mixed_order import interleave, source_shares
 from rlzoo.errors import UserError
-from rlzoo.utils.data_release import reads_as_before
 from rlzoo.utils.rng import shuffled
 
 # The data sets of a mixture take turns in a pattern that repeats after this many examples.
@@ -34,7 +33,7 @@ class MixedCorpusOrder:
         for source in self.pattern:
             self.earlier.append(self.counts[source])
             self.counts[source] += 1
-        if 0 in self.counts and not reads_as_before(0, 9):
+        if 0 in self.counts:
             name, _ = self.members[self.counts.index(0)]
             raise UserError(
                 f"Source {name!r} has a weight of {weights[name]:g}, which is less than 1 in"

@@ -16,8 +16,9 @@ from rlzoo.models.dequantization import dequantizing_options, read_quantization
 from rlzoo.models.gather import stored_weights, without_partitioning
 from rlzoo.models.images import auto_class
 from rlzoo.models.loading import disable_noise, has_remote_code
-from rlzoo.models.lora.adapters import ADAPTER, PolicyWeights, plain_name
+from rlzoo.models.lora.adapters import PolicyWeights, plain_name
 from rlzoo.models.lora.experts import adapter_of_experts
+from rlzoo.models.lora.stored_adapter import ADAPTER
 from rlzoo.models.model_files import saved_config
 from rlzoo.models.origin import stop_conditions
 from rlzoo.utils.atomic_files import write_json

@@ -15,7 +15,6 @@ from rlzoo.errors import UserError
 from rlzoo.models.images import has_text_class, tower_names
 from rlzoo.models.lora.adapted_linear import adapted_forward
 from rlzoo.models.lora.adapters import (
-    ADAPTER,
     adapted_names,
     keep_initial_adapters,
     linear_layers,
@@ -26,6 +25,7 @@ from rlzoo.models.lora.adapters import (
 )
 from rlzoo.models.lora.experts import is_expert_adapter
 from rlzoo.models.lora.merging import PLAIN_INITIALIZATIONS
+from rlzoo.models.lora.stored_adapter import ADAPTER
 from rlzoo.models.wrappers import is_peft
 
 TRANSLATED = {"r", "lora_alpha", "lora_dropout", "target_modules", "use_rslora"}

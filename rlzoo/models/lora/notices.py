@@ -11,9 +11,10 @@ from rlzoo.errors import UserError
 from rlzoo.models.adapter_paths import SEPARATOR, find_adapter, local_base, unmerged_adapters
 from rlzoo.models.images import takes_images
 from rlzoo.models.lora.adapted_model import SURVIVAL
-from rlzoo.models.lora.adapters import ADAPTER, lora_layers, lora_of
+from rlzoo.models.lora.adapters import lora_layers, lora_of
 from rlzoo.models.lora.continuing import is_continued
 from rlzoo.models.lora.from_peft import has_trained_adapters
+from rlzoo.models.lora.stored_adapter import ADAPTER
 from rlzoo.models.paths import local_folder
 from rlzoo.utils.cluster import is_first
 

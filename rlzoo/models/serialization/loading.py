@@ -16,8 +16,8 @@ import torch
 from lightning.fabric.utilities.data import AttributeDict
 from torch import Tensor, _weights_only_unpickler, serialization
 
-from rlzoo.compatibility.checkpoints import upgrade_best_weights
 from rlzoo.errors import UnreadableCheckpoint, first_line
+from rlzoo.migration.checkpoints import migrate_best_weights
 from rlzoo.models.serialization.nested import (
     ATTRIBUTE_DICTS,
     Converter,
@@ -143,7 +143,7 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
             return original(f, *args, **options)
         state = read(original, f, *args, **options)
         if isinstance(state, dict):
-            upgrade_best_weights(state)
+            migrate_best_weights(state)
         return state
 
     return torch_load.replaced_by(load)

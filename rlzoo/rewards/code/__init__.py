@@ -5,7 +5,7 @@ Begin with `reward.py`.
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.rewards.code.programs import last_program as last_program

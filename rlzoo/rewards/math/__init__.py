@@ -8,7 +8,7 @@ Begin with `verifier.py`, the reward, then `grading.py`.
 
 from typing import TYPE_CHECKING
 
-from rlzoo.compatibility import import_lazily
+from rlzoo.utils.lazy_exports import import_lazily
 
 if TYPE_CHECKING:
     from rlzoo.rewards.math.grading import grade as grade

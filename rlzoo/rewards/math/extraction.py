@@ -7,9 +7,6 @@ is the last line, or the last number or formula near the end of the response.
 
 If the prompt opens the thinking, `rlzoo.rewards.inputs.with_opening_tag` first adds that tag.
 
-With `legacy=True`, a function reads nested boxes, percent signs, escapes and line ends as rlzoo 0.8
-did. Data with a `parser_version` below 4 needs this to keep its reference answers.
-
 Responses come from models and may be hostile, so a pattern here must take linear time or get only a
 short piece of the text.
 """
@@ -114,12 +111,11 @@ def plain(text: str) -> str:
     return re.sub(r"(?![0-9])\d", lambda digit: str(int(digit[0])), text)
 
 
-def final_section(text: str, legacy: bool = False) -> str:
+def final_section(text: str) -> str:
     """Returns the text after a response's thinking, narrowed to its last `<answer>` if any."""
     # Remove wrapper tokens such as <response> or <|begin_of_solution|>, even inside a sentence.
-    text = re.sub(_MARK, " ", plain(without_thoughts(text, legacy)))
-    if not legacy:
-        text = text.replace("\r\n", "\n")
+    text = re.sub(_MARK, " ", plain(without_thoughts(text)))
+    text = text.replace("\r\n", "\n")
     tag = last_tag(text)
     return text if tag is None else tag
 
@@ -129,15 +125,13 @@ def may_have_sections(text: str) -> bool:
     return bool(_ANY_TAG.search(text)) or any(phrase in text for phrase in _PHRASES)
 
 
-def without_thoughts(text: str, legacy: bool = False) -> str:
+def without_thoughts(text: str) -> str:
     """Returns the text after the last thinking block, without wrapper tags such as <response>.
 
     Thinking that never ends is removed too, so the result may be "".
     """
     # Undo the double escaping of LaTeX commands. Three backslashes are a line break and a command.
-    if legacy and r"\\boxed" in text:
-        text = re.sub(r"\\\\(?=[A-Za-z])", r"\\", text)
-    elif text.count(r"\\boxed") > text.count(r"\\\boxed"):
+    if text.count(r"\\boxed") > text.count(r"\\\boxed"):
         text = re.sub(r"\\\\(\\\\)|\\(\\)(?=[A-Za-z{}%$])", r"\1\2", text)
     # GLM models mark the answer with special tokens instead of \boxed{}.
     if "<|begin_of_box|>" in text:
@@ -248,16 +242,15 @@ def final_answers(text: str) -> tuple[str, ...]:
     return tuple(reading + _continuation(rest, boxes[-1].content) for reading in readings)
 
 
-def _box_readings(text: str, boxes: list[Box], legacy: bool = False) -> tuple[str, ...]:
+def _box_readings(text: str, boxes: list[Box]) -> tuple[str, ...]:
     if not boxes:
         return ()
     rest = text[boxes[-1].end :]
-    if not legacy:
-        # A base model may go on to invent another question.
-        rest = _QUESTION_HEADING.split(rest, maxsplit=1)[0]
+    # A base model may go on to invent another question.
+    rest = _QUESTION_HEADING.split(rest, maxsplit=1)[0]
     if closing := list(_CLOSING.finditer(rest)):
         return (closing[-1][1],)
-    joined, nearby, _ = _last_boxes(text, boxes, legacy)
+    joined, nearby, _ = _last_boxes(text, boxes)
     return tuple(dict.fromkeys((", ".join(joined), ", ".join(nearby))))
 
 
@@ -289,13 +282,13 @@ def joined_boxes(text: str) -> list[str]:
     return _last_boxes(text, boxes)[0] if boxes else []
 
 
-def boxed_answer(text: str, legacy: bool = False) -> str | None:
+def boxed_answer(text: str) -> str | None:
     r"""Returns the content of the last `\boxed{...}` and any boxes joined to it, or None.
 
     If Minerva's closing sentence ("The final answer is X. I hope it is correct") follows the last
     box, its X is returned instead.
     """
-    return next(iter(_box_readings(text, closed_boxes(text, legacy), legacy)), None)
+    return next(iter(_box_readings(text, closed_boxes(text))), None)
 
 
 def encode_answer(answer: str) -> bytes:
@@ -324,7 +317,7 @@ def _has_joined_boxes(text: str, answer: str) -> bool:
     return ", " in answer and len(joined_boxes(text)) > 1
 
 
-def closed_boxes(text: str, legacy: bool = False) -> list[Box]:
+def closed_boxes(text: str) -> list[Box]:
     """Returns the closed, non-empty boxes of a text. A box within a box counts once."""
     # A stack of the braces that are still open. Each is stored with the number of \boxed answers
     # found before it.
@@ -337,9 +330,7 @@ def closed_boxes(text: str, legacy: bool = False) -> list[Box]:
             opened.append((token, len(boxes)))
         elif token[0] == "}" and opened:
             start, num_before = opened.pop()
-            if legacy and start["brace"] and len(boxes) > num_before:
-                boxes[num_before:] = [Box(start.start(), token.end(), boxes[-1].content)]
-            elif start["brace"] and len(boxes) - num_before == 2 and _are_operands(text, boxes):
+            if start["brace"] and len(boxes) - num_before == 2 and _are_operands(text, boxes):
                 content = text[start.end() : token.start()].replace(r"\boxed", "")
                 boxes[num_before:] = [Box(start.start(), token.end(), content)]
             # Several boxes within another stay separate, since they may be parts or guesses.
@@ -370,9 +361,7 @@ def _box_content(text: str, start: int, end: int, inner: list[Box]) -> str:
     return box.content
 
 
-def _last_boxes(
-    text: str, boxes: list[Box], legacy: bool = False
-) -> tuple[list[str], list[str], int]:
+def _last_boxes(text: str, boxes: list[Box]) -> tuple[list[str], list[str], int]:
     """Collects the last boxed value, and earlier ones that belong to the same answer.
 
     Returns the contents of those that are certainly joined, the contents of those that may be, and
@@ -397,7 +386,7 @@ def _last_boxes(
         start = box.start
         next_content = box.content
         if not is_repeated:
-            nearby.insert(0, box.content if legacy else _with_percent_sign(text, box))
+            nearby.insert(0, _with_percent_sign(text, box))
             if is_joined:
                 joined.insert(0, nearby[0])
     return joined, nearby, start

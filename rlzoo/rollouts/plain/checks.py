@@ -11,13 +11,13 @@ from lightning import Trainer
 from lightning.pytorch.loops import fetchers
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 
-from rlzoo.config.assembly.checks import check_data_parts
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
+from rlzoo.rollouts.checks import check_data_parts
 from rlzoo.utils.ranks import world
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
 
 # The other precisions make Lightning convert the batch, or need a loss scaler.
 PRECISIONS = ("32-true", "bf16-mixed")
@@ -30,7 +30,7 @@ def needs_algorithm(setting: str, fix: str) -> NoReturn:
     )
 
 
-def check_settings(data: RolloutDataModule) -> None:
+def check_settings(data: RolloutData) -> None:
     """Runs the checks that need neither the prompts nor the engine."""
     # A launcher's processes may not have formed a process group yet.
     num_processes = max(world()[1], int(os.environ.get("WORLD_SIZE", 1)))
@@ -48,7 +48,7 @@ def check_settings(data: RolloutDataModule) -> None:
             needs_algorithm(setting, "Remove the argument from RolloutDataModule")
 
 
-def check_parts(data: RolloutDataModule) -> None:
+def check_parts(data: RolloutData) -> None:
     """Checks the engine, the sampler and the prompts, once the data module has built them."""
     engine = capabilities(data.engine)
     if engine.runs_in_own_process:
@@ -112,7 +112,7 @@ def check_is_model(policy: object) -> None:
         )
 
 
-def check_has_trainer(data: RolloutDataModule) -> Trainer:
+def check_has_trainer(data: RolloutData) -> Trainer:
     """Returns the Trainer that asks for a data loader."""
     if data.trainer is None:
         raise UserError(

@@ -14,7 +14,7 @@ from rlzoo.rollouts.plain import checks
 from rlzoo.rollouts.plain.steps import PlainSteps
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
     from rlzoo.types import Rollouts
 
 
@@ -48,7 +48,7 @@ class PlainConnection:
             self.steps = PlainSteps(policy)
         return self.steps
 
-    def set_up(self, data: RolloutDataModule, policy: nn.Module) -> None:
+    def set_up(self, data: RolloutData, policy: nn.Module) -> None:
         """Builds the data module's components for a policy, and checks them."""
         self.close()
         self.waits_for_policy = False
@@ -56,7 +56,7 @@ class PlainConnection:
         data.set_up_for(self.use_policy(policy).training)
         checks.check_parts(data)
 
-    def open(self, data: RolloutDataModule, steps: PlainSteps) -> PlainSteps:
+    def open(self, data: RolloutData, steps: PlainSteps) -> PlainSteps:
         if not steps.is_open or self.saved_stream is not None:
             steps.open(data, self.saved_stream)
             self.saved_stream = None
@@ -80,7 +80,7 @@ class PlainConnection:
 
     # --- in a Trainer -----------------------------------------------------------------------
 
-    def set_up_module(self, data: RolloutDataModule, trainer: Trainer) -> None:
+    def set_up_module(self, data: RolloutData, trainer: Trainer) -> None:
         checks.check_trainer(trainer)
         policy = getattr(trainer.lightning_module, "policy", None)
         if policy is None:
@@ -89,7 +89,7 @@ class PlainConnection:
         else:
             self.set_up(data, policy)
 
-    def open_for_module(self, data: RolloutDataModule) -> PlainSteps:
+    def open_for_module(self, data: RolloutData) -> PlainSteps:
         """Returns the open steps of the Trainer's module, whose policy must exist by now."""
         module = checks.check_has_trainer(data).lightning_module
         policy = getattr(module, "policy", None)
@@ -104,9 +104,7 @@ class PlainConnection:
 
     # --- without a Trainer ------------------------------------------------------------------
 
-    def iterate(
-        self, data: RolloutDataModule, policy: nn.Module
-    ) -> Generator[Rollouts, None, None]:
+    def iterate(self, data: RolloutData, policy: nn.Module) -> Generator[Rollouts, None, None]:
         """Implements `RolloutDataModule.rollouts`.
 
         Each step connects again if needed, since the data module may have had other uses while this
@@ -125,7 +123,7 @@ class PlainConnection:
                 data.teardown("fit")
 
 
-def leave_trainer(data: RolloutDataModule) -> None:
+def leave_trainer(data: RolloutData) -> None:
     """Detaches the data module from the Trainer that has used it before, if any."""
     if data.trainer is not None and data.trainer.state.status == "running":
         raise UserError(

@@ -13,7 +13,6 @@ from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.causes import spread
 from rlzoo.engines.diagnosis.mismatch import LogprobCheck, MismatchMonitor
 from rlzoo.engines.diagnosis.sampling import TokenSample, is_truncated, refuse_drafts
-from rlzoo.engines.weight_sync import WeightSync, refuse_broken
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches
 from rlzoo.logs.details import details
 from rlzoo.memory.offload import NoOffload
@@ -21,11 +20,12 @@ from rlzoo.models.attention import is_packed
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.gradient_norms import response_norms
+from rlzoo.rollouts.weight_sync import WeightSync, refuse_broken
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
     from rlzoo.rollouts.generate import RolloutGenerator
     from rlzoo.samplers.base import Sampler
     from rlzoo.types import RolloutBatch, Rollouts
@@ -54,7 +54,7 @@ class PlainLearner:
         self,
         policy: PreTrainedModel,
         trainer: Placement,
-        data: RolloutDataModule,
+        data: RolloutData,
         generator: RolloutGenerator,
         weight_sync: WeightSync,
         mismatch: MismatchMonitor,

@@ -12,11 +12,9 @@ from typing import TYPE_CHECKING, Any
 from lightning import Trainer
 from torch import nn
 
-from rlzoo.config.assembly.plain_training import PlainTraining
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
 from rlzoo.engines.torch_modes import plain_torch_mode
-from rlzoo.engines.weight_sync import WeightSync
 from rlzoo.learning.requirements import record_requirements
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
@@ -25,14 +23,16 @@ from rlzoo.rollouts.learner import Horizon
 from rlzoo.rollouts.loader import UpdateLoader
 from rlzoo.rollouts.plain.checks import check_device
 from rlzoo.rollouts.plain.learner import PlainLearner, PlainLog
+from rlzoo.rollouts.plain.training import PlainTraining
+from rlzoo.rollouts.stream import RolloutStream
+from rlzoo.rollouts.weight_sync import WeightSync
 from rlzoo.samplers.filtering import select_and_weigh
 from rlzoo.utils.placement import WithoutTrainer
 from rlzoo.utils.warn_once import WarnOnce
 
 if TYPE_CHECKING:
-    from rlzoo.rollouts.datamodule import RolloutDataModule
+    from rlzoo.rollouts.data import RolloutData
     from rlzoo.rollouts.generate import RolloutGenerator
-    from rlzoo.rollouts.stream import RolloutStream
     from rlzoo.types import Prompt, Rollouts
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class PlainSteps:
         self.previous_state: dict[str, Any] | None = None
         self.is_open = False
 
-    def open(self, data: RolloutDataModule, saved: dict[str, Any] | None) -> None:
+    def open(self, data: RolloutData, saved: dict[str, Any] | None) -> None:
         """Opens the data module's stream. The engine starts when it is first needed.
 
         Args:
@@ -87,7 +87,8 @@ class PlainSteps:
         self.learner = PlainLearner(model, placement, data, generator, weight_sync, self.mismatch)
         self.stream_log = PlainLog(data.sampler)
         earlier = getattr(self, "stream", None)
-        self.stream = data.open_stream(generator, self.learner, self.stream_log, earlier=earlier)
+        self.stream = RolloutStream(data, generator, self.learner, self.stream_log)
+        self.stream.take_over(earlier)
         if saved is not None:
             generator.ledger.load_state_dict(saved["ledger"])
             self.stream.load_state_dict(saved)

@@ -16,7 +16,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from rlzoo.algos import PPO, PolicyAlgorithm
 from rlzoo.algos.base.correction import resolve_auto_cap
-from rlzoo.loop import updates
+from rlzoo.loop import step as updates
 from rlzoo.loop.extension import seeded_random
 from rlzoo.rewards.base import Verdict
 from rlzoo.testing.findings import describe_error

@@ -13,12 +13,12 @@ from rlzoo import GRPO, RolloutDataModule
 from rlzoo.algos.base.correction import resolve_auto_cap
 from rlzoo.algos.base.needs import ignores
 from rlzoo.config.composition import compose_config
-from rlzoo.config.folder import conf_dir
 from rlzoo.learning.losses import LossOutput
 from rlzoo.loop.supervised.sft import SFT
 from rlzoo.models.checkpoints import run_state
 from rlzoo.models.head_dtype import has_float32_head
 from rlzoo.models.vocabulary import has_float32_output
+from rlzoo.utils.conf_folder import conf_dir
 from tests.helpers import warm, zoo
 from tests.helpers.recorded import recorded_rollouts
 from tests.helpers.toy_runs import varied
@@ -193,7 +193,7 @@ def test_trainer_gets_both_and_a_released_one_neither(tmp_path, monkeypatch, cap
     on_any_device = "rlzoo.models.head_dtype.wants_float32_head"
     monkeypatch.setattr(on_any_device, lambda head_dtype, on_gpu: head_dtype != "model")
     lines = []
-    monkeypatch.setattr("rlzoo.loop.rollout.rank_zero_info", lines.append)
+    monkeypatch.setattr("rlzoo.loop.wiring.rank_zero_info", lines.append)
     checkpoint = tmp_path / "last.ckpt"
     assert fit(tmp_path, 1) == (2, {True})
     save_as_released(checkpoint)

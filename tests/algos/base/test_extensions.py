@@ -14,7 +14,7 @@ from rlzoo.algos import GRPO, IterativeDPO
 from rlzoo.errors import UserError
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop import prepare_updates
-from rlzoo.loop.updates import compute_advantages, training_groups
+from rlzoo.loop.step import compute_advantages, training_groups
 from rlzoo.types import Credit, NoSuchScore, Update
 from tests.conftest import make_tiny_model
 from tests.helpers import warm

@@ -12,7 +12,7 @@ import torch
 from rlzoo.algos.base.microbatch import corrected_batch
 from rlzoo.algos.base.passes import LogprobPasses
 from rlzoo.learning.losses import clipped_surrogate_loss, engine_old_logprobs
-from rlzoo.loop.updates import compute_advantages
+from rlzoo.loop.step import compute_advantages
 from rlzoo.types import RolloutBatch, Update
 from tests.helpers import warm
 from tests.helpers.recorded import recorded_rollouts

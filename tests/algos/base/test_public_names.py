@@ -3,12 +3,9 @@
 import re
 from pathlib import Path
 
-import pytest
 from lightning import LightningModule
 
-from rlzoo import GRPO, PolicyAlgorithm
-from rlzoo.compatibility.moved_methods import MovedMethods
-from rlzoo.compatibility.old_names import DECLARATIONS
+from rlzoo import PolicyAlgorithm
 from rlzoo.utils.introspection import constructor_signature
 
 PAGE = Path(__file__).parents[3] / "docs" / "extending.md"
@@ -20,7 +17,6 @@ PARTS = {
     *("divisor", "float_buffers", "from_data", "has_auto_microbatches", "is_built"),
     *(
         "checkpoint_preparer",
-        "fuses_bfloat16_norms",
         "has_auto_tis_cap",
         "warn_once",
         "part_weights",
@@ -42,24 +38,12 @@ def public(names):
 
 
 def test_every_public_name_of_the_class_is_documented():
-    own = public(dir(PolicyAlgorithm)) - {*dir(LightningModule), *dir(MovedMethods), *DECLARATIONS}
+    own = public(dir(PolicyAlgorithm)) - {*dir(LightningModule)}
     assert own - documented_names() == set()
     assert {"select", "frozen_groups", "traits"} <= own
-
-
-def test_base_class_defines_no_deprecated_name():
-    for cls in PolicyAlgorithm.__mro__:
-        assert cls is MovedMethods or not public(vars(cls)) & public(vars(MovedMethods))
 
 
 def test_attributes_are_arguments_or_parts():
     own = public(vars(PolicyAlgorithm("tiny"))) - {*vars(LightningModule())}
     arguments = constructor_signature(PolicyAlgorithm).parameters.keys()
     assert own - arguments - documented_names() == PARTS
-
-
-@pytest.mark.filterwarnings("error::rlzoo.compatibility.OldNameWarning")
-def test_algorithm_may_use_a_former_name_for_its_own_attribute():
-    algo = GRPO("tiny")
-    algo.model_name = "mine"
-    assert algo.model_name == "mine"

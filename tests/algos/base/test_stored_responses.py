@@ -17,7 +17,7 @@ from rlzoo.data.lazy import as_lazy
 from rlzoo.errors import UserError
 from rlzoo.logs.status import read_status
 from rlzoo.loop import prepare_updates, stored_responses
-from rlzoo.loop.updates import missing_signal
+from rlzoo.loop.checks.signal import missing_signal
 from rlzoo.samplers import PODS
 from rlzoo.types import Episode
 from tests.helpers import warm
@@ -128,7 +128,7 @@ def test_wrong_result_of_the_hook_is_explained(result, message, monkeypatch):
     monkeypatch.setattr(stored_responses, "all_gather", lambda own: [own, []])
     algo = replaying("grpo", result, configure=False)
     with pytest.raises(UserError, match=f"GRPO.stored_responses returned .*{message}"):
-        stored_responses.get_stored_responses(algo, recorded_rollouts())
+        prepare_updates(recorded_rollouts(), algo)
 
 
 class Kills(Callback):

@@ -20,7 +20,7 @@ from rlzoo.engines.servers.scoring import SAMPLE, ScoringServer
 from rlzoo.environments import Environment
 from rlzoo.environments.examples import calculator
 from rlzoo.errors import UserError
-from rlzoo.loop.updates import missing_signal
+from rlzoo.loop.checks.signal import missing_signal
 from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import sequence_logprobs
 from rlzoo.models.tokenizer import load_tokenizer

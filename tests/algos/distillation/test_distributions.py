@@ -20,7 +20,7 @@ from rlzoo.algos.distillation.divergence import (
 from rlzoo.config.composition import compose_config
 from rlzoo.config.names import full_name
 from rlzoo.errors import UserError
-from rlzoo.loop.updates import missing_signal
+from rlzoo.loop.checks.signal import missing_signal
 from rlzoo.memory.formulas import DIVERGENCE_TILES
 from rlzoo.models.policy import load_policy
 from rlzoo.models.vocabulary import TILE_ELEMENTS

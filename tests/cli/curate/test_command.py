@@ -15,9 +15,9 @@ import rlzoo.cli.curate.rules
 from rlzoo.cli.curate.__main__ import configuration
 from rlzoo.cli.curate.command import curate
 from rlzoo.cli.curate.stage import STAGE_ONLY
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
+from rlzoo.utils.conf_folder import conf_dir
 from tests.helpers.forked import Program
 
 pytestmark = pytest.mark.slow

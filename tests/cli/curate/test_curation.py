@@ -7,8 +7,8 @@ from datasets import Dataset
 
 from rlzoo.cli.curate.pipeline import report, run_stages
 from rlzoo.cli.curate.stage import Sifted
-from rlzoo.config.records import Record
 from rlzoo.errors import UserError
+from rlzoo.records.record import Record
 
 ROWS = Dataset.from_dict(
     {

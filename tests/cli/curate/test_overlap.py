@@ -16,10 +16,10 @@ from hydra import compose, initialize_config_dir
 from hydra.utils import instantiate
 
 from rlzoo.cli.curate.overlap import Overlap
-from rlzoo.config.folder import conf_dir
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
+from rlzoo.utils.conf_folder import conf_dir
 from tests.data.shared_data import DATA, needs_data
 
 REWORDED = [json.loads(line) for line in Path(__file__).with_name("reworded.jsonl").open()]

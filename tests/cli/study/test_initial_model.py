@@ -12,14 +12,14 @@ from rlzoo.cli.study.changes import FINGERPRINT, record_start
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.output import StudyOutput
 from rlzoo.cli.study.variants import Job, read_study
-from rlzoo.config.digests import file_digests
-from rlzoo.config.records import Record
 from rlzoo.evaluation.model import find_model
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.evaluation.report.comparison.formats import data_frame, parts
 from rlzoo.evaluation.report.comparison.results import Benchmark, Design, Result
 from rlzoo.evaluation.report.comparison.study_files import read_results, write_results
 from rlzoo.evaluation.report.comparison.table import compare_results
+from rlzoo.records.digests import file_digests
+from rlzoo.records.record import Record
 from tests.evaluation.report.generated import write_evaluation, write_run
 
 TRAINED = Evaluation((), (), {})

@@ -14,14 +14,11 @@ from rlzoo.cli.study import command as study
 from rlzoo.cli.study.__main__ import main as study_main
 from rlzoo.cli.study.evaluation import plan_evaluation
 from rlzoo.cli.study.settings import variant_settings
-from rlzoo.compatibility.digests import block_digest
-from rlzoo.compatibility.records import upgrade_fingerprint
-from rlzoo.config.comparison import compare
-from rlzoo.config.effects import Caller
-from rlzoo.config.records import Record, make_record
-from rlzoo.config.user_code import used_code
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.results import Result
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import make_record
+from rlzoo.records.user_code import used_code
 from tests.config.assembly.records import noticed
 from tests.evaluation.report.generated import write_evaluation
 
@@ -158,25 +155,6 @@ def test_setting_that_a_later_version_adds_is_no_change():
     after = {"algo": {"a": 1.0, "b": 2, "log": "out/log"}, "debug": True}
     assert changes_since(before, after) == ["algo.b: null -> 2"]
     assert changes_since(replace(before, version="0.0.1"), after) == []
-
-
-def test_later_parser_is_no_change_of_a_released_study():
-    before = Record.from_dict(upgrade_fingerprint({"data.parser_version": 2}, {}))
-    assert changes_since(before, {"data": {"parser_version": 3}}) == []
-
-
-def test_released_digest_of_weights_is_read():
-    name = "model/model.safetensors"
-    stored = {"model.path": "model", f"file {name}": block_digest(Path(name)).hex()}
-
-    def differences():
-        now = record({"model": {"path": "model"}})
-        before = Record.from_dict(upgrade_fingerprint(stored, now.digests))
-        return [*map(str, compare(before, now))]
-
-    assert differences() == []
-    edit(name, "weights", "Weights")
-    assert differences() == [f"{name} has changed"]
 
 
 @pytest.fixture

@@ -4,13 +4,13 @@ import pytest
 from lightning import Callback
 
 from rlzoo.config.assembly.resolve import resolve
-from rlzoo.config.assembly.run_record import command_record
 from rlzoo.config.choices import algorithm_choice
-from rlzoo.config.comparison import compare
-from rlzoo.config.effects import ALLOW, Caller
 from rlzoo.config.python_overrides import configured_by
-from rlzoo.config.records import Record
+from rlzoo.config.records import command_record
 from rlzoo.config.schema import check_settings
+from rlzoo.records.comparison import compare
+from rlzoo.records.effects import ALLOW, Caller
+from rlzoo.records.record import Record
 from tests.helpers import warm
 from tests.lightning_table.programs import make_trainer
 

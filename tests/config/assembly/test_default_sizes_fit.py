@@ -11,12 +11,12 @@ from rlzoo import RolloutDataModule
 from rlzoo.config.assembly.build_inputs import Given
 from rlzoo.config.assembly.resolve import resolve_data
 from rlzoo.config.assembly.sizes import resolve_sizes
-from rlzoo.config.choices import option_names
 from rlzoo.data.sizes import DataSize, Sizes, fit_sizes
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import check_epoch
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import Auto, Uniform
+from rlzoo.utils.conf_folder import option_names
 from rlzoo.utils.targets import build
 from tests.config.composed import compose
 

@@ -6,14 +6,14 @@ import pytest
 from torch.optim import AdamW
 
 from rlzoo import GRPO, PPO, RolloutDataModule
-from rlzoo.compatibility.records import upgrade_command_record
-from rlzoo.config.choices import option_names
 from rlzoo.config.composition import algorithm_file, compose_node
-from rlzoo.config.effects import Caller
 from rlzoo.config.names import to_container
-from rlzoo.config.records import Record
 from rlzoo.loop.supervised import SFTDataModule
+from rlzoo.migration.records import record_of_command
 from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.records.effects import Caller
+from rlzoo.records.record import Record
+from rlzoo.utils.conf_folder import option_names
 from rlzoo.utils.targets import build, target_of
 from tests.config.assembly.records import noticed, record_of, resolve_command, trainer_record
 
@@ -26,7 +26,7 @@ def differences(folder, algo, data, resolved):
     """The changes that each of four resumes names, by the origin of its checkpoint."""
     of_trainer = trainer_record(folder, algo, data)
     of_command = record_of(resolved)
-    released = Record.from_dict(upgrade_command_record({"config": resolved.config}))
+    released = Record.from_dict(record_of_command({"config": resolved.config}))
     named = {
         "trainer": noticed(of_trainer, of_command, Caller.TRAINER),
         "command": noticed(of_command, of_trainer, Caller.TRAINER),

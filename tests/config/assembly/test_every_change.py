@@ -6,14 +6,14 @@ from functools import cache
 import pytest
 
 from rlzoo import GRPO, GVM, RolloutDataModule
+from rlzoo.algos.base.settings import NOT_SETTINGS, OF_DATA_MODULE
 from rlzoo.cli.study.changes import variant_record
 from rlzoo.cli.study.variants import Variant
-from rlzoo.config.assembly.run_config import NOT_SETTINGS, OF_DATA_MODULE
-from rlzoo.config.assembly.run_record import COMPONENTS, OF_OTHER_NODES
-from rlzoo.config.comparison import compare
 from rlzoo.config.signatures import class_signature
 from rlzoo.config.texts import text
 from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.loop.run_record import COMPONENTS, OF_OTHER_NODES
+from rlzoo.records.comparison import compare
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.values import fits

@@ -9,11 +9,11 @@ from lightning import Trainer
 from omegaconf import OmegaConf
 
 from rlzoo import GRPO, PPO, RAFT, IterativeDPO, RolloutDataModule
-from rlzoo.config.assembly.run_config import algorithm_arguments
-from rlzoo.config.descriptions import plain_items
+from rlzoo.algos.base.settings import algorithm_arguments
 from rlzoo.errors import UserError
+from rlzoo.launch.overview import describe_algorithm
 from rlzoo.logs.trackers import TensorBoard
-from rlzoo.loop.launch.overview import describe_algorithm
+from rlzoo.records.descriptions import plain_items
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.targets import build
 from tests.config.assembly.records import resolve_command

@@ -19,11 +19,11 @@ from rlzoo.data.environment import make_environment
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError
+from rlzoo.launch.preflight import warn_unused
 from rlzoo.logs.ledger import Limits
 from rlzoo.logs.limits import StepCosts
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.costs import ExpectedCosts, describe_costs
-from rlzoo.loop.launch.preflight import warn_unused
 from rlzoo.samplers import GVM, Dynamic
 from tests.config.composed import compose
 from tests.helpers import warm

@@ -15,7 +15,6 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import begun_in
 from tests.helpers import warm
 
 pytest.importorskip("reasoning_gym", reason="the extra `tasks` is not installed")
@@ -195,9 +194,3 @@ def test_logical_formula_in_brackets_is_not_taken_for_code():
     for name in ("countdown", "puzzle24", "simple_integration", "polynomial_multiplication"):
         _, evaluates = grading.load_scorer(name, "{}", None)
         assert evaluates, name
-
-
-def test_source_built_before_a_resume_keeps_repeated_levels():
-    prompts = ReasoningGymPrompts(levels=[1, 0, 1])
-    with begun_in("0.8.0"):
-        assert prompts.levels == [1, 0, 1]

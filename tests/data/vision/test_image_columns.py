@@ -17,7 +17,7 @@ from rlzoo.data.lazy import hash_prompts
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.saved_rows import save_rows
 from rlzoo.errors import UserError
-from rlzoo.loop.launch.inputs import check_files
+from rlzoo.launch.inputs import check_files
 from rlzoo_bench.families._tiny_image_models import noise
 from tests.data.vision.image_rows import chat, in_base64, load, pixels, to_bytes, url, write
 

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from rlzoo.config.folder import conf_dir
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.servers.guard import RequireKey
 from rlzoo.engines.servers.http import Replicas
@@ -18,6 +17,7 @@ from rlzoo.engines.servers.weight_transfer import sync_client
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
+from rlzoo.utils.conf_folder import conf_dir
 from tests.engines.servers.recording_server import LENGTHS, recorder
 
 KEY = "a key that nobody guesses"

@@ -16,7 +16,7 @@ from rlzoo.evaluation.report.objective import (
 )
 from rlzoo.learning.advantages import response_advantages
 from rlzoo.loop import prepare_updates
-from rlzoo.loop.updates import compute_advantages, training_groups
+from rlzoo.loop.step import compute_advantages, training_groups
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.samplers import PODS
 from tests.helpers import zoo

@@ -59,7 +59,11 @@ class Steps:
         )
         source = SimpleNamespace(template=template)
         data = SimpleNamespace(
-            tokenizer=tokenizer, params=params, max_prompt_tokens=40, source=source
+            make_reward=as_reward,
+            tokenizer=tokenizer,
+            params=params,
+            max_prompt_tokens=40,
+            source=source,
         )
         self.run = SimpleNamespace(generator=self.inner, ledger=ledger, row={})
         self.generator = ResponseGenerator(self.inner, data, lambda: None)

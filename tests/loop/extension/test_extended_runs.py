@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from rlzoo import GRPO, RolloutDataModule
-from rlzoo.config.folder import conf_dir
 from rlzoo.logs.loggers import read_metrics
+from rlzoo.utils.conf_folder import conf_dir
 from rlzoo_bench.gpu._gpu_items import extended_steps
 from rlzoo_bench.gpu._gpu_workspace import ItemReport, Workspace
 from tests.helpers import forked, warm

@@ -18,7 +18,6 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.supervised import SFT
 from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.types import Prompt
-from rlzoo.utils.first_release import begun_in
 from tests.helpers import warm
 from tests.helpers.zoo import calm_model
 from tests.loop.supervised.sft_runs import (
@@ -224,8 +223,6 @@ def test_a_pass_over_a_small_corpus_has_each_example_once(size):
     pairs = [("q", "a" * length) for length in range(1, size + 1)]
     data = data_of(pairs)
     assert sorted(pair for i in range(size // 4) for pair in data.examples(i)) == pairs
-    with begun_in("0.8.0"):
-        assert len({*data_of(pairs).examples(0)}) <= 2
 
 
 @pytest.mark.parametrize("dtype", ["uint16", "uint32", "int32"])

@@ -219,7 +219,7 @@ def test_command_finds_the_first_checkpoint_from_another_directory(hacked, tmp_p
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "has_command"),
-    [("__main__.c", False), ("rlzoo.config.local.c", False), ("mine.__main__.c", True)],
+    [("__main__.c", False), ("rlzoo.records.local.c", False), ("mine.__main__.c", True)],
 )
 def test_command_needs_importable_rewards(hacked, tmp_path, target, has_command):
     (tmp_path / "rollouts").symlink_to(hacked / "rollouts")

@@ -9,10 +9,10 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import AutoModelForCausalLM
 
 from rlzoo import GRPO, GVM, PODS, RAFT, Dynamic, Uniform
-from rlzoo.config.assembly.connection import connect
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
+from rlzoo.loop.connection import connect
 from rlzoo.models.paths import TINY
 from rlzoo.rollouts.plain.learner import PlainLearner
 from tests.helpers import toy_runs

@@ -8,7 +8,6 @@ from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlzoo.compatibility.folders import is_run
 from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import TRAINING, read_conditions
 from rlzoo.evaluation.provenance import have_same_weights, is_training_run, run_around
@@ -30,6 +29,7 @@ from rlzoo.evaluation.report.comparison.warning_notes import read_run_warnings
 from rlzoo.evaluation.scores import FIGURES, stored_suites
 from rlzoo.logs.run_settings import latest_settings, read_settings
 from rlzoo.logs.status import has_ended
+from rlzoo.utils.known_files import is_run
 
 # The folder to which `TrainedRun.evaluate` writes if it is called with no settings, or with only
 # `k`.

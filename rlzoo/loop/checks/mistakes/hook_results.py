@@ -87,16 +87,15 @@ def checked_indices(group: Any, source: str, count: int) -> list[int]:
     return [i % count for i in indices]
 
 
-def shaped_rewards(algo: PolicyAlgorithm, rollouts: Rollouts) -> Tensor:
-    """Calls `shape_rewards`, and returns its result as [N] float32."""
-    rewards = algo.shape_rewards(rollouts)
-    return as_vector(rewards, source_of(algo, "shape_rewards"), len(rollouts)).float()
+def checked_rewards(algo: PolicyAlgorithm, result: Any, count: int) -> Tensor:
+    """Converts what `shape_rewards` returned for `count` responses to [N] float32."""
+    return as_vector(result, source_of(algo, "shape_rewards"), count).float()
 
 
-def checked_credit(algo: PolicyAlgorithm, rollouts: Rollouts) -> Credit:
-    """Calls `compute_advantages`, and returns its result as tensors."""
+def checked_credit(algo: PolicyAlgorithm, result: Any, rollouts: Rollouts) -> Credit:
+    """Converts what `compute_advantages` returned to tensors."""
     hook = f"{type(algo).__name__}.compute_advantages"
-    credit = as_credit(algo.compute_advantages(rollouts), len(rollouts), hook)
+    credit = as_credit(result, len(rollouts), hook)
     targets = {name: squeeze_single(x, rollouts) for name, x in credit.targets.items()}
     return Credit(squeeze_single(credit.advantages, rollouts), targets)
 

@@ -1,0 +1,79 @@
+"""Checks that the sampler, the engine and the data are compatible."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from typing import TYPE_CHECKING
+
+from rlzoo.engines.capabilities import check_takes_episodes
+from rlzoo.errors import UserError
+from rlzoo.logs.limits import Limits
+from rlzoo.samplers.base import Sampler, Uniform
+from rlzoo.samplers.gvm import GVM
+from rlzoo.samplers.hook_results import checked_bounds
+
+if TYPE_CHECKING:
+    from rlzoo.rollouts.data import RolloutData
+
+log = logging.getLogger(__name__)
+
+
+def check_data_parts(data: RolloutData) -> None:
+    """Runs those of the checks of `check_parts` that need no algorithm."""
+    if data.environment is not None:
+        check_takes_episodes(data.engine)
+    largest_group(data)
+    check_sampler(data, Limits())
+
+
+def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None:
+    """Raises a UserError if an adaptive sampler has no room to vary its group sizes.
+
+    That happens if the mean group size equals its lower or upper bound.
+    """
+    if mean not in (least, most) or isinstance(allocator, Uniform):
+        return
+    key, change = (allocator.least_key, "Lower") if mean == least else ("n_max", "Raise")
+    raise UserError(
+        f"{type(allocator).__name__} would behave like uniform sampling: with "
+        f"sampler.{key}={mean:.0f} and datamodule.responses_per_prompt={mean:.0f}, every prompt "
+        f"gets the same number of responses. {change} the first setting, or use sampler=uniform."
+    )
+
+
+def largest_group(data: RolloutData) -> int:
+    """Returns the sampler's largest group size. Raises a UserError if its bounds do not work."""
+    prompts = data.prompts_per_allocation
+    total = data.responses_per_allocation
+    least, most = checked_bounds(data.sampler, prompts, total)
+    if data.replay is None and prompts > 1:
+        check_choice(data.sampler, least, most, total / prompts)
+    return most
+
+
+def check_sampler(data: RolloutData, limits: Limits) -> None:
+    """Raises a UserError if a custom sampler's `estimates` has the old `prompt_ids` argument.
+
+    It also warns of biased weights, and if the first pilots alone reach `limits.max_responses`.
+    """
+    sampler: Sampler = data.sampler
+    if "prompt_ids" in inspect.signature(sampler.estimates).parameters:
+        raise UserError(
+            f"{type(sampler).__name__}.estimates receives prompts, not their ids. Rename its "
+            "argument to `prompts` and use `prompt.id`."
+        )
+    if isinstance(sampler, GVM) and not sampler.pilots and sampler.weighting == "unbiased":
+        log.warning(
+            "sampler.pilots=0 with sampler.weighting=unbiased is biased: a prompt's pass rate is "
+            "estimated from the same responses that it weights. Use "
+            "sampler.weighting=per_prompt_mean, or raise sampler.pilots."
+        )
+    pilots = sampler.pilots * data.prompts_per_allocation
+    if pilots and limits.max_responses is not None and pilots >= limits.max_responses:
+        log.warning(
+            f"The first {pilots:,} pilot rollouts (sampler.pilots={sampler.pilots} for each of "
+            f"{data.prompts_per_allocation} prompts) use up "
+            f"limits.max_responses={limits.max_responses:,}, so the run will end after its first "
+            "rollout step."
+        )
