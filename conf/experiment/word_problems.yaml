@@ -4,6 +4,7 @@ defaults:
   - override /model: hf
   - override /data: mawps
   - override /data/template: number
+  - override /sampler: auto
   - _self_
 model:
   path: HuggingFaceTB/SmolLM2-360M-Instruct

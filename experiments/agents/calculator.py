@@ -78,6 +78,7 @@ def main() -> None:
         rlzoo.train(
             model=taught_policy(),
             run_dir=str(OUTPUTS / f"calculator-{name}"),
+            sampler="auto",
             lr=2e-4,
             data="arithmetic",
             families=["long_sums"],

@@ -54,11 +54,12 @@ class Recorder(Callback):
 
 
 def run_rlzoo(folder: Path, seed: int, responses: int) -> None:
-    """The command of `make run`, without validation, checkpoints and report."""
+    """Runs GRPO with `sampler=auto`, without validation, checkpoints and report."""
     target = "experiments.time_to_accuracy.compare.Recorder"
     settings = [
         *("callbacks.validation=null", "callbacks.checkpoint=null", "callbacks.export=null"),
         *(f"+callbacks.recorder={{_target_: {target}, folder: {folder}}}", "report=false"),
+        "sampler=auto",
         *(f"seed={seed}", f"limits.max_responses={responses}", f"run_dir={folder}"),
     ]
     start(Path(sys.executable), folder, ["-m", "rlzoo.run", *settings])

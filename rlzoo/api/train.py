@@ -95,7 +95,7 @@ def train(
 ) -> TrainedRun:
     """Trains a model with reinforcement learning, like `rlzoo run`.
 
-    The defaults are GRPO, the sampler "auto", the model "tiny", the data "arithmetic" and the
+    The defaults are GRPO, the sampler "uniform", the model "tiny", the data "arithmetic" and the
     reward "math". Unlike `rlzoo run`, it uses a GPU by default if there is one.
 
     Args:

@@ -535,12 +535,24 @@ def missing_option_message(error: MissingConfigException, parsed: Sequence[Overr
     )
 
 
+def samplers_with(key: str) -> list[str]:
+    """Returns the files of conf/sampler that have a setting such as `sampler.pool`."""
+    group, _, name = key.partition(".")
+    files = sorted((conf_dir() / group).glob("*.yaml")) if group == "sampler" else []
+    return [file.stem for file in files if name in yaml.safe_load(file.read_text("utf-8"))]
+
+
 def unknown_key_message(unknown: Override, config_name: str, keys: Sequence[str]) -> str:
     """Returns the error message for an unknown key, with suggestions from the valid `keys`."""
     key = unknown.key_or_group
     value = str(unknown.input_line).partition("=")[2]
     if re.fullmatch(r"callbacks\.\w+", key) and re.fullmatch(IMPORT_PATH, value):
         return f"{unknown.input_line}: to add a callback, write +{key}._target_={value}."
+    if config_name == "train" and (samplers := samplers_with(key)):
+        return (
+            f"{unknown.input_line}: the chosen sampler has no such setting. Remove it, or choose a"
+            f" sampler that has it: {' or '.join(f'sampler={name}' for name in samplers)}."
+        )
     if not key.startswith("hydra"):
         keys = [x for x in keys if x.split(".")[0] != "hydra" and not x.endswith("_target_")]
     names = next((names for names in SYNONYMS if key.rpartition(".")[2] in names), set())

@@ -12,6 +12,7 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.callbacks.state import Run
+from rlzoo.config.assembly.resumed import FORMER_DEFAULT_SAMPLER
 from rlzoo.errors import UserError
 from rlzoo.export import write_card
 from rlzoo.logs.early_ends import main_fact
@@ -294,4 +295,7 @@ def choices(cfg: DictConfig) -> dict[str, Any]:
         # A custom class is labelled with its class name.
         if not target.startswith("rlzoo.") or ".local." in target:
             labels[group] = target.rpartition(".")[2]
+        elif target == FORMER_DEFAULT_SAMPLER:
+            # A resumed run may keep this sampler, although Hydra has chosen the default.
+            labels[group] = "auto"
     return labels | {"seed": cfg.seed}

@@ -451,7 +451,6 @@ class TrainKwargs(TypedDict, total=False):
     pipeline: Any
     plan: Any
     policy: Any
-    pool: Any
     power: Any
     precision: Any
     preemption: Any

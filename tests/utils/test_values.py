@@ -145,7 +145,7 @@ MISFITS = {
     "+reward.parts.accuracy.wight=2": "Did you mean reward.parts.accuracy.weight?",
     "+reward.parts.foo=3": "reward.parts.foo must be a mapping with a _target_",
     "+reward.parts.foo={_target_: rlzoo.rewards.parts.box}": "reward.parts.foo._target_=",
-    "+sampler.foo=3": "sampler.foo is not an argument of Auto",
+    "+sampler.foo=3": "sampler.foo is not an argument of Uniform",
     "~data": "data",
     "~val_every": "val_every is required",
     "~trainer.devices": "trainer.devices is required",

@@ -28,6 +28,7 @@ from rlzoo_bench.helpers._interleaved import children_seconds, figures, one_core
 ENGINES = ("transformers", "vllm")
 ONE_STEP = (
     "algo=grpo",
+    "sampler=auto",
     "num_threads=1",
     "data.num_train=64",
     "data.num_val=4",

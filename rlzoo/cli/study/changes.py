@@ -9,6 +9,7 @@ from typing import Any
 
 from rlzoo.cli.study.settings import RUN_DIR, is_branch, variant_settings
 from rlzoo.cli.study.variants import Job, Variant
+from rlzoo.config.assembly.resumed import SAMPLER_CLASS, is_changed_default
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, first_line
 from rlzoo.evaluation.report.comparison.results import Labels, Result
@@ -18,7 +19,7 @@ from rlzoo.logs.status import has_ended, read_json
 from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.migration import NOT_COMPARABLE, migrated_record
 from rlzoo.models.weight_digests import weight_digests
-from rlzoo.records.comparison import compare, summary, with_action
+from rlzoo.records.comparison import Difference, compare, summary, with_action
 from rlzoo.records.digests import short_digest
 from rlzoo.records.effects import REFUSE, WARN, Caller
 from rlzoo.records.record import Record, keys_of_outputs, make_record
@@ -84,8 +85,7 @@ def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
 
     Unchanged runs are left out.
 
-    For an interrupted run, only changes of files and code count, because resuming it compares the
-    settings anyway.
+    For an interrupted run, only the changes that its resume would not notice count.
 
     Raises:
         UserError: a variant that has stored runs has invalid overrides.
@@ -117,11 +117,20 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
         return [NOT_COMPARABLE]
     before = Record.from_dict(migrated_record(stored))
     will_resume = not has_ended(run_dir) and locate_checkpoint("last", run_dir).exists()
-    differences = [x for x in compare(before, now) if x.is_digest or not will_resume]
+    differences = [x for x in compare(before, now) if not will_resume or escapes_resume(x)]
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
         print(f"{run_dir.name} was run with different defaults: {summary(doubtful)}.")
     refused = with_action(differences, Caller.STORED_RESULT, REFUSE)
     return [summary(refused)] if refused else []
+
+
+def escapes_resume(difference: Difference) -> bool:
+    """Returns whether a resume could continue with a difference that makes the run outdated.
+
+    A resumed run keeps the defaults with which it began, while the study's new runs get today's.
+    """
+    key = difference.key
+    return difference.is_digest or key == SAMPLER_CLASS or is_changed_default(key)
 
 
 def departures(stored: Mapping[str, Any], run_dir: Path) -> list[str]:

@@ -12,7 +12,7 @@ from typing import Any
 from rlzoo.algos.base.settings import recorded_lr
 from rlzoo.config.assembly.learning_rate import is_lr_unset, keys_reading_lr
 from rlzoo.config.import_guard import resumed_settings
-from rlzoo.config.origins import is_set_by_user
+from rlzoo.config.origins import Origin, is_set_by_user, origin_of
 from rlzoo.config.placeholders import written_values
 from rlzoo.config.settings import Settings, add_settings, set_setting
 from rlzoo.migration.settings import FIRST_GVM
@@ -33,6 +33,10 @@ CHANGED_DEFAULTS = (
     *(f"algo.{name}" for name in ("tis_cap", "head_dtype", "old_logprobs", "max_logprob_gap")),
     *(f"sampler.{name}" for name in (*FIRST_GVM, "discount")),
 )
+SAMPLER_CLASS = "sampler._target_"
+DEFAULT_SAMPLER = "rlzoo.samplers.Uniform"
+# A resume takes no other class from a checkpoint.
+FORMER_DEFAULT_SAMPLER = "rlzoo.samplers.Auto"
 
 
 def keep_recorded_settings(
@@ -53,6 +57,8 @@ def keep_recorded_settings(
     exact = cfg.get("resume", "exact") == "exact"
     resumed = recorded_settings(checkpoint, state, saved, exact)
     if began_in_other_version(state):
+        if has_changed_default_sampler(cfg, resumed):
+            add_settings(cfg.sampler, resumed["sampler"])
         for key in changed_defaults(cfg, resumed):
             set_setting(cfg, key, value_at(resumed, key))
         if "algo" in cfg and is_lr_unset(cfg) and keys_reading_lr(cfg):
@@ -64,9 +70,27 @@ def keep_recorded_settings(
 def changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> Iterator[str]:
     """Yields the keys of `CHANGED_DEFAULTS` that the run has recorded and the user does not set."""
     for key, value in leaves(written_values(cfg)):
-        is_listed = any(fnmatchcase(key, pattern) for pattern in CHANGED_DEFAULTS)
-        if is_listed and not is_set_by_user(cfg, key) and value_at(resumed, key, value) != value:
+        is_default = is_changed_default(key) and not is_set_by_user(cfg, key)
+        if is_default and value_at(resumed, key, value) != value:
             yield key
+
+
+def is_changed_default(key: str) -> bool:
+    return any(fnmatchcase(key, pattern) for pattern in CHANGED_DEFAULTS)
+
+
+def has_changed_default_sampler(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
+    """Returns whether the run began with the former default sampler, and `cfg` chooses none.
+
+    A Trainer's data module, whose settings have no `algo`, has always had the same default.
+    """
+    if "algo" not in cfg or value_at(resumed, SAMPLER_CLASS) != FORMER_DEFAULT_SAMPLER:
+        return False
+    # A branch with `resume=weights` may follow another recipe, which then chooses the sampler.
+    if cfg.resume != "exact" and is_set_by_user(cfg, "experiment"):
+        return False
+    is_uniform = value_at(written_values(cfg), SAMPLER_CLASS) == DEFAULT_SAMPLER
+    return is_uniform and origin_of(cfg, "sampler") is Origin.FILE
 
 
 def recorded_settings(

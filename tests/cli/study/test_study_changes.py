@@ -204,6 +204,21 @@ def test_changed_runs_are_refused_kept_or_repeated(start, capsys):
         start()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_run_with_the_former_default_sampler_is_outdated(is_finished, start):
+    edit("variants.yaml", "grpo", "grpo, sampler=auto")
+    start()
+    if not is_finished:
+        Path("runs/A_0/summary.json").unlink()
+        Path("runs/A_0/checkpoints/last.ckpt").mkdir(parents=True)
+    fingerprint = Path("runs/A_0.fingerprint.json").read_bytes()
+    edit("variants.yaml", "", "")
+    with pytest.raises(UserError, match="A_0: .*Auto.* -> .*Uniform"):
+        start()
+    assert Path("runs/A_0.fingerprint.json").read_bytes() == fingerprint
+
+
 def test_run_of_a_released_version_is_compared_by_its_overrides(start, capsys):
     Path("runs/A_0").mkdir(parents=True)
     Path("runs/A_0/summary.json").touch()
