@@ -75,7 +75,7 @@ def keep_foreign_checkpoints(folder: Path) -> None:
 
     It then marks the checkpoint folder as rlzoo's.
 
-    In older versions of rlzoo, a plain Trainer kept no list of the files it wrote. So each file's
+    The list of rlzoo's files may be missing, as in a copy without hidden files. So each file's
     content decides whether it is rlzoo's.
     """
     if foreign_files(folder.parent, [folder.name]):

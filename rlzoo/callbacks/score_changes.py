@@ -13,12 +13,9 @@ SUITE_SCHEDULE = (".every", ".k")
 
 
 class ScoreBasis(NamedTuple):
-    """The questions and settings that a validation score depends on, besides the policy.
+    """The questions and settings that a validation score depends on, besides the policy."""
 
-    Old checkpoints may lack either of them.
-    """
-
-    # Digests of the validation questions; see `rlzoo.data.lazy.hash_prompts`.
+    # Digests of the validation questions; see `rlzoo.data.lazy.hash_prompts`. None if unknown.
     questions: dict[str, Any] | None
     record: Record
 

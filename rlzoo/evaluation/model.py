@@ -159,8 +159,7 @@ def sampling_params(datamodule: DictConfig, tokenizer: PreTrainedTokenizerBase) 
         max_response_tokens=datamodule.max_response_tokens,
         top_p=datamodule.top_p,
         top_k=datamodule.top_k,
-        # Runs of rlzoo 0.1.0 lack the setting `stop`.
-        stop=make_stop_strings(datamodule.get("stop"), tokenizer),
+        stop=make_stop_strings(datamodule.stop, tokenizer),
     )
 
 

@@ -66,8 +66,8 @@ def warn_of_overlap(
 def warn_of_trained_questions(suites: Mapping[str, Sequence[Prompt]], run_dir: Path | None) -> None:
     """Warns about each benchmark that shares questions with the model's training data.
 
-    Some runs, such as those of an earlier rlzoo version, have not stored the keys of their training
-    questions. Their rollout files then give a lower bound on the overlap.
+    If a run has no keys of its training questions, as with a custom data module, its rollout files
+    give a lower bound on the overlap.
     """
     if run_dir is None or not is_first():
         return

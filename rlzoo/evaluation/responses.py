@@ -50,6 +50,7 @@ from rlzoo.evaluation.scores import (
     read_graded,
     response_files,
 )
+from rlzoo.migration.evaluations import columns_in_earlier_form, unrecorded_end_tokens
 from rlzoo.models.tokenizer import response_text
 from rlzoo.records.comparison import summary, with_action
 from rlzoo.records.effects import REFUSE, WARN, Caller
@@ -61,7 +62,6 @@ from rlzoo.rewards.inputs import without_stop
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import ACCEPTED, TOLERANCE, Episode, InputKey, Prompt, Rollouts
-from rlzoo.types.images import IMAGE
 from rlzoo.types.prompts import to_bytes
 from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write, write_json
@@ -415,8 +415,7 @@ def rescore(
             for answer, truncated in zip(answers, rollouts.truncated.tolist(), strict=True)
             if not truncated and not any(string in tokenizer.decode(answer) for string in stop)
         ]
-        # Evaluations of earlier rlzoo versions do not record their end tokens.
-        end_ids = stored_end_ids or {int(answer[-1]) for answer in ended if len(answer)}
+        end_ids = stored_end_ids or unrecorded_end_tokens(ended)
         texts = [without_stop(response_text(tokenizer, x, end_ids), stop) for x in answers]
         rollouts.prompts = with_graders(rollouts.prompts, path, only_tasks)
         if untrusted and any(prompt.grader is TaskPool for prompt in rollouts.prompts):
@@ -465,8 +464,7 @@ def with_graders(prompts: Sequence[Prompt], path: Path, only_tasks: bool) -> lis
     which may come from any file, never decides whether the prompt is a task.
 
     Args:
-        only_tasks: whether all prompts are generated tasks. Files of earlier rlzoo versions need
-            this, since they lack the column GRADER.
+        only_tasks: whether the evaluation's settings show that all prompts are generated tasks.
     """
     task_ids = {prompt.id for prompt in prompts if only_tasks}
     if GRADER in column_names(path):
@@ -586,14 +584,11 @@ def changed_column(stored_row: str, prompt: Prompt) -> str | None:
     old = json.loads(stored_row)
     new = json.loads(json.dumps(for_json(prompt.row), default=str))
     shortened = json.loads(json.dumps(for_json(without_media(prompt.row)), default=str))
-    # Up to rlzoo 0.8.0, NumPy's values were stored as text.
-    released = json.loads(json.dumps(dict(prompt.row), default=str, skipkeys=True))
+    unchanged = columns_in_earlier_form(old, prompt.row, has_images=bool(prompt.images))
     for name in sorted((old.keys() & new.keys()) | {ACCEPTED, TOLERANCE}):
-        if prompt.images and IMAGE in json.dumps(old.get(name)):
-            continue  # Earlier rlzoo versions stored placeholders instead of images.
-        rows = old, new, shortened, released
+        rows = old, new, shortened
         stored, *current = (json.dumps(x.get(name), sort_keys=True) for x in rows)
-        if stored not in current:
+        if stored not in current and name not in unchanged:
             return str(name)
     return None
 

@@ -36,9 +36,9 @@ from rlzoo.evaluation.conditions import (
     GENERATION,
     REWARD,
     changed_conditions,
-    has_only_tasks,
     has_shared_limit,
     read_conditions,
+    stored_starts,
 )
 from rlzoo.evaluation.folder import (
     TOKENIZER,
@@ -93,6 +93,7 @@ from rlzoo.logs.warning_files import (
     write_warnings,
 )
 from rlzoo.memory.fitting import resolve_engine_auto
+from rlzoo.migration.evaluations import has_only_tasks
 from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import model_directory
@@ -500,7 +501,7 @@ def rescore_suites(
     try:
         for name in evaluated_suites(source):
             folders = suite_folder(source, name), suite_folder(target, name)
-            only_tasks = has_only_tasks(source, name)
+            only_tasks = has_only_tasks(stored_starts(source), name)
             rescore(*folders, reward, tokenizer, reward_conditions(cfg), only_tasks, cfg.untrusted)
     finally:
         reward.close()

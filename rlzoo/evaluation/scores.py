@@ -12,6 +12,7 @@ import pyarrow
 
 from rlzoo.errors import UserError
 from rlzoo.logs.scores import scored_mean
+from rlzoo.migration.evaluations import unlisted_questions
 from rlzoo.utils import parquet
 from rlzoo.utils.input_limits import load_json_file
 
@@ -89,8 +90,7 @@ def is_finished(run_dir: Path, suite: str, k: int | None = None) -> bool:
     if (folder / CURRENT).exists():
         ids = load_json_file(folder / CURRENT)
     else:
-        # Up to rlzoo 0.8.0, an evaluation listed its questions only at its end.
-        ids = [*counts] if suite in read_figures(run_dir) else []
+        ids = unlisted_questions(counts, has_figures=suite in read_figures(run_dir))
     return bool(ids) and all(counts[id_] >= (k or 1) for id_ in ids)
 
 

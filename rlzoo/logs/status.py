@@ -19,6 +19,7 @@ from rlzoo.logs.machine import process_namespace, start_time
 from rlzoo.logs.pace import RunProgress
 from rlzoo.logs.progress import describe_progress
 from rlzoo.logs.run_settings import latest_settings
+from rlzoo.migration.results import summarized_steps
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.own_files import reserve
@@ -111,8 +112,7 @@ def has_ended(run_dir: Path) -> bool:
     if not (run_dir / "summary.json").is_file():
         return False
     step = last_step(run_dir)
-    # Summaries of older versions have no `rollout_steps`, and are assumed to match.
-    final_step: int = read_summary(run_dir).get("rollout_steps", step)
+    final_step = summarized_steps(read_summary(run_dir), step)
     if step < final_step:
         # Either the run went back to an earlier checkpoint, or its logger writes no metrics.csv.
         return read_json(run_dir / STATUS_FILE).get("state") in (None, "finished")

@@ -12,10 +12,12 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import starmap
 from pathlib import Path
 from typing import NamedTuple
 
 from rlzoo.errors import is_user_code
+from rlzoo.migration.results import warnings_in_log
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.cluster import is_first, log_name
 from rlzoo.utils.own_files import reserve
@@ -28,7 +30,6 @@ MAX_PER_LINE = 10
 NUMBER = re.compile(r"(?<![\w.])(?<!\w-)[-+]?\d+(,\d{3})*(\.\d+)?(e[-+]?\d+)?")
 PLURAL = re.compile(r"(# \w+)s\b")
 EXAMPLE = re.compile(r"""\(such as ('.*?'|".*?"|.*?)\)|\b(0x)?[0-9a-f]{12,}\b""")
-LOG_ENTRY = re.compile(r"^\d{4}-\d\d-\d\d [\d:,]+ ([A-Z]+) (\S+): ", re.MULTILINE)
 
 
 class LoggedWarning(NamedTuple):
@@ -148,7 +149,7 @@ def to_lines(warnings: Iterable[LoggedWarning]) -> str:
 def read_warnings(folder: Path) -> list[LoggedWarning]:
     """Returns the warnings of all ranks of a run or an evaluation, each once."""
     if not (folder / WARNINGS).is_file():
-        return warnings_in_log(folder / "log.txt")
+        return distinct(starmap(LoggedWarning, warnings_in_log(folder / "log.txt")))
     warnings = []
     for path in [folder / WARNINGS, *sorted(folder.glob("warnings.*.jsonl"))]:
         for line in path.read_bytes().splitlines():
@@ -164,18 +165,6 @@ def parse_warning(fields: dict[str, object]) -> LoggedWarning:
         case {"message": str(message), "logger": str(logger), "kind": str(kind)}:
             return LoggedWarning(message, logger, kind, fields.get("is_of_start") is True)
     raise TypeError(f"{fields!r:.100} is no warning")
-
-
-def warnings_in_log(path: Path) -> list[LoggedWarning]:
-    """Extracts rlzoo's warnings from `log.txt`, for old versions that wrote no `warnings.jsonl`."""
-    if not path.is_file():
-        return []
-    _, *parts = LOG_ENTRY.split(path.read_text("utf-8", errors="replace"))
-    return distinct(
-        LoggedWarning(" ".join(text.partition("\nTraceback ")[0].split()), logger)
-        for level, logger, text in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
-        if level == "WARNING" and logger.startswith("rlzoo.")
-    )
 
 
 def distinct(warnings: Iterable[LoggedWarning]) -> list[LoggedWarning]:

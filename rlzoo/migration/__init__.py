@@ -13,7 +13,7 @@ from rlzoo.migration.checkpoints import (
     migrate_checkpoint,
     migrate_data_state,
 )
-from rlzoo.migration.records import NOT_COMPARABLE, migrated_conditions, migrated_record
+from rlzoo.migration.records import NOT_COMPARABLE, migrated_record
 from rlzoo.migration.settings import migrate_settings
 
 __all__ = [
@@ -26,6 +26,5 @@ __all__ = [
     "migrate_checkpoint",
     "migrate_data_state",
     "migrate_settings",
-    "migrated_conditions",
     "migrated_record",
 ]

@@ -237,3 +237,8 @@ def saved_cells(
     if len(rows) < state["rows"] or header != list(state["columns"]):
         return None
     return rows[: state["rows"]]
+
+
+def add_logged_seconds(logged: dict[str, float], spent: dict[str, float]) -> None:
+    """Adds the time outside all named phases to a state of `RolloutLog` that predates it."""
+    logged.setdefault("other", spent["other"])

@@ -38,15 +38,6 @@ def migrated_record(stored: Mapping[str, Any]) -> Fields:
     return record
 
 
-def migrated_conditions(stored: Mapping[str, Any]) -> Fields:
-    """Converts the settings that an evaluation stores with its responses.
-
-    The first format has no records. It differs from all later ones in the key `format`.
-    """
-    records = {key: migrated_record(x) for key, x in stored.items() if key.endswith("_record")}
-    return {**stored, **records, "format": 1 if "weights" in stored else 2}
-
-
 def migrate_run_record(run: Fields, checkpoint: Mapping[str, Any]) -> list[str]:
     """Converts the record in a checkpoint's run state in place, as `migrate_record` does."""
     record = run["record"] or {}

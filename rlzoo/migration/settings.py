@@ -1,6 +1,6 @@
 """Converts stored settings, such as a run's `config.yaml`, to the current keys and import paths."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from rlzoo.migration.import_paths import current_path
@@ -63,6 +63,8 @@ def migrate_settings(config: Node) -> list[str]:
     wrap_math_reward(config)
     merge_sampler(config)
     move_keys(config)
+    if "top_k" in (datamodule := node_at(config, "datamodule") or {}):
+        datamodule.setdefault("stop", None)
     sampler = config.get("sampler") or {}
     if class_name(sampler) == "GVM" and "alpha" in sampler and "cost" not in sampler:
         config["sampler"] = FIRST_GVM | sampler
@@ -91,13 +93,18 @@ def class_name(node: Any) -> str:
     return path.rpartition(".")[2] if path.startswith("rlzoo.") else ""
 
 
+def node_at(config: Mapping[str, Any], key: str) -> Node | None:
+    """Returns the mapping at a dotted key, or None if there is none. "" is the whole config."""
+    node: Any = config
+    for name in filter(None, key.split(".")):
+        node = node.get(name) if isinstance(node, dict) else None
+    return node if isinstance(node, dict) else None
+
+
 def parent_of(config: Node, key: str) -> tuple[Node | None, str]:
     """Returns the node that holds a dotted key, or None, and the key's last name."""
-    *path, name = key.split(".")
-    node: Any = config
-    for part in path:
-        node = node.get(part) if isinstance(node, dict) else None
-    return (node if isinstance(node, dict) else None), name
+    parent, _, name = key.rpartition(".")
+    return node_at(config, parent), name
 
 
 def move_keys(config: Node) -> None:

@@ -10,7 +10,8 @@ import pytest
 import yaml
 
 from rlzoo.data.tasks.grading import TaskPool
-from rlzoo.evaluation.conditions import has_only_tasks
+from rlzoo.evaluation.conditions import stored_starts
+from rlzoo.migration.evaluations import has_only_tasks
 from tests.evaluation.evaluations import passed, run
 
 SMALL = ("model=tiny", "k=1", "max_response_tokens=8", "num_threads=1")
@@ -74,4 +75,4 @@ def test_suite_has_only_tasks_if_every_start_says_so(targets, expected, tmp_path
     for name, target in zip(("config.yaml", "config.resume-1.yaml"), targets, strict=False):
         suites = {"a": {"data": {"_target_": target}}} if target else {}
         (tmp_path / name).write_text(yaml.safe_dump({"eval": suites}))
-    assert has_only_tasks(tmp_path, "a") is expected
+    assert has_only_tasks(stored_starts(tmp_path), "a") is expected

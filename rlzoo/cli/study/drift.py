@@ -27,10 +27,11 @@ from rlzoo.data.rollout_files import read_rollouts
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.evaluation.model import sampling_params
 from rlzoo.evaluation.provenance import is_of_latest_weights, training_conditions, weight_conditions
-from rlzoo.evaluation.report.comparison.measurements import DRIFT, EXACT_KL
+from rlzoo.evaluation.report.comparison.measurements import DRIFT
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
+from rlzoo.migration.results import EXACT_KL
 from rlzoo.models.cpu import has_bfloat16_products
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.logprobs import response_hidden, response_scores

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.cli.evaluate import command_overrides, configuration
-from rlzoo.cli.study.changes import read_fingerprint
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.settings import valid_configs
 from rlzoo.cli.study.variants import Job
@@ -24,22 +23,19 @@ from rlzoo.config.schema import check_settings
 from rlzoo.data.lazy import Array, as_lazy
 from rlzoo.data.log import without_data_log
 from rlzoo.data.question_keys import (
-    QUESTION_KEYS,
     index_train_split,
     is_trained_on,
     keys_of_prompts,
     keys_of_rollouts,
     read_keys,
-    write_keys,
 )
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.errors import UserError, describe_raised
-from rlzoo.evaluation.overlap import is_overlap_warning, overlap_warning
+from rlzoo.evaluation.overlap import overlap_warning
 from rlzoo.evaluation.report.comparison.results import Result
 from rlzoo.evaluation.suites import make_suite
-from rlzoo.launch.run_dir import LOG
 from rlzoo.logs.status import has_ended
-from rlzoo.logs.warning_files import WARNINGS, LoggedWarning, read_warnings, write_warnings
+from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.loop.supervised.data import keys_of_corpus
 from rlzoo.models.loading import load_config
 from rlzoo.records.digests import short_digest
@@ -68,13 +64,11 @@ class Leak(NamedTuple):
 class Overlap(NamedTuple):
     """The result of checking a run for train/test overlap.
 
-    The run and its evaluation each have a list of warnings. `keys` holds the hashes of the run's
-    training questions.
+    The run and its evaluation each have a list of warnings.
     """
 
     of_training: list[LoggedWarning]
     of_evaluation: list[LoggedWarning]
-    keys: Array | None = None
     leaks: Sequence[Leak] = ()
 
 
@@ -88,15 +82,11 @@ def compare_with_training_data(
 
     If any job will train or be evaluated, `LEAKS` in `runs` lists these questions for all jobs.
 
-    Finished runs of earlier rlzoo versions are checked too, and the overlap count in their files is
-    corrected.
-
     Args:
         outdated: jobs whose runs were made with other settings, data or code. Since their training
             data may have changed, those that have ended are compared by their stored hashes.
     """
-    old = [x for x in jobs if x not in outdated and lacks_count(runs / x.name, evaluation)]
-    if not old and all(is_finished(runs / job.name, evaluation) for job in jobs):
+    if all(is_finished(runs / job.name, evaluation) for job in jobs):
         return []
     kept = {x: read_keys(runs / x.name) for x in outdated if has_ended(runs / x.name)}
     jobs = [job for job in jobs if job not in kept or kept[job] is not None]
@@ -115,14 +105,12 @@ def compare_with_training_data(
             identity += short_digest(stored.tobytes())
         if identity not in overlaps:
             overlaps[identity] = try_to_find_overlap(cfg, evaluation, stored)
-        of_training, of_evaluation, keys, leaked = overlaps[identity]
+        of_training, of_evaluation, leaked = overlaps[identity]
         for leak in leaked:
             leaks.setdefault(leak, set()).add(job.variant.name)
         result = Result(*job.key, warnings=of_training, evaluation_warnings=of_evaluation)
         if not has_ended(runs / job.name):
             results.append(result)
-        elif job in old and evaluation and keys is not None:
-            correct_count(runs / job.name, evaluation, keys, of_evaluation)
     write_leaks(runs, leaks)
     return results
 
@@ -176,12 +164,12 @@ def find_overlap(cfg: DictConfig, evaluation: Evaluation | None, stored: Array |
         raise UserError("datamodule.corpus contains token ids or is not a list.")
     of_training, leaks = check_suites(cfg.get("eval") or {}, cfg, keys)
     if evaluation is None:
-        return Overlap(of_training, [], keys, leaks)
+        return Overlap(of_training, [], leaks)
     evaluated = configuration(command_overrides(evaluation.overrides))
     resolve_image_columns(evaluated, model)
     of_evaluation, held_out = check_suites(evaluated.eval, cfg, keys)
     leaks += [x._replace(suite=evaluation.suites.get(x.suite, x.suite)) for x in held_out]
-    return Overlap(of_training, of_evaluation, keys, leaks)
+    return Overlap(of_training, of_evaluation, leaks)
 
 
 def training_keys(cfg: DictConfig) -> Array | None:
@@ -234,29 +222,3 @@ def read_questions(name: str, node: DictConfig, cfg: DictConfig) -> Sequence[Pro
         suite.data.require(row=reads_rows(cfg))
     with without_data_log():
         return suite.questions(name)
-
-
-def lacks_count(run_dir: Path, evaluation: Evaluation | None) -> bool:
-    """Returns whether an old rlzoo version may have undercounted a run's train/test overlap.
-
-    Old versions compared test questions only with the questions in the run's rollout files. A run
-    without a fingerprint gives False, since its data may have changed.
-    """
-    if evaluation is None or not has_ended(run_dir) or read_fingerprint(run_dir) is None:
-        return False
-    return not (run_dir / QUESTION_KEYS).exists() or has_only_log(run_dir / evaluation.folder)
-
-
-def has_only_log(folder: Path) -> bool:
-    return (folder / LOG).exists() and not (folder / WARNINGS).exists()
-
-
-def correct_count(
-    run_dir: Path, evaluation: Evaluation, keys: Array, warnings: Sequence[LoggedWarning]
-) -> None:
-    """Updates an old run's warnings about train/test overlap, and saves its question hashes."""
-    write_keys(run_dir, keys)
-    folder = run_dir / evaluation.folder
-    if (folder / LOG).exists():
-        others = [warning for warning in read_warnings(folder) if not is_overlap_warning(warning)]
-        write_warnings(folder, [*warnings, *others])

@@ -40,6 +40,7 @@ from rlzoo.evaluation.statistics import interval_name
 from rlzoo.logs.panels import COST_COLUMNS, COSTS, filled_panels, phase_columns, phase_group
 from rlzoo.logs.prompt_counts import format_share
 from rlzoo.logs.status import read_status
+from rlzoo.migration.results import budget_question
 from rlzoo.utils import parquet
 from rlzoo.utils.own_files import write_text
 
@@ -404,9 +405,5 @@ def explained_budgets(allocation: pyarrow.Table, prompts: dict[str, Any]) -> lis
     """
     rows = []
     for row in allocation.sort_by([("budget", "descending")]).slice(0, MAX_BUDGETS).to_pylist():
-        # The question is looked up in the rollouts first, since older runs did not store it in the
-        # files of `budgets/`.
-        prompt = prompts.get(row["prompt_id"], row)
-        question = prompt.get("question", row["prompt_id"])
-        rows.append([row["budget"], budget_reason(row), question])
+        rows.append([row["budget"], budget_reason(row), budget_question(row, prompts)])
     return rows

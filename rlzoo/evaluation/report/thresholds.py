@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 from rlzoo.evaluation.report.runs import Run
 from rlzoo.logs.panels import phase_columns
+from rlzoo.migration.results import out_of_context_metric
 
 # The recent value of a metric is its mean over this many rollout steps.
 LAST = 5
@@ -57,10 +58,7 @@ def cut_off_shares(run: Run) -> list[float]:
     Episodes that ran out of context are subtracted. They count as truncated too, although their
     answers may be complete.
     """
-    if "agent/out_of_context" in run.metrics:
-        return shares_without(run, "truncated", "agent/out_of_context")
-    # Up to rlzoo 0.8.0, the metrics did not say which limit an episode had reached.
-    return shares_without(run, "truncated", "agent/limit_reached")
+    return shares_without(run, "truncated", out_of_context_metric(run.metrics))
 
 
 def groups_without_signal(run: Run) -> float:

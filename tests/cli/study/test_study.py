@@ -188,7 +188,7 @@ def test_study_evaluates_each_run_once_on_its_file(tmp_path, calls, monkeypatch)
 @pytest.mark.slow
 @pytest.mark.heavy
 def test_study_and_evaluation_count_the_same_overlap(tmp_path, calls, monkeypatch, capsys):
-    """The run reaches only a few of its prompts. Later it becomes a run of an earlier version."""
+    """The run reaches only a few of its prompts."""
     monkeypatch.chdir(tmp_path)
     for name, numbers in (("train", range(8, 60)), ("val", range(70, 74)), ("test", range(12))):
         lines = [json.dumps({"question": f"What is {i} + 7?", "answer": i + 7}) for i in numbers]
@@ -204,15 +204,6 @@ def test_study_and_evaluation_count_the_same_overlap(tmp_path, calls, monkeypatc
         study_main(arguments)
     before, _, after = capsys.readouterr().out.partition("A_0 done")
     assert before.count(count) == after.count(count) == after.count("also training") == 1
-    evaluation = Path("runs/A_0", read_index(Path()).evaluation)
-    for path in (*Path("runs").rglob("warnings.jsonl"), Path("runs/A_0/question_keys.npy")):
-        path.unlink()
-    log = evaluation / "log.txt"
-    log.write_text(log.read_text().replace("4 of 12", "1 of 12"))
-    assert "1 of 12" in rlzoo.compare("runs").notes[0]
-    study_main(arguments)
-    assert len(calls) == 3
-    assert count in capsys.readouterr().out
     assert rlzoo.compare("runs").notes[0].count("also training") == 1
 
 

@@ -102,8 +102,7 @@ def test_each_warning_is_shown_once_with_its_variants(tmp_path):
     for (variant, numbers), seed in itertools.product({"a": [3, 1], "b": [7]}.items(), range(2)):
         run = write_run(tmp_path / f"{variant}_{seed}", seed, [0.1, 0.5])
         messages = [f"See {run}/log.txt.", *(f"{x} rows dropped." for x in numbers[seed:][:1])]
-        # The runs of b have no kinds, as those of an earlier version.
-        kinds = ["path", "rows"] if variant == "a" else ["", ""]
+        kinds = ["path", "rows"]
         write_warnings(run, map(LoggedWarning, messages, ["rlzoo"] * 2, kinds))
     results = [read_result(run, (run.name[0],)) for run in sorted(tmp_path.iterdir())]
     (_, row), text = compare(results)

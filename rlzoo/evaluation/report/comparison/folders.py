@@ -29,6 +29,7 @@ from rlzoo.evaluation.report.comparison.warning_notes import read_run_warnings
 from rlzoo.evaluation.scores import FIGURES, stored_suites
 from rlzoo.logs.run_settings import latest_settings, read_settings
 from rlzoo.logs.status import has_ended
+from rlzoo.migration.evaluations import possible_weights
 from rlzoo.utils.known_files import is_run
 
 # The folder to which `TrainedRun.evaluate` writes if it is called with no settings, or with only
@@ -256,27 +257,19 @@ def find_training(evaluation: Path) -> tuple[Path | None, int | None]:
     conditions = (read_conditions(evaluation, suite) for suite in stored_suites(evaluation))
     training = next((x[TRAINING] for x in conditions if TRAINING in x), None)
     if training is None:
-        run_dir = released_training(evaluation)
+        run_dir = search_training(evaluation)
         return run_dir, latest_settings(run_dir).get("seed") if run_dir else None
     folders = [owner(evaluation), Path(training["run_dir"])] if training else []
     return next(filter(is_training_run, folders), None), training.get("seed")
 
 
-def released_training(evaluation: Path) -> Path | None:
-    """Finds the run of an evaluation of rlzoo 0.8.0 or earlier, which stored only the model's path.
-
-    That path may be relative to an unknown directory, so those above the evaluation are tried, and
-    then the working directory.
-    """
+def search_training(evaluation: Path) -> Path | None:
+    """Finds the run of an evaluation that has no record of it."""
     if is_training_run(owner(evaluation)):
         return owner(evaluation)
     file = evaluation / "config.yaml"
-    model = (read_settings(file) if file.exists() else {}).get("model") or {}
-    weights = model.get("init_from") or model.get("path")
-    if not weights:
-        return None
-    folders = [*evaluation.resolve().parents, *evaluation.absolute().parents, Path.cwd()]
-    return next(filter(None, (run_around(folder / weights) for folder in folders)), None)
+    weights = possible_weights(evaluation, read_settings(file) if file.exists() else {})
+    return next(filter(None, map(run_around, weights)), None)
 
 
 def number_seeds(results: Sequence[Result]) -> list[Result]:

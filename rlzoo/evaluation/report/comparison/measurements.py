@@ -19,12 +19,10 @@ from rlzoo.evaluation.scores import (
     suite_folder,
 )
 from rlzoo.logs.warning_files import LoggedWarning
+from rlzoo.migration.results import drift_warnings
 from rlzoo.utils.input_limits import load_json_file
 
 DRIFT = "drift.json"
-# This key of `drift.json` says that the final KL covers the whole vocabulary. Files of rlzoo 0.10.0
-# and earlier lack it.
-EXACT_KL = "is_final_kl_exact"
 
 
 def warn(result: Result, message: str) -> None:
@@ -42,12 +40,8 @@ def add_drift(result: Result, run_dir: Path) -> None:
         )
         return
     label_weights(result, "The entropy and KL measurement", drift, run_dir)
-    if not drift.get(EXACT_KL):
-        warn(
-            result,
-            "KL to start is an estimate from sampled tokens, and can be negative. For the exact"
-            f" value, delete the run's {DRIFT} and repeat `rlzoo study`.",
-        )
+    for message in drift_warnings(drift):
+        warn(result, message)
     result.totals |= drift["final"]
     if steps := result.values("rollout_step"):
         points = [drift["along"].get(str(int(step)), {}) for step in steps[:-1]]

@@ -24,13 +24,10 @@ def read_run_warnings(folder: Path, run_name: str) -> list[LoggedWarning]:
 
 def warning_notes(results: Sequence[Result]) -> dict[str, str]:
     """Returns one line of text for each distinct warning, keyed by its `LoggedWarning.key`."""
-    by_result = [[*result.evaluation_warnings, *result.warnings] for result in results]
-    # Warnings saved by earlier rlzoo versions have no `kind`. This mapping lets them merge with a
-    # newer warning that has the same text.
-    keys = {x._replace(kind="").key: x.key for warnings in by_result for x in warnings if x.kind}
     occurrences: dict[str, list[tuple[Result, str]]] = {}
-    for result, warnings in zip(results, by_result, strict=True):
-        for key, message in {keys.get(x.key, x.key): x.message for x in warnings}.items():
+    for result in results:
+        warnings = [*result.evaluation_warnings, *result.warnings]
+        for key, message in {x.key: x.message for x in warnings}.items():
             occurrences.setdefault(key, []).append((result, message))
     num_runs = Counter(map(variant_name, results))
     return {key: describe_warning(pairs, num_runs) for key, pairs in occurrences.items()}
