@@ -47,7 +47,7 @@ NUM_PROMPTS = 256
 # The maximum number of tokens in a forward pass, with padding. A longer sequence runs alone.
 MAX_TOKENS = 4096
 # A supervised run has no sampling settings, so its policy is sampled with these.
-SUPERVISED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
+SUPERVISED_SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": 0, "stop": None}
 
 
 class TokenScores(NamedTuple):
