@@ -111,7 +111,6 @@ DEAREST = (  # files of half a minute and more, so that the processes end togeth
     "test_diagnosis.py",
     "test_activations.py",
     "test_values.py",
-    "test_programs.py",
     "test_server_errors.py",
     "test_at_end.py",
     "test_layout.py",

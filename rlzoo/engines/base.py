@@ -169,11 +169,8 @@ def truncate_logits(logits: Tensor, params: SamplingParams) -> Tensor:
     return logits.masked_fill(torch.zeros_like(excluded).scatter(1, order, excluded), -torch.inf)
 
 
-class ServerError(UserError, RuntimeError):
-    """An error of the inference servers that the run cannot recover from.
-
-    It is also a RuntimeError, for code that was written for earlier versions of rlzoo.
-    """
+class ServerError(UserError):
+    """An error of the inference servers that the run cannot recover from."""
 
 
 class FollowUps(Protocol):

@@ -8,7 +8,6 @@ import dis
 import inspect
 import logging
 import re
-import sys
 import warnings
 from collections.abc import Collection, Iterator
 from functools import partial
@@ -39,10 +38,6 @@ OTHER_SUBJECTS = frozenset(
 TEXT_FOR_MESSAGES = re.compile("string indices must be integers|'str' object has no")
 
 log = logging.getLogger(__name__)
-
-
-class GuessedVerdictWarning(DeprecationWarning):
-    """Warns that rlzoo had to guess which of several summed rewards judges correctness."""
 
 
 class Guess(NamedTuple):
@@ -148,15 +143,11 @@ def announce_choice(parts: Collection[str], chosen: str, name: str) -> None:
 
     `chosen` is that part, and `name` is the name of its function.
     """
-    # By default, Python hides deprecation warnings that arise in a library.
-    if not sys.warnoptions:
-        warnings.simplefilter("default", GuessedVerdictWarning)
     warnings.warn(
         f"Several reward functions could decide whether a response is correct: {', '.join(parts)}."
-        f" rlzoo guessed {chosen} from their names, code and order, but guessing is deprecated. Set"
+        f" rlzoo guessed {chosen} from their names, code and order. Set"
         f" reward.verdict={chosen} if this is the right one, or declare it:"
         f" {name.rpartition('.')[2]}.gives_verdicts = True",
-        GuessedVerdictWarning,
         stacklevel=3,
     )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from typing import TYPE_CHECKING
 
@@ -53,16 +52,8 @@ def largest_group(data: RolloutData) -> int:
 
 
 def check_sampler(data: RolloutData, limits: Limits) -> None:
-    """Raises a UserError if a custom sampler's `estimates` has the old `prompt_ids` argument.
-
-    It also warns of biased weights, and if the first pilots alone reach `limits.max_responses`.
-    """
+    """Warns of biased weights, and if the first pilots alone reach `limits.max_responses`."""
     sampler: Sampler = data.sampler
-    if "prompt_ids" in inspect.signature(sampler.estimates).parameters:
-        raise UserError(
-            f"{type(sampler).__name__}.estimates receives prompts, not their ids. Rename its "
-            "argument to `prompts` and use `prompt.id`."
-        )
     if isinstance(sampler, GVM) and not sampler.pilots and sampler.weighting == "unbiased":
         log.warning(
             "sampler.pilots=0 with sampler.weighting=unbiased is biased: a prompt's pass rate is "

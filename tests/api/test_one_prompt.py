@@ -326,5 +326,3 @@ def test_a_released_run_resumes_with_the_prompts_that_it_had(other, file):
     cfg = chosen(*run, "eval=file", "system='Be brief.'", resumed=before)
     assert (cfg.data.template.system, cfg.data.template.only_with_answer) == ("Be brief.", True)
     assert cfg.eval.file.data.template.system == BOXED["system"]
-    supervised = chosen(*run, "algo=sft", resumed=before).data.template
-    assert (supervised.system, supervised.user_suffix) == (None, "")

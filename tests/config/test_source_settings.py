@@ -1,13 +1,11 @@
 """The sources of a mixture on the command line and in files of settings."""
 
 import pytest
-from omegaconf import OmegaConf
 
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.schema import check_settings
 from rlzoo.config.source_nodes import data_nodes, reward_nodes
-from rlzoo.config.sources import expand_sources
 from rlzoo.errors import UserError
 
 pytestmark = pytest.mark.slow
@@ -80,11 +78,3 @@ def test_settings_of_the_run_reach_sources_without_their_own():
 def test_wrong_settings_of_sources_are_refused(arguments, message):
     with pytest.raises(UserError, match=message):
         settings(*arguments.split())
-
-
-def test_old_name_of_a_reward_setting_reaches_sources_with_their_own_reward():
-    cfg = compose_config(["run_dir=unused", "data=mixture"], "train")
-    OmegaConf.update(cfg, "algo.overlong_filter", True, force_add=True)
-    with pytest.warns(Warning, match="is now reward.truncated"):
-        expand_sources(cfg, {"programs": {"data": "code"}})
-    assert reward_nodes(cfg)["programs"].truncated == "drop"

@@ -5,7 +5,7 @@ import pytest
 from rlzoo.config.composition import compose_config, expand_choices, flags_first
 from rlzoo.config.schema import check_settings
 from rlzoo.errors import UserError
-from rlzoo.records.comparison import are_equal, compare
+from rlzoo.records.comparison import compare
 from rlzoo.records.record import Record
 
 
@@ -73,11 +73,6 @@ def test_quoted_path_may_have_any_sign(path):
     assert [*expand_choices([f"data={path}"])] == ["data=file", f"data.path={path}"]
     sweep = [f"data={path},{path}"]
     assert [*expand_choices(sweep)] == sweep
-
-
-def test_old_import_paths_in_a_list_are_no_change():
-    assert are_equal(["rlzoo.tasks.f", "a.b"], ["rlzoo.data.tasks.f", "a.b"])
-    assert not are_equal(["rlzoo.tasks.f", "a.b"], ["rlzoo.data.tasks.f", "a.c"])
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,6 @@
 
 # rlzoo/algos
 - [every rank logs the algorithm's warnings, RunWarnings.__call__, "world()[0] == 0", "True", tests/loop/test_requirements.py]
-- [a resumed run gets fused norms in bfloat16, PolicyModule.on_load_checkpoint, "checkpoint['fuses_bfloat16_norms']", "True", tests/simulated_gpu/test_bfloat16_norms.py]
 - [stored responses take no FLOPs, flops.training_flops, rollouts.with_stored or rollouts, rollouts, tests/algos/base/test_stored_responses.py]
 - [a given learning rate is not used, LRChoice.optimizer_with_lr, "with_lr(self.algo.default_optimizer(), lr)", "with_lr(self.algo.default_optimizer(), 1e-6)", tests/algos/base/test_arguments.py]
 - [the gradient is divided by the ranks twice, microbatch.microbatch_loss, placement_of(algo).world_size / batch.divisor, 1 / batch.divisor, tests/loop/test_two_ranks.py]
@@ -124,19 +123,15 @@
 - [a study takes results of other settings, changed_overrides, "sorted(old) == sorted(new)", "True", tests/cli/study/test_study_changes.py]
 - [a study forgets the runs of earlier commands, command.finished_jobs, "seed.isdecimal()", "False", tests/evaluation/report/test_comparison.py]
 
-# rlzoo/compatibility
-- [a resumed run takes the new defaults for half precision, released_arguments, "recorded.get(name, released) == released", "False", tests/algos/base/test_correction.py -k released_one_neither]
+# rlzoo/rewards/inference.py
 - [a name counts more than the column that is read, guess_reward, "reads_answer or any(map(TESTS.fullmatch, columns))", "False", tests/rewards/test_correctness_source.py]
-- [the value of an old key is lost, update_settings, "target[new.rpartition('.')[2]] = value", pass, tests/compatibility/test_released.py]
 
 # rlzoo/config
 - [an input beside the settings hides that of the working directory, locate_inputs, "has_input(Path(), node)", "False", tests/cli/test_init.py -k beside]
-- [a sampler class gets a discount that it does not take, omit_unknown_discount, "not is_taken", "False", tests/samplers/test_resumed_discount.py -k refuses]
 - [a sampler that is given as a class is ignored, RolloutDataModule._given_objects, "'sampler' in built", "not isinstance(self._choices.sampler, str)", tests/api/test_datamodule_arguments.py -k class_of]
 - [a sampler without a choice is uniform without a word, check_choice, "mean not in (least, most)", "True", tests/samplers/test_samplers.py]
 - ["validation suites lack the tools of the run", "build_parts", "[source, *other_sources]", "[source]", "tests/environments/test_runs_with_tools.py"]
 - [a resumed run chooses its precision anew, resolve_precision, "if resumed:\n    cfg.trainer.precision = resumed['trainer'].get('precision', cfg.trainer.precision)\n    return", pass, tests/config/assembly/test_auto_precision.py]
-- [a resumed run changes its optimizer, restore_optimizer, "not isinstance(optimizer, Mapping)", "True", tests/api/test_default_optimizer.py]
 - [the policy's template replaces texts that are set, resolve_template, "key in unset", "True", tests/api/test_one_prompt.py]
 - [arguments and date stay behind, resolve_template, "written.get(key) is None", "False", tests/api/test_one_prompt.py]
 - [a resumed suite gets other prompts, choose_suite_templates, "prompt_keys(before) if before else trained", "trained", tests/api/test_one_prompt.py]
@@ -670,7 +665,6 @@
 - [auto forgets the results of a prompt, Auto.observe, "self.memory.observe(observation)\nself.difficulty.observe(observation)", self.difficulty.observe(observation), tests/samplers/test_auto.py]
 - [auto ignores the variance of rewards, Auto.choose, "not self.difficulty.has_verdicts", "False", tests/samplers/test_auto.py]
 - [auto ignores its discount, Auto.__init__, "self.memory = AcceptRateEstimates(discount)", "self.memory = AcceptRateEstimates(0.999)", tests/samplers/test_auto.py -k discount]
-- [a resumed auto takes the new discount, keep_released_discount, "sampler.memory.discount = RELEASED_DISCOUNT", "sampler.memory.discount = 0.999", tests/samplers/test_resumed_discount.py -k trainer-object]
 - [a source without verdicts looks unsolved, successes, "rollouts.has_verdicts and rollouts.sources_without_verdicts", "False", tests/rewards/test_by_source.py]
 - [what rounding leaves goes to the highest rates, round_to_total, wanted - counts if first is None else -first, wanted - counts if first is None else first, tests/samplers/test_gvm.py]
 - [budgets above the cap, GVM.budgets, "round_to_total(weights, total, low, self.largest_budget(len(weights), total), first)", "round_to_total(weights, total, low, None, first)", tests/samplers/test_gvm.py]
@@ -683,7 +677,6 @@
 - ["oversampling: surplus groups train", Dynamic.keep, "is_mixed.cumsum(0) <= self._num_needed", "True", tests/samplers/test_oversampling.py]
 - ["oversampling: a step has no margin", Dynamic.num_spare_prompts, mean + std, mean, tests/samplers/test_oversampling.py]
 - ["oversampling: queued steps share their spare prompts", BudgetPosition.spare_prompts, "self.order.others(used, sources, self.upcoming_step, sampler)", "self.order.others(used, sources, self.rollout_step, sampler)", tests/samplers/test_oversampling.py]
-- [a released run gets another split over ranks, RolloutGenerator.request, "split_over_ranks(*sizes, self.splits_long_groups)", "split_over_ranks(*sizes)", tests/rollouts/test_rank_assignment.py]
 - [degenerate prompts are not replaced, Dynamic.done, prompt_id not in self._unanimous, "True", tests/rollouts/test_datamodule.py]
 
 # rlzoo/strategies

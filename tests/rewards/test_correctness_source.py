@@ -250,11 +250,11 @@ def test_tests_decide_before_a_similarity_or_a_length():
 
 
 def warned_choice(reward):
-    """The part that the deprecation warning of a reward names; None without a warning."""
+    """The part that the warning of a reward names; None without a warning."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         warn_of_guess(reward)
-    assert all(issubclass(warning.category, DeprecationWarning) for warning in caught)
+    assert all(issubclass(warning.category, UserWarning) for warning in caught)
     return re.search(r"reward.verdict=(\w+)", str(caught[0].message))[1] if caught else None
 
 
@@ -300,7 +300,7 @@ def test_a_choice_that_depends_on_names_is_never_silent():
 
 def test_check_before_a_run_warns_unless_the_verdict_is_named():
     reward = as_reward([len_reward, passes_tests])
-    with pytest.warns(DeprecationWarning, match="reward.verdict=passes_tests"):
+    with pytest.warns(UserWarning, match="reward.verdict=passes_tests"):
         try_reward(reward, PROMPTS)
     assert warned_choice(WeightedReward(reward.parts, verdict="passes_tests")) is None
 

@@ -1,4 +1,4 @@
-"""Runs with weights in bfloat16 have fused norms, unless a released version has started them."""
+"""Runs with weights in bfloat16 have fused norms."""
 
 import contextlib
 from functools import partial
@@ -11,8 +11,7 @@ import torch.nn.functional as F
 from lightning import Trainer
 
 from rlzoo import GRPO, RolloutDataModule
-from rlzoo.models.checkpoints import read_state
-from rlzoo.models.policy import load_frozen, load_policy
+from rlzoo.models.policy import load_frozen
 from tests.models.faults import recorded_warnings
 from tests.simulated_gpu import run_on_simulated_gpu
 from tests.simulated_gpu.short_runs import by_parity, short_rows
@@ -20,8 +19,6 @@ from tests.strategies.steps import STRATEGIES, Case, one_step
 from tests.strategies.weight_changes import moved
 
 pytestmark = pytest.mark.slow
-
-KEY = "fuses_bfloat16_norms"
 
 
 @contextlib.contextmanager
@@ -61,19 +58,12 @@ def check_update(strategy, algo, folder):
 class Watched(GRPO):
     """Records the kernels of its updates."""
 
-    saves_as_released = False
-
-    def on_save_checkpoint(self, checkpoint):
-        super().on_save_checkpoint(checkpoint)
-        if self.saves_as_released:
-            del checkpoint[KEY]
-
     def on_train_start(self):
         super().on_train_start()
         self.dtypes.clear()
 
 
-def fit(algo, strategy, precision, num_epochs, checkpoint=None):
+def fit(algo, strategy, precision, num_epochs):
     """Returns the Trainer, and the dtypes of the fused norms from the start of training."""
     sizes = {"prompts_per_epoch": 1, "responses_per_prompt": 2, "responses_per_step": 2}
     data = RolloutDataModule(
@@ -91,32 +81,8 @@ def fit(algo, strategy, precision, num_epochs, checkpoint=None):
     )
     no_rehearsal = mock.patch("rlzoo.loop.lightning.rehearse")
     with short_rows(), no_rehearsal, kernel_dtypes() as algo.dtypes:
-        trainer.fit(algo, datamodule=data, ckpt_path=checkpoint)
+        trainer.fit(algo, datamodule=data)
     return trainer, algo.dtypes
-
-
-@pytest.mark.deepspeed
-@pytest.mark.sweep("zero2-True")
-@pytest.mark.parametrize(
-    ("strategy", "is_released"), [("lora", False), ("lora", True), ("zero2", True), ("fsdp", True)]
-)
-def test_resumed_run_keeps_its_norms(strategy, is_released, tmp_path):
-    run_on_simulated_gpu(check_resume, strategy, is_released, tmp_path)
-
-
-def check_resume(strategy, is_released, folder):
-    lora = {"dtype": "bfloat16", "lora": {"r": 4}} if strategy == "lora" else {}
-    policy = partial(load_policy, "tiny", **lora)
-    first, second = (Watched(policy, updates=1, kl_coef=0.1) for _ in range(2))
-    first.saves_as_released = is_released
-    trainer, dtypes = fit(first, strategy, "bf16-mixed", 1)
-    assert dtypes == {torch.bfloat16}
-    trainer.save_checkpoint(folder / "first.ckpt")
-    trainer, dtypes = fit(second, strategy, "bf16-mixed", 2, folder / "first.ckpt")
-    assert trainer.current_epoch == 2
-    assert dtypes == (set() if is_released else {torch.bfloat16})
-    trainer.save_checkpoint(folder / "second.ckpt")
-    assert read_state(folder / "second.ckpt")[KEY] is not is_released
 
 
 @pytest.mark.heavy

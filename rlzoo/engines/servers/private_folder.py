@@ -17,8 +17,7 @@ from pathlib import Path
 from rlzoo.logs.machine import is_in_memory
 
 PREFIX = "rlzoo_weights_"
-# This file shows that the owner has taken the folder's lock. A folder without it may be brand new,
-# or belong to a run of an earlier release.
+# This file shows that the owner has taken the folder's lock. A folder without it may be brand new.
 MARKER = "locked"
 # `read` returns when the owner ends, since that closes the pipe. A job scheduler may send the
 # ignored signals to all processes of a job.

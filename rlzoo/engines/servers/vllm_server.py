@@ -398,13 +398,9 @@ class VLLMServerEngine(VLLMBase):
         self._warn_of_other_head(address, description)
 
     def _warn_of_other_head(self, address: str, description: dict[str, Any]) -> None:
-        """Warns if a half-precision server and the trainer use different dtypes for logits.
-
-        A server of an earlier rlzoo release does not report `head_dtype`, and rounds its logits.
-        """
-        dtype = description.get("dtype", "float32")
-        actual = description.get("head_dtype", dtype)
-        expected = "float32" if self.has_float32_head else dtype
+        """Warns if a half-precision server and the trainer use different dtypes for logits."""
+        actual = description["head_dtype"]
+        expected = "float32" if self.has_float32_head else description["dtype"]
         if self.has_float32_head is not None and actual != expected and world()[0] == 0:
             setting = "float32" if self.has_float32_head else "model"
             self.warn_once(
@@ -489,9 +485,8 @@ class VLLMServerEngine(VLLMBase):
             arguments = ("load", str(file), version, self.weights_id)
             workers = await self._call_workers(session, address, *arguments)
             for worker in workers:
-                # "unset" lists vLLM's parameters that got no weights from the trainer. Servers of
-                # older rlzoo versions do not report it.
-                self.warn_of_unset(worker.get("unset", ()))
+                # "unset" lists vLLM's parameters that got no weights from the trainer.
+                self.warn_of_unset(worker["unset"])
             await self._clear_prefix_cache(session, address)
 
         on_host = {name: self._to_host(name, weight) for name, weight in weights.items()}

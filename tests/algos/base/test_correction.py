@@ -1,13 +1,11 @@
 """`tis_cap=auto`: which losses get importance weights, and that none loses them in silence."""
 
-import functools
 import itertools
 from types import SimpleNamespace
 
 import lightning
 import pytest
 import torch
-import yaml
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.algos.base.correction import resolve_auto_cap
@@ -138,17 +136,6 @@ class Fixed(GRPO):
         super().__init__(policy, updates=1, lr=1e-4)
 
 
-def save_as_released(checkpoint):
-    """Gives a checkpoint the record of a version without these two defaults."""
-    state = torch.load(checkpoint, weights_only=True)
-    record = run_state(state)["record"]
-    config = record["config"] or {}
-    for node in (record["settings"]["algo"], config.get("algo"), config.get("algo_fixed")):
-        if node and node.pop("head_dtype", None):
-            node["tis_cap"] = None
-    torch.save(state, checkpoint.resolve())
-
-
 def recorded_arguments(checkpoint):
     algo = run_state(torch.load(checkpoint, weights_only=True))["record"]["settings"]["algo"]
     return algo["tis_cap"], algo["head_dtype"]
@@ -157,21 +144,24 @@ def recorded_arguments(checkpoint):
 @pytest.mark.slow
 @pytest.mark.sweep("grpo")
 @pytest.mark.parametrize("algo", ["grpo", f"{__name__}.Fixed"])
-def test_run_says_so_and_a_released_one_stays(algo, tmp_path):
+def test_run_reports_the_automatic_correction(algo, tmp_path):
     toy = [x for x in warm.TOY if not x.startswith("algo.")]
-    run = functools.partial(warm.passed, tmp_path, *toy, f"algo={algo}", small=False)
     options = ("trainer.precision=bf16-mixed", "callbacks.validation=null", "callbacks.export=null")
-    output = run(*options, "limits.max_responses=16")
+    output = warm.passed(
+        tmp_path, *toy, f"algo={algo}", *options, "limits.max_responses=16", small=False
+    )
     assert SAID in output and "bfloat16" in output and "set algo.tis_cap=2" not in output
-    checkpoint = tmp_path / "checkpoints" / "last.ckpt"
-    assert recorded_arguments(checkpoint) == ("auto", "auto")
-    save_as_released(checkpoint)
-    output = run(*options, "ckpt_path=last")
-    assert SAID not in output and "Resumed with changes" not in output
-    assert recorded_arguments(checkpoint) == (None, "model")
-    config = yaml.safe_load((tmp_path / "config.resume-1.yaml").read_text())
-    arguments = config["algo"] | config.get("algo_fixed", {})
-    assert (arguments["tis_cap"], arguments["head_dtype"]) == (None, "model")
+    assert recorded_arguments(tmp_path / "checkpoints" / "last.ckpt") == ("auto", "auto")
+
+
+@pytest.mark.slow
+def test_trainer_gets_the_cap_and_the_float32_head(tmp_path, monkeypatch):
+    on_any_device = "rlzoo.models.head_dtype.wants_float32_head"
+    monkeypatch.setattr(on_any_device, lambda head_dtype, on_gpu: head_dtype != "model")
+    lines = []
+    monkeypatch.setattr("rlzoo.loop.wiring.rank_zero_info", lines.append)
+    assert fit(tmp_path, 1) == (2, {True})
+    assert len(lines) == 1 and SAID in lines[0]
 
 
 def fit(folder, num_steps, ckpt_path=None, **arguments):
@@ -186,18 +176,3 @@ def fit(folder, num_steps, ckpt_path=None, **arguments):
     trainer.save_checkpoint(folder / "last.ckpt")
     models = (algo.policy, algo.frozen["ref"], data.engine.model)
     return algo.tis_cap, {has_float32_output(x.get_output_embeddings()) for x in models}
-
-
-@pytest.mark.slow
-def test_trainer_gets_both_and_a_released_one_neither(tmp_path, monkeypatch, caplog):
-    on_any_device = "rlzoo.models.head_dtype.wants_float32_head"
-    monkeypatch.setattr(on_any_device, lambda head_dtype, on_gpu: head_dtype != "model")
-    lines = []
-    monkeypatch.setattr("rlzoo.loop.wiring.rank_zero_info", lines.append)
-    checkpoint = tmp_path / "last.ckpt"
-    assert fit(tmp_path, 1) == (2, {True})
-    save_as_released(checkpoint)
-    assert fit(tmp_path, 2, checkpoint) == (None, {False})
-    assert recorded_arguments(checkpoint) == (None, "model")
-    assert "Resumed with changes" not in caplog.text
-    assert len(lines) == 1 and SAID in lines[0]

@@ -78,7 +78,8 @@ class Server:
             return 200, special or {"choices": [choice]}
         if path == "/collective_rpc" and body["method"] == "rlzoo_load":
             self.weights_id = body["args"][2]
-            return 200, {"results": [{"version": body["args"][1], "weights_id": self.weights_id}]}
+            result = {"version": body["args"][1], "weights_id": self.weights_id, "unset": []}
+            return 200, {"results": [result]}
         return 200, {"results": [{"weights_id": self.weights_id}], "success": True}
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from rlzoo.engines.base import Response, SamplingParams
+from rlzoo.engines.base import Response, SamplingParams, ServerError
 from rlzoo.engines.servers.weight_transfer import Replica, sync_client
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.engines.transformers.engine import TransformersEngine
@@ -198,7 +198,7 @@ def test_two_replicas_lose_no_response_if_one_dies(replicas, policy_path, caplog
     engine.load_weights(policy.named_parameters(), 2)  # goes on with the one that is left
     assert len(drawn_tokens(engine, wanted, 2)) == 12
     kill(replicas[list(replicas)[1]])
-    with pytest.raises(RuntimeError, match="engine.addresses=.* is responding"):
+    with pytest.raises(ServerError, match="engine.addresses=.* is responding"):
         engine.generate(wanted, PARAMS, 2)
 
 
@@ -216,6 +216,7 @@ GOOD = {
     "max_model_len": 128,
     "logprobs_mode": "processed_logprobs",
     "dtype": "float32",
+    "head_dtype": "float32",
 }
 
 
@@ -244,7 +245,7 @@ def test_a_server_of_another_kind_is_named_with_its_fix(policy_path, other, word
 @pytest.mark.parametrize(
     ("wanted", "told", "fix"),
     [
-        (True, {}, "algo.head_dtype=float32"),
+        (True, {"head_dtype": "bfloat16"}, "algo.head_dtype=float32"),
         (False, {"head_dtype": "float32"}, "algo.head_dtype=model"),
         (True, {"head_dtype": "float32"}, ""),
         (False, {"head_dtype": "bfloat16"}, ""),

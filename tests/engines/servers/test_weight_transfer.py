@@ -10,6 +10,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rlzoo.engines.base import ServerError
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.servers.weight_transfer import (
     Replica,
@@ -104,11 +105,14 @@ def test_a_server_that_fails_is_named_and_logged(caplog):
 
 def test_prefixes_that_a_server_keeps_stop_a_sync(tmp_path):
     def answer(path: str, body: dict | None) -> tuple[int, object]:
-        return 200, {"results": [{"version": 5}], "success": path != "/reset_prefix_cache"}
+        return 200, {
+            "results": [{"version": 5, "unset": []}],
+            "success": path != "/reset_prefix_cache",
+        }
 
     with recorder(answer) as server:
         engine = make(server.address, tmp_path)
-        with pytest.raises(RuntimeError, match="not reset its prefix cache"):
+        with pytest.raises(ServerError, match="not reset its prefix cache"):
             engine.load_weights(load_policy("tiny").named_parameters(), 5)
     assert [path for path, _ in server.heard] == ["/collective_rpc", "/reset_prefix_cache"]
     engine.close()
