@@ -87,9 +87,9 @@ def open_and_draw(files: Sequence[Path]) -> dict[str, float]:
     Returns:
         The figures, but `import_seconds` as a point in time.
     """
+    from rlzoo import RolloutDataModule
     from rlzoo.data.mixture import Mixture
     from rlzoo.data.prompts import FilePrompts
-    from rlzoo.datamodule import RolloutDataModule
     from rlzoo.models.tokenizer import load_tokenizer
     from rlzoo.samplers import Uniform
     from rlzoo.types.sources import Source

@@ -17,7 +17,6 @@ import io
 import json
 import logging
 import os
-import pkgutil
 import re
 import shlex
 import subprocess
@@ -85,14 +84,13 @@ def checked_settings(command: str, *arguments: str) -> Outcome:
     """Returns the settings that a command starts with, by dotted key."""
     from omegaconf import OmegaConf
 
+    from rlzoo.api.train import configured_by
     from rlzoo.cli.evaluate import command_overrides, configuration
     from rlzoo.launch.inputs import check_start
     from rlzoo.launch.preflight import warn_unused
     from rlzoo.run import expand_arguments
     from rlzoo.utils.plain_values import leaves
 
-    # The module that defines it was renamed after 0.10.0, but every version imports it here.
-    configured_by = pkgutil.resolve_name("rlzoo.api.train:configured_by")
     if command == "evaluate":
         cfg = configuration(command_overrides(arguments))
     else:
@@ -137,10 +135,11 @@ def compose_all(folder: Path, checkout: Path, paths: Sequence[str]) -> dict[str,
 
 
 def outcomes_with(version: Path, checkout: Path, paths: Sequence[str]) -> dict[str, Outcome]:
-    """Runs `compose_all` in a process that imports rlzoo from the folder `version`."""
+    """Runs `compose_all` of the checkout `version`, in a process that imports rlzoo from there."""
+    script = version / "experiments/benchmarks/versions/same_settings.py"
     environment = {"PYTHONPATH": str(version), "HF_HUB_OFFLINE": "1", "RLZOO_RUN_NAME": "run"}
     with tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, "-P", __file__, folder, str(checkout), *paths]
+        command = [sys.executable, "-P", str(script), folder, str(checkout), *paths]
         subprocess.run(command, env={**os.environ, **environment}, check=True)
         text = Path(folder, "outcomes.json").read_text()
     outcomes: dict[str, Outcome] = json.loads(text.replace(folder, "").replace(str(version), ""))
@@ -153,6 +152,7 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument("checkout", type=Path, help="folder of the other version")
     parser.add_argument("paths", nargs="*", help="files or folders within that checkout")
     options = parser.parse_args(argv)
+    from rlzoo.migration.import_paths import current_path
     from rlzoo_bench import ROOT
 
     checkout = options.checkout.absolute()
@@ -160,7 +160,11 @@ def main(argv: Sequence[str]) -> None:
     outcomes = outcomes_with(ROOT, checkout, options.paths)
     differences = 0
     for command, outcome in outcomes.items():
-        other = others[command]
+        # Values are compared by their `repr`. A class that has moved is no difference.
+        other = {
+            key: re.sub(r"(?<=^')[\w.]+(?='$)", lambda path: current_path(path[0]), value)
+            for key, value in others[command].items()
+        }
         for key in sorted(outcome.keys() | other.keys()):
             if outcome.get(key) != other.get(key):
                 print(f"{command}\n  {key}: {other.get(key)!r} -> {outcome.get(key)!r}")
