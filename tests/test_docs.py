@@ -178,7 +178,6 @@ def test_every_invariant_has_a_test():
     assert not [row for row in invariants if not re.search(r"`tests/[\w/]+\.py::test_", row)]
 
 
-def test_architecture_lists_every_package_once():
-    titles = ("Where to start reading", "The other packages")
-    cells = [row.split("|")[1] for x in titles for row in rows_of("docs/architecture.md", x)]
-    assert sorted(re.findall(r"`([a-z_.]+)/?`", " ".join(cells))) == sorted(LAYERS)
+def test_architecture_shows_the_layers_in_order():
+    tree = (ROOT / "docs/architecture.md").read_text().split("```")[1]
+    assert re.findall(r"(?m)^[* ] ([a-z_]+)(?:/|\.py) ", tree) == [*reversed(LAYERS)]

@@ -1,7 +1,6 @@
-"""Who may import whom: layers in one order, none below needs one above, and no circle of modules.
+"""Checks the layers of rlzoo: imports only go down, and circles stay small and within a package.
 
-Imports are read from the source: those within functions too, where a circle would hide. Those under
-`TYPE_CHECKING` never run, and do not count.
+Imports are read from the source. Those within functions and under `TYPE_CHECKING` count too.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import networkx
 import pytest
 
 import rlzoo
@@ -24,6 +24,8 @@ from rlzoo_bench.versions.readability import OPTIONAL
 from tests.helpers.layers import LAYERS
 
 ROOT = Path(rlzoo.__file__).parent
+# An algorithm and its parts name one another in their annotations.
+MAX_CIRCLE = 7
 
 
 def modules(root: Path) -> dict[str, Path]:
@@ -37,30 +39,36 @@ def is_type_checking(condition: ast.expr) -> bool:
     return isinstance(condition, ast.Name) and condition.id == "TYPE_CHECKING"
 
 
-def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """The statements within a node that can run, at any depth."""
+def statements(node: ast.AST, with_types: bool) -> Iterator[ast.AST]:
+    """The statements within a node at any depth, with or without those for type checkers."""
+    is_left_out = not with_types and isinstance(node, ast.If) and is_type_checking(node.test)
     for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-        if field == "body" and isinstance(node, ast.If) and is_type_checking(node.test):
+        if field == "body" and is_left_out:
             continue
         for child in getattr(node, field, ()):
             yield child
-            yield from statements(child)
+            yield from statements(child, with_types)
 
 
 @functools.cache
-def import_nodes(file: Path) -> list[ast.Import | ast.ImportFrom]:
+def tree_of(file: Path) -> ast.Module:
+    return ast.parse(file.read_text())
+
+
+@functools.cache
+def import_nodes(file: Path, with_types: bool = True) -> list[ast.Import | ast.ImportFrom]:
     """The imports of a file, within functions too."""
-    nodes = statements(ast.parse(file.read_text()))
+    nodes = statements(tree_of(file), with_types)
     return [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
 
 
 @functools.cache
-def imports(root: Path) -> dict[str, set[str]]:
+def imports(root: Path, with_types: bool = True) -> dict[str, set[str]]:
     """What each module imports of its own package, wherever in it the import stands."""
     known = modules(root)
     found: dict[str, set[str]] = {name: set() for name in known}
     for name, file in known.items():
-        for node in import_nodes(file):
+        for node in import_nodes(file, with_types):
             named = []
             if isinstance(node, ast.Import):
                 named = [alias.name for alias in node.names]
@@ -108,7 +116,13 @@ def test_no_import_points_up():
 
 
 def test_no_modules_import_one_another_in_a_circle():
-    assert circle(imports(ROOT)) == []
+    assert circle(imports(ROOT, with_types=False)) == []
+
+
+def test_circles_of_type_only_imports_are_small():
+    circles = networkx.strongly_connected_components(networkx.DiGraph(imports(ROOT)))
+    largest = max(circles, key=len)
+    assert len(largest) <= MAX_CIRCLE, sorted(largest)
 
 
 @pytest.mark.slow
@@ -121,6 +135,7 @@ def test_algorithms_samplers_and_models_load_no_hydra_or_peft():
 
 
 def test_hydra_stays_in_configuration_launcher_and_commands():
+    # `utils.targets` imports Hydra lazily, if it is given a node of Hydra's.
     allowed = ("utils.targets", "config", "launch", "run", "evaluation", "cli", "api")
     importers = [
         module
@@ -134,7 +149,7 @@ def test_hydra_stays_in_configuration_launcher_and_commands():
 
 def reached_from(start: str) -> set[str]:
     """The modules that a module imports, directly or through others."""
-    graph = imports(ROOT)
+    graph = imports(ROOT, with_types=False)
     reached = {start}
     pending = [start]
     while pending:
@@ -152,17 +167,11 @@ def test_stream_needs_no_algorithm_loop_or_configuration():
 
 @functools.cache
 def nodes_of(file: Path) -> list[ast.AST]:
-    return list(ast.walk(ast.parse(file.read_text())))
+    return list(ast.walk(tree_of(file)))
 
 
 def files_with(pattern: str) -> dict[str, Path]:
     return {name: x for name, x in modules(ROOT).items() if re.search(pattern, x.read_text())}
-
-
-def test_rollouts_know_neither_the_loop_nor_the_run():
-    """Unlike the test of the layers, this includes the imports for type checkers."""
-    importers = files_with(r"(?m)^ *from rlzoo\.(loop|callbacks|algos)\b")
-    assert [name for name in importers if layer(name) == "rollouts"] == []
 
 
 def test_only_the_loops_two_parts_receive_the_loop():
@@ -209,7 +218,7 @@ def is_optional(module: str) -> bool:
 def test_core_imports_no_optional_part():
     ties = {
         f"{module} -> {other}"
-        for module, others in imports(ROOT).items()
+        for module, others in imports(ROOT, with_types=False).items()
         for other in filter(is_optional, others)
         if not is_optional(module)
     }
@@ -229,7 +238,7 @@ def test_imports_within_functions_are_read(tmp_path):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(source)
     found = imports(root)
-    assert arrows_up(found) == ["errors -> models.policy"]
+    assert arrows_up(found) == ["errors -> models.policy", "types -> models.policy"]
     assert set(circle(found)) == {"models.lora", "models.policy"}
 
 

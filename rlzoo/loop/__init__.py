@@ -1,7 +1,7 @@
 """The training loop: the order of generation, updates, validation and saving.
 
-Begin with `step.py`. `wiring.py` builds what it uses, and
-`supervised/` has the loop of supervised fine-tuning.
+Begin with `step.py`. `wiring.py` builds what it uses, and `supervised/` has the loop of supervised
+fine-tuning.
 """
 
 from typing import TYPE_CHECKING
