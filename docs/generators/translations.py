@@ -13,4 +13,4 @@ you pass one of them to `rlzoo run`, the error gives the translation for your va
 
 def page() -> str:
     parts = [INTRODUCTION, contents(settings()), "\n".join(tables()).rstrip()]
-    return document("Settings of TRL and verl", "`rlzoo/config/other_libraries.yaml`", parts)
+    return document("Settings of TRL and verl", "`rlzoo/utils/other_libraries.yaml`", parts)
