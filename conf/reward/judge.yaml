@@ -12,7 +12,7 @@ parts:
     model: ???             # the judge's name at that address
     instructions: null     # the request, with {question}, {response}, {answer} and any {COLUMN}; null: asks for a score from 0 to 1
     options: {temperature: 0.0}  # further fields of each request; models with a fixed temperature get none
-    api_key_variable: OPENAI_API_KEY  # environment variable with the key; without one, none is sent
+    api_key_variable: null # environment variable with the API key; null: OPENAI_API_KEY for OpenAI and OPENAI_BASE_URL, and no key for other servers
     cache: ${run_dir}/judge  # folder of the replies; a resumed run gets the same ones
     max_requests: null     # requests of the whole run, which stops at the limit; null: no limit
     max_tokens: null       # tokens of all requests and replies, after which the run stops; null: no limit

@@ -93,6 +93,8 @@ class Replicas:
     # the servers itself.
     start_command: str | None
     setting: str = "engine.addresses"  # the name of the setting that lists the addresses
+    # The environment variable that error messages suggest if a replica rejects the key.
+    key_variable: str = "VLLM_API_KEY"
     alive: list[str] = field(default_factory=list, init=False)
     # Maps a replica's address to its last error. The entry is removed when the replica answers in
     # `call_all`.
@@ -175,7 +177,7 @@ class Replicas:
         if not results:
             fix = f"Start one with: {self.start_command}" if self.start_command else RESUME
             if "status 401" in self.reasons():
-                fix = "Export the servers' API key for this command too, usually as VLLM_API_KEY."
+                fix = f"Export the servers' API key for this command too, as {self.key_variable}."
             raise ServerError(f"No server in {self.name} is responding ({self.reasons()}). {fix}")
         return results
 

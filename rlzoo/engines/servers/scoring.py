@@ -1,5 +1,6 @@
 """Gets the log-probs of existing sequences from a `vllm serve` model, such as a teacher."""
 
+import os
 from collections.abc import Sequence
 from typing import Any
 
@@ -7,7 +8,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from rlzoo.engines.base import ServerError
-from rlzoo.engines.servers.http import Replicas, read_key
+from rlzoo.engines.servers.http import Replicas
 from rlzoo.engines.servers.streams import restore_nans
 from rlzoo.engines.vllm.base import read_prompt_logprobs
 from rlzoo.errors import UserError
@@ -19,6 +20,8 @@ from rlzoo.types import RolloutBatch
 SAMPLE = "Let's compute 12 + 30 = 42, so x² ≤ 7."
 # Each rank keeps at most this many requests open at a server.
 CONCURRENCY = 64
+# Teachers have their own key. VLLM_API_KEY would let them load weights into the rollout servers.
+KEY_VARIABLE = "RLZOO_TEACHER_API_KEY"
 
 
 class ScoringServer:
@@ -35,10 +38,10 @@ class ScoringServer:
     """
 
     def __init__(self, address: str, tokenizer: Any) -> None:
-        key = read_key("VLLM_API_KEY")
+        key = os.environ.get(KEY_VARIABLE) or None
         command = "VLLM_NO_USAGE_STATS=1 vllm serve TEACHER"
         addresses = address.replace(",", " ").split()
-        self.replicas = Replicas(addresses, 600.0, key, command, "algo.teacher")
+        self.replicas = Replicas(addresses, 600.0, key, command, "algo.teacher", KEY_VARIABLE)
         self.replicas.find_alive()
         descriptions = self.replicas.call_all(self._describe).values()
         expected = tokenizer(SAMPLE, add_special_tokens=False).input_ids

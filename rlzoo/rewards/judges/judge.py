@@ -29,6 +29,7 @@ from rlzoo.rewards.base import Scores
 from rlzoo.rewards.concurrency import POLL_SECONDS, is_abandoned, raise_if_abandoned
 from rlzoo.rewards.inputs import with_opening_tag
 from rlzoo.rewards.judges import placeholders
+from rlzoo.rewards.judges.keys import choose_key_variable, key_advice
 from rlzoo.rewards.math.extraction import without_thoughts
 from rlzoo.rewards.threads import in_background
 from rlzoo.types import Prompt
@@ -131,8 +132,9 @@ class Judge:
     # their own default prompts, and append their own instruction for the last line.
     instructions: Text | None = None
     options: Mapping[str, Any] | None = None  # further fields of the request's body
-    # The environment variable that holds the API key. If it is not set, no key is sent.
-    api_key_variable: Annotated[Text, Effect.NOTHING] = "OPENAI_API_KEY"
+    # The environment variable that holds the API key. With None, OpenAI and the server at
+    # OPENAI_BASE_URL get OPENAI_API_KEY, and any other server gets no key.
+    api_key_variable: Annotated[Text | None, Effect.NOTHING] = None
     # The folder in which replies are cached. An identical request gets the stored reply, even in a
     # resumed run.
     cache: Annotated[PathText | None, Effect.NOTHING] = None
@@ -333,7 +335,9 @@ class Judge:
 
     def post(self, body: Mapping[str, Any]) -> Reply | None:
         """Posts a request and returns the reply. Warns and returns None if it gets no reply."""
-        key = os.environ.get(self.api_key_variable, "").strip()
+        base_url = os.environ.get("OPENAI_BASE_URL")
+        variable = choose_key_variable(self.url, self.api_key_variable, base_url)
+        key = "" if variable is None else os.environ.get(variable, "").strip()
         headers = {"Authorization": f"Bearer {key}"} if key else {}
         data = {name: value for name, value in body.items() if name not in self.unsupported}
         # An explicit None also disables the proxies that environment variables name.
@@ -353,8 +357,8 @@ class Judge:
             if status in REFUSALS or (status in (400, 422) and is_first):
                 raise UserError(
                     f"The judge at {self.route} rejected the request: {reason}. Check"
-                    " reward.parts.judge.address, model and options, and the key in the environment"
-                    f" variable {self.api_key_variable}."
+                    " reward.parts.judge.address, model and options."
+                    f" {key_advice(variable, has_key=bool(key))}"
                 )
             result = json.loads(answer.text)
             choice = result["choices"][0]

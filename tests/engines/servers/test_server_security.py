@@ -12,11 +12,13 @@ import pytest
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.servers.guard import RequireKey
 from rlzoo.engines.servers.http import Replicas
+from rlzoo.engines.servers.scoring import ScoringServer
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine, serve_command
 from rlzoo.engines.servers.weight_transfer import sync_client
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
+from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.utils.conf_folder import conf_dir
 from tests.engines.servers.recording_server import LENGTHS, recorder
 
@@ -118,6 +120,19 @@ def test_the_key_goes_with_every_request_and_is_written_nowhere(tmp_path, monkey
         make([server.address], tmp_path).load_weights(load_policy("tiny").named_parameters(), 5)
         assert server.keys[3:] == [None, None]
     assert "api_key:" not in (conf_dir() / "engine" / "vllm_server.yaml").read_text()
+
+
+@pytest.mark.slow
+def test_teacher_gets_only_its_own_key(monkeypatch):
+    monkeypatch.setenv("VLLM_API_KEY", KEY)
+    monkeypatch.delenv("RLZOO_TEACHER_API_KEY", raising=False)
+    tokenizer = load_tokenizer("tiny")
+    for expected in (None, "Bearer other"):
+        with recorder(lambda path, body: (401, {"error": "Unauthorized"})) as server:
+            with pytest.raises(ServerError, match="status 401.*as RLZOO_TEACHER_API_KEY"):
+                ScoringServer(server.address, tokenizer)
+            assert set(server.keys) == {expected}
+        monkeypatch.setenv("RLZOO_TEACHER_API_KEY", "other")
 
 
 def test_key_in_place_of_its_variable_is_refused_unprinted(tmp_path):
