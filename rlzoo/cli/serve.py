@@ -86,26 +86,28 @@ def build_engine(cfg: DictConfig) -> "VLLMServerEngine":
 
 
 def print_commands(engine: "VLLMServerEngine", host: str, first_port: int) -> None:
+    """Prints each server's command. A shell refuses to run it unless VLLM_API_KEY is set."""
     settings = engine.own_settings
     assert settings is not None
+    key = 'VLLM_API_KEY="${VLLM_API_KEY:?}"'
     for port, gpus in enumerate(settings.split.assign_gpus(), first_port):
         variables = [f"{name}={value}" for name, value in settings.variables(gpus).items()]
-        print(shlex.join([*variables, *settings.command(engine, host, port)]))
+        print(key, shlex.join([*variables, *settings.command(engine, host, port)]))
 
 
 def serve(engine: "VLLMServerEngine", host: str, first_port: int) -> None:
     """Runs the servers until this process is stopped, or all of them have failed."""
-    from rlzoo.engines.servers.command import LOOPBACK
     from rlzoo.engines.servers.local import LocalServers, http_address
     from rlzoo.logs.progress import ProgressBars
 
     settings = engine.own_settings
     assert settings is not None
     key = engine.replicas.key
-    if key is None and host not in LOOPBACK:
+    if key is None:
         raise UserError(
-            f"With --host {host}, the servers require an API key. Export the same random "
-            "VLLM_API_KEY here and where you launch the run."
+            "The servers require an API key, but VLLM_API_KEY is not set. Set one with the"
+            " following command, and export the same value where you launch the run:\n"
+            "    export VLLM_API_KEY=$(openssl rand -hex 32)"
         )
     gpus = settings.split.assign_gpus()
     local = LocalServers(engine, settings, gpus, key, host=host, first_port=first_port)
@@ -146,7 +148,7 @@ def main(argv: Sequence[str]) -> None:
         prog="rlzoo serve",
         description="Starts vLLM servers for a run. Set their number with engine.servers; by "
         "default all visible GPUs are used. Pass their addresses to the run as "
-        "engine.addresses.",
+        "engine.addresses. The servers and the run need the same key in VLLM_API_KEY.",
     )
     parser.add_argument(
         "settings", nargs="*", metavar="KEY=VALUE", help="the same settings as for rlzoo run"
@@ -155,7 +157,7 @@ def main(argv: Sequence[str]) -> None:
     parser.add_argument(
         "--host",
         default="127.0.0.1",
-        help="use 0.0.0.0 to serve other nodes (requires VLLM_API_KEY)",
+        help="use 0.0.0.0 to serve other nodes",
     )
     parser.add_argument(
         "--port",

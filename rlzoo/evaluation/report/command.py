@@ -4,12 +4,14 @@ import argparse
 import functools
 import os
 import re
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from html import escape
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs
 
 from matplotlib.figure import Figure
 
@@ -56,8 +58,10 @@ def write_report(args: argparse.Namespace) -> None:
     out = args.out or (paths[0] if len(paths) == 1 else Path()) / f"report.{suffix}"
     require_own(out.parent, [out.name], "--out")
     if args.watch:
-        server = page_server(folders, out, args.port, **choices)
-        print(f"Serving http://127.0.0.1:{server.server_port}/. Press Ctrl+C to stop.")
+        token = secrets.token_hex(16)
+        server = page_server(folders, out, args.port, token, **choices)
+        url = f"http://127.0.0.1:{server.server_port}/?token={token}"
+        print(f"Serving {url} (press Ctrl+C to stop)", flush=True)
         with suppress(KeyboardInterrupt):
             server.serve_forever()
         return
@@ -117,11 +121,12 @@ def page_version(folders: Sequence[Folder]) -> str:
 
 
 def page_server(
-    folders: Sequence[Folder], out: Path, port: int, **choices: Any
+    folders: Sequence[Folder], out: Path, port: int, token: str, **choices: Any
 ) -> ThreadingHTTPServer:
     """Creates an HTTP server for the report.
 
-    It serves the page at `/`, and the result of `page_version` at `/stamp`.
+    It serves the page at `/`, and the result of `page_version` at `/stamp`. Both require
+    `?token=TOKEN`, since other users of the machine can connect too.
     """
 
     @functools.lru_cache(maxsize=1)
@@ -130,15 +135,25 @@ def page_server(
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
+            path, _, query = self.path.partition("?")
+            sent = parse_qs(query).get("token", [""])[0]
+            if not secrets.compare_digest(sent.encode(), token.encode()):
+                self.reply(403, b"Open the full address that rlzoo report printed, with its token.")
+                return
             version = page_version(folders)
             try:
-                content = version.encode() if self.path == "/stamp" else page(version)
+                content = version.encode() if path == "/stamp" else page(version)
             except UserError as error:
                 # A run has no metrics yet. Show its status on a page that reloads itself.
                 runs = (run for folder in folders for run in results_in(folder.path))
                 text = " ".join([*(read_status(run).describe() for run in runs), str(error)])
                 content = f"<meta http-equiv=refresh content=2>{escape(text)}".encode()
-            self.send_response(200)
+            self.reply(200, content)
+
+        def reply(self, status: int, content: bytes) -> None:
+            self.send_response(status)
+            # The page's address holds the token, so links must not pass it on.
+            self.send_header("Referrer-Policy", "no-referrer")
             self.send_header("Content-Type", "text/html; charset=utf-8")
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()

@@ -237,7 +237,13 @@ def test_shown_command_starts_what_a_run_would(tmp_path, monkeypatch, capsys):
     serve.main([*shlex.split(shown)[2:], "--print", "engine.servers=1"])
     with own_engine(tmp_path) as engine:
         expected = engine.own_settings.command(engine, "127.0.0.1", 8000)
-    assert capsys.readouterr().out.strip().endswith(shlex.join(expected))
+    printed = capsys.readouterr().out.strip()
+    assert printed.endswith(shlex.join(expected))
+    harmless = ["sh", "-c", printed.replace(shlex.join(expected), "printenv VLLM_API_KEY")]
+    for key in ("", "a key"):
+        variables = os.environ | {"VLLM_API_KEY": key}
+        shell = subprocess.run(harmless, env=variables, capture_output=True, text=True)
+        assert (shell.returncode == 0, shell.stdout.strip()) == (bool(key), key)
 
 
 @pytest.mark.slow
@@ -272,15 +278,18 @@ def test_server_on_a_gpu_leaves_room_for_a_weight_sync(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_serve_refuses_a_taken_port_and_an_open_host(tmp_path, monkeypatch):
+def test_serve_refuses_a_taken_port_and_a_missing_key(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+    monkeypatch.setenv("VLLM_API_KEY", "a key")
     replace_vllm(monkeypatch, "-c", "")
     engine = serve.build_engine(serve.read_settings([]))
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(UserError, match="--port"):
         serve.serve(engine, "127.0.0.1", taken.getsockname()[1])
-    with pytest.raises(UserError, match="require an API key"):
-        serve.serve(engine, "0.0.0.0", 0)
+    monkeypatch.delenv("VLLM_API_KEY")
+    engine = serve.build_engine(serve.read_settings([]))
+    for host in ("127.0.0.1", "0.0.0.0"):
+        with pytest.raises(UserError, match=r"(?s)require an API key.*export VLLM_API_KEY=\$\("):
+            serve.serve(engine, host, 0)
 
 
 class SignalsServers(lightning.Callback):

@@ -327,10 +327,10 @@ def test_it_can_be_used_from_the_keyboard(run, browser, complaints, tmp_path):
 
 
 def test_a_page_that_is_watched_follows_the_run(run, browser, complaints, tmp_path):
-    pages = page_server([Folder(run)], tmp_path / "report.html", port=0)
+    pages = page_server([Folder(run)], tmp_path / "report.html", port=0, token="abc")
     Thread(target=pages.serve_forever, daemon=True).start()
     page = browser.new_page()
-    page.goto(f"http://127.0.0.1:{pages.server_port}/#Time")
+    page.goto(f"http://127.0.0.1:{pages.server_port}/?token=abc#Time")
     page.wait_for_selector("[role=tab]")
     assert page.inner_text("#status").startswith("Finished")
     page.evaluate("window.old = true")

@@ -425,7 +425,7 @@ async function start() {
     ...(data.compare ? { Compare: compare } : {}), Overview: overview, ...(hasRollouts ? { Rollouts: rollouts } : {}),
     ...(hasBudgets ? { Budgets: budgets } : {}), Time: time,
   });
-  if (data.watched) setInterval(async () => { if ((await (await fetch("/stamp")).text()) !== data.watched) location.reload(); }, 2000);
+  if (data.watched) setInterval(async () => { if ((await (await fetch(`/stamp${location.search}`)).text()) !== data.watched) location.reload(); }, 2000);
 }
 
 start().catch((error) => { document.querySelector("main").textContent = error.message; throw error; });
