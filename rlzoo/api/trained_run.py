@@ -20,7 +20,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.config.import_guard import StoredRun
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import resume_files
-from rlzoo.logs.status import has_ended, has_final_policy
+from rlzoo.logs.status import has_ended
 from rlzoo.records import local
 
 if TYPE_CHECKING:
@@ -157,7 +157,13 @@ class TrainedRun:
 
     @property
     def policy_path(self) -> Path:
-        """The folder with the trained model in Hugging Face format."""
+        """The folder with the trained model in Hugging Face format.
+
+        Raises:
+            UserError: the run has not exported its latest weights.
+        """
+        from rlzoo.launch.latest_weights import check_policy_is_latest
+
         folder = self.path / "policy"
         if not folder.is_dir() and has_ended(self.path):
             raise UserError(
@@ -170,11 +176,7 @@ class TrainedRun:
                 f' rlzoo.train(..., run_dir="{self.path}", ckpt_path="last"), or export a'
                 f" checkpoint: rlzoo export {self.path / 'checkpoints' / 'last.ckpt'} FOLDER."
             )
-        if resume_files(self.path) and not has_final_policy(self.path):
-            log.warning(
-                f"Training in {self.path} has continued since policy/ was exported, so that model"
-                " is out of date."
-            )
+        check_policy_is_latest(self.path)
         return folder
 
     @overload

@@ -1,6 +1,5 @@
 """Finds the weights of the model to evaluate, and starts an inference engine with them."""
 
-import logging
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -21,11 +20,12 @@ from rlzoo.engines.diagnosis.sampling import refuse_drafts
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
 from rlzoo.export.settings import run_of
+from rlzoo.launch.latest_weights import latest_weights
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.logs.run_settings import read_settings
-from rlzoo.logs.status import has_ended, has_final_policy, read_json, read_status
-from rlzoo.models.checkpoints import best_weights, is_checkpoint, last_checkpoint
+from rlzoo.logs.status import read_json
+from rlzoo.models.checkpoints import is_checkpoint
 from rlzoo.models.images import reads_images
 from rlzoo.models.lora.adapters import merged_weights
 from rlzoo.models.lora.notices import warn_of_unmerged_adapters
@@ -39,15 +39,6 @@ from rlzoo.types import Prompt
 from rlzoo.utils.plain_values import value_at
 
 NO_SAMPLING_TEST = "an evaluation has none"
-LAST = "checkpoints/last.ckpt"
-# The places in a run directory that may hold the policy's weights, in order of preference.
-RUN_WEIGHTS = {
-    "policy": "the final policy",
-    "checkpoints/best.ckpt": "the best checkpoint, since the run has no policy/",
-    LAST: "the last checkpoint, since the run has no policy/",
-}
-
-log = logging.getLogger(__name__)
 
 
 class ModelSource(NamedTuple):
@@ -77,28 +68,18 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
 
     Args:
         name: a model directory, a hub name or "tiny"; a checkpoint, sharded or not; a run
-            directory, see `RUN_WEIGHTS`; or a run's `config.yaml`, for its initial model.
+            directory, for its latest weights; or a run's `config.yaml`, for its initial model.
         untrusted: whether to refuse custom code that the run's settings name; see `StoredRun`.
     """
     path = Path(name).expanduser()
     if path.name == "config.yaml" and path.is_file():
         return find_initial_model(path.parent, untrusted)
     if path.is_dir() and (path / "config.yaml").is_file():
-        for part, description in RUN_WEIGHTS.items():
-            if (weights := follow_lost_link(path / part)).exists():
-                source = find_model(str(weights), untrusted)
-                run = StoredRun.of_directory(path, untrusted)
-                if part == "policy" and read_status(path).state in ("running", "stopped", "died"):
-                    description = "the policy exported when the run last finished"
-                    log.warning(
-                        f"model={name} refers to {description}, but the run has since been "
-                        "resumed and hasn't finished. For the latest weights, set "
-                        f"model={path / LAST}."
-                    )
-                elif part == "policy" and has_ended(path) and not has_final_policy(path):
-                    description = "which was not re-exported when the run last finished"
-                description = f"{weights}, {description}"
-                return source._replace(description=description, run=run)
+        if latest := latest_weights(path):
+            weights, description = latest
+            source = find_model(str(weights), untrusted)
+            run = StoredRun.of_directory(path, untrusted)
+            return source._replace(description=f"{weights}, {description}", run=run)
         # Other trainers leave their config.yaml in a model's directory.
         if not any((path / file).is_file() for file in ("config.json", "adapter_config.json")):
             raise UserError(
@@ -143,13 +124,6 @@ def find_fork(run_dir: Path) -> str | None:
     if fork is None or start is None or not Path(fork).is_relative_to(start):
         return fork
     return os.path.abspath(location.find_input(os.path.relpath(fork, start)))
-
-
-def follow_lost_link(path: Path) -> Path:
-    """Returns the file that `best.ckpt` or `last.ckpt` stands for, if a copy lacks that link."""
-    if path.name == "best.ckpt":
-        return best_weights(path.parent)
-    return last_checkpoint(path.parent) if path.name == "last.ckpt" else path
 
 
 def sampling_params(datamodule: DictConfig, tokenizer: PreTrainedTokenizerBase) -> SamplingParams:

@@ -16,6 +16,7 @@ from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.export.card import summary_at, write_card
 from rlzoo.export.settings import run_of
+from rlzoo.logs.status import record_export
 from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.checkpoints import checkpoint_format, data_state, policy_weights, read_state
 from rlzoo.models.gather import stored_weights
@@ -60,6 +61,8 @@ def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: boo
     if out.is_file() or any(path.name != UNFINISHED for path in out.glob("*")):
         raise UserError(f"{out} is not empty. Choose a new directory.")
     write(checkpoint, out, model, untrusted=untrusted)
+    if is_policy_of_run(out, checkpoint):
+        record_export(checkpoint.parent.parent, checkpoint)
     print(f"Exported the policy from {checkpoint} to {out} in Hugging Face format.")
 
 
@@ -95,7 +98,7 @@ def write(
         weights = matching_weights(checkpoint, policy)
         tokenizer = trained_tokenizer(origin, path, trust)
         origin["template"] = origin.get("template") or trained_template(str(checkpoint), path)
-        if out.resolve() == (checkpoint.parent.parent / "policy").resolve():
+        if is_policy_of_run(out, checkpoint):
             # Register `policy/` as written by rlzoo, so that the run may replace it when it
             # resumes.
             record(checkpoint.parent.parent, "policy")
@@ -109,6 +112,10 @@ def write(
     with suppress(UserError):
         step = data_state(state)["rollout_step"]
         write_card(out, run.settings, summary_at(checkpoint.parent.parent, step))
+
+
+def is_policy_of_run(folder: Path, checkpoint: Path) -> bool:
+    return folder.resolve() == (checkpoint.parent.parent / "policy").resolve()
 
 
 def check_base_model(checkpoint: Path, path: str, trust_remote_code: bool, is_given: bool) -> None:

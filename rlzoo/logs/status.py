@@ -18,7 +18,7 @@ from rlzoo.logs.loggers import read_rows
 from rlzoo.logs.machine import process_namespace, start_time
 from rlzoo.logs.pace import RunProgress
 from rlzoo.logs.progress import describe_progress
-from rlzoo.logs.run_settings import latest_settings
+from rlzoo.logs.run_settings import latest_settings, resume_files
 from rlzoo.migration.results import summarized_steps
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.input_limits import load_json_file
@@ -29,6 +29,8 @@ HEARTBEAT_SECONDS = 15.0  # the interval at which a live run refreshes the file
 # A run counts as dead if its status.json has not been refreshed for this long. The value allows for
 # NFS, which caches a file's modification time for up to a minute.
 SILENT_SECONDS = 180.0
+# This key of summary.json names the checkpoint that `rlzoo export` has since written to policy/.
+EXPORTED_CHECKPOINT = "exported_checkpoint"
 
 
 @dataclass(frozen=True)
@@ -126,6 +128,13 @@ def has_final_policy(run_dir: Path) -> bool:
     callbacks = latest_settings(run_dir).get("callbacks")
     exports = callbacks is None or callbacks.get("export") is not None
     return exports and bool(read_summary(run_dir).get("exported", True))
+
+
+def record_export(run_dir: Path, checkpoint: Path) -> None:
+    """Notes in a resumed run's summary that `policy/` now has a checkpoint's weights."""
+    if resume_files(run_dir) and (summary := read_summary(run_dir)):
+        summary[EXPORTED_CHECKPOINT] = checkpoint.resolve().name
+        write_json(run_dir / "summary.json", summary)
 
 
 def is_alive(saved: dict[str, Any], renewed: float) -> bool:

@@ -118,7 +118,8 @@ def test_renamed_run_of_objects_is_read_and_repeated(home, monkeypatch):
     assert Path(cfg.data.path).parent == Path(cfg.algo.policy.path).parent == run / "inputs"
     assert cfg.callbacks.checkpoint.run_dir == "again"
     shutil.rmtree(run / "policy")
-    (run / "checkpoints/best.ckpt").unlink()
+    for name in ("best.ckpt", "last.ckpt", "step_000001.ckpt"):
+        (run / "checkpoints" / name).unlink()
     assert find_model("~/renamed").init_from.endswith("weights_000001.ckpt")
 
 

@@ -15,7 +15,7 @@ from rlzoo.errors import UserError
 from tests.sequences.programs import STEP_RESPONSES, Settings
 from tests.sequences.task import true_score
 
-# A run directory stands for the first of these that it has.
+# The places in a run directory that hold weights.
 RUN_WEIGHTS = ("policy", "checkpoints/best.ckpt", "checkpoints/last.ckpt")
 WEIGHTS = re.compile(r"\.ckpt($|/.*\.pt$)|(policy|adapter)/\w+\.safetensors$")
 RESULTS = re.compile(r"summary\.json$|metrics\.csv$|(step|part)_\d+\.parquet$")

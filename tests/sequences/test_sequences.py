@@ -17,6 +17,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from rlzoo.logs.status import has_final_policy
 from tests.sequences import rules
 from tests.sequences.programs import Settings
 from tests.sequences.rules import RUN_WEIGHTS, Run
@@ -192,14 +193,15 @@ class User(RuleBasedStateMachine):
     def evaluate(self):
         run = self.run
         weights = run.existing(*RUN_WEIGHTS)
-        kind = (
-            self.choose("run", "run", "python", "file") if run.existing("config.yaml") else "file"
-        )
+        # A run's name means its latest weights, and is refused if only an earlier policy is left.
+        latest = run.path / "policy" if has_final_policy(run.path) else run.checkpoint
+        has_name = latest and run.existing("config.yaml")
+        kind = self.choose("run", "run", "python", "file") if has_name else "file"
         if kind == "run":
             # `rlzoo.compare` shows the evaluation in this folder as that of the run.
-            self.workspace.evaluate(run.path, weights[0], run.path / "evaluation/default")
+            self.workspace.evaluate(run.path, latest, run.path / "evaluation/default")
         elif kind == "python":
-            self.workspace.evaluate_in_python(run, weights[0])
+            self.workspace.evaluate_in_python(run, latest)
         else:
             model = self.choose(*weights)
             self.workspace.evaluate(model, model, self.workspace.home / "evaluation")

@@ -14,8 +14,6 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import has_shared_limit, read_conditions
 from rlzoo.evaluation.provenance import is_of_latest_weights
 from rlzoo.evaluation.scores import FIGURES, is_finished, read_figures
-from rlzoo.launch.run_dir import locate_checkpoint
-from rlzoo.logs.status import has_final_policy
 from rlzoo.records.digests import short_digest
 from rlzoo.records.effects import Caller
 from rlzoo.records.record import make_record
@@ -62,11 +60,7 @@ class Evaluation(NamedTuple):
 
     def model(self, run_dir: Path) -> Path:
         """Returns the `model=` of `rlzoo evaluate` for a run."""
-        if self.is_initial:
-            return run_dir / "config.yaml"
-        # If the run exported no policy, the path of its last checkpoint is passed. Passing the run
-        # directory would evaluate the best checkpoint instead.
-        return run_dir if has_final_policy(run_dir) else locate_checkpoint("last", run_dir)
+        return run_dir / "config.yaml" if self.is_initial else run_dir
 
     def arguments(self, run_dir: Path) -> list[str]:
         model = text(str(self.model(run_dir)))
