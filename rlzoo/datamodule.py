@@ -43,6 +43,7 @@ from rlzoo.data.order import PromptOrder
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.data.sizes import Sizes, fit_steps
 from rlzoo.declarations import Effect
+from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits, allocation_steps
 from rlzoo.loop.checks.parts import check_parts
@@ -63,6 +64,7 @@ from rlzoo.samplers.base import Sampler, Uniform, callback_sampler
 from rlzoo.types import Rollouts, Update
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import ClassSignature
+from rlzoo.utils.network import has_remote_host
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.rng import default_seed
 from rlzoo.utils.values import (
@@ -294,6 +296,13 @@ class RolloutDataModule(RolloutData):
         elif type(self).__init__ is RolloutDataModule.__init__:
             # A subclass with its own constructor saves its own hyperparameters.
             self.hparams.update(plain_arguments(self, RolloutDataModule, components | settings))
+
+    @property
+    def has_remote_servers(self) -> bool:
+        """Whether the engine may send weights to another machine. It is known before `setup`."""
+        if self.engine is not None:
+            return capabilities(self.engine).has_remote_servers
+        return has_remote_host(self._settings.get("engine.addresses") or ())
 
     # The following methods build the tokenizer, reward and engine when a Trainer starts.
 

@@ -91,7 +91,7 @@ def print_commands(engine: "VLLMServerEngine", host: str, first_port: int) -> No
     assert settings is not None
     key = 'VLLM_API_KEY="${VLLM_API_KEY:?}"'
     for port, gpus in enumerate(settings.split.assign_gpus(), first_port):
-        variables = [f"{name}={value}" for name, value in settings.variables(gpus).items()]
+        variables = [f"{name}={value}" for name, value in settings.variables(gpus, host).items()]
         print(key, shlex.join([*variables, *settings.command(engine, host, port)]))
 
 

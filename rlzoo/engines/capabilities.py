@@ -42,6 +42,8 @@ class Capabilities(NamedTuple):
         takes_follow_ups: whether the engine accepts new requests while it generates. By default,
             this is true if it has the parameter `follow_ups`.
         class_name: the name of the engine's class, for use in messages.
+        has_remote_servers: whether the engine may send weights to another machine. If not, a run
+            on one node keeps NCCL on the loopback interface. The default is `runs_in_own_process`.
     """
 
     runs_in_own_process: bool = False
@@ -61,6 +63,7 @@ class Capabilities(NamedTuple):
     takes_follow_ups: bool = True
     class_name: str = "Engine"
     use_routes: Callable[[bool], None] | None = None
+    has_remote_servers: bool = False
 
 
 def capabilities(engine: object) -> Capabilities:
@@ -71,6 +74,7 @@ def capabilities(engine: object) -> Capabilities:
     defaults = Capabilities(
         takes_follow_ups=has_follow_ups_parameter(engine),
         class_name=getattr(engine, "__name__", type(engine).__name__),
+        has_remote_servers=attribute_value(engine, "runs_in_own_process", False),
     )
     values: dict[str, Any] = {
         name: attribute_value(engine, name, default) for name, default in defaults._asdict().items()

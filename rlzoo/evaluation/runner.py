@@ -1,6 +1,7 @@
 """Generates and scores the responses of an evaluation, and writes its metrics."""
 
 import logging
+import os
 import re
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -112,7 +113,8 @@ from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.cluster import cluster_plugins, is_first
 from rlzoo.utils.cuda_driver import why_no_cuda
 from rlzoo.utils.launch_checks import check_processes
-from rlzoo.utils.network import set_gloo_interface
+from rlzoo.utils.loopback import interface_variables, loopback_rendezvous
+from rlzoo.utils.network import has_remote_host, set_gloo_interface
 from rlzoo.utils.own_files import reserve, write_text
 
 log = logging.getLogger(__name__)
@@ -174,7 +176,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         longest = max(suite.params.max_response_tokens for suite in suites.values())
         prompt_tokens = source.run.value("datamodule.max_prompt_tokens")
         environment.max_context_tokens = context_tokens(prompt_tokens, longest, tokenizer)
-    start_processes(cfg.trainer)
+    start_processes(cfg.trainer, has_remote_host(cfg.engine.get("addresses") or ()))
     if cfg.model.dtype == "auto":
         cfg.model.dtype = "float32" if cfg.trainer.accelerator == "cpu" else "bfloat16"
     lock = lock_folder(run_dir) if is_first() else None
@@ -507,7 +509,7 @@ def rescore_suites(
         reward.close()
 
 
-def start_processes(trainer: DictConfig) -> None:
+def start_processes(trainer: DictConfig, remote_nccl: bool = False) -> None:
     """Launches and connects the processes of an evaluation, with the same launchers as training.
 
     Each process runs the whole command.
@@ -515,18 +517,26 @@ def start_processes(trainer: DictConfig) -> None:
     Args:
         trainer: the settings `accelerator`, `devices` and `num_nodes`. An `accelerator` of "auto"
             is resolved in place.
+        remote_nccl: whether the engine may send weights to another machine.
     """
     if trainer.accelerator == "auto":
         trainer.accelerator = "gpu" if why_no_cuda() is None else "cpu"
     check_processes(trainer, sweep=False)
+    if trainer.num_nodes == 1:
+        os.environ.update(interface_variables(remote_nccl))
     if trainer.devices * trainer.num_nodes == 1:
         return
-    if trainer.num_nodes > 1:
-        set_gloo_interface(cluster_plugins()[0].main_address)
-    Fabric(
+    (environment,) = cluster_plugins()
+    fabric = Fabric(
         accelerator=trainer.accelerator,
         devices=trainer.devices,
         num_nodes=trainer.num_nodes,
         strategy=DDPStrategy(timeout=EVALUATION_TIMEOUT),
-        plugins=cluster_plugins(),
-    ).launch()
+        plugins=[environment],
+    )
+    if trainer.num_nodes > 1:
+        set_gloo_interface(environment.main_address)
+        fabric.launch()
+    else:
+        with loopback_rendezvous(environment):
+            fabric.launch()

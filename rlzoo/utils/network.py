@@ -3,13 +3,16 @@
 import logging
 import os
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
+from urllib.parse import urlsplit
 
 import psutil
 
 log = logging.getLogger(__name__)
+
+LOCALHOST = "127.0.0.1"
 
 
 def set_gloo_interface(main_address: str) -> None:
@@ -66,6 +69,12 @@ def is_loopback(host: str) -> bool:
         return ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def has_remote_host(addresses: Iterable[str]) -> bool:
+    """Returns whether any of these server addresses is not on loopback. http:// may be omitted."""
+    hosts = (urlsplit(x if "://" in x else f"http://{x}").hostname for x in addresses)
+    return not all(is_loopback(host or "") for host in hosts)
 
 
 def is_reachable(address: str) -> bool:

@@ -6,7 +6,7 @@ closures, since the Trainer is pickled for spawned ranks.
 """
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
@@ -21,8 +21,9 @@ from rlzoo.models.malloc import restored_malloc
 from rlzoo.models.resumed_run import CKPT_PATH, resuming
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.closed_output import output_may_close
+from rlzoo.utils.loopback import on_loopback
 from rlzoo.utils.private_names import require_private
-from rlzoo.utils.ranks import explaining_timeouts, raise_errors_of_others
+from rlzoo.utils.ranks import explaining_timeouts, raise_errors_of_others, world
 
 Method = Callable[..., Any]
 TrainerHook = Callable[[Trainer], None]
@@ -65,6 +66,7 @@ def wrap_run(trainer: Trainer, preparer: CheckpointPreparer) -> None:
 
     The run can then read whatever it saves, whichever callback or strategy writes the checkpoint.
     It also survives a closed terminal and a logger's outage, and has rlzoo's `kernel_defaults`.
+    On a single node, it listens only on the loopback interface.
 
     `Trainer._run` is wrapped for its argument `weights_only`. Lightning does not store it, and
     does not pass it on under DeepSpeed and FSDP, which would then run code from a checkpoint.
@@ -90,8 +92,18 @@ def run_wrapped(
     if isinstance(strategy, DDPStrategy | ModelParallelStrategy):
         timeout = strategy._timeout
     with output_may_close(), kernel_defaults(), resuming(kwargs.get("ckpt_path")):
-        with explaining_timeouts(timeout):
+        with explaining_timeouts(timeout), loopback_if_single_node(trainer):
             return run(*args, **kwargs)
+
+
+def loopback_if_single_node(trainer: Trainer) -> AbstractContextManager[None]:
+    """Returns the context in which a Trainer's run creates its process groups."""
+    # The program may have created a larger process group itself.
+    if max(trainer.world_size, world()[1]) > trainer.num_devices:
+        return nullcontext()
+    environment = getattr(trainer.strategy, "cluster_environment", None)
+    data = vars(trainer).get("datamodule")
+    return on_loopback(environment, remote_nccl=getattr(data, "has_remote_servers", False))
 
 
 # --- loggers --------------------------------------------------------------------------------------

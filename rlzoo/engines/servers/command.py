@@ -22,10 +22,10 @@ from rlzoo.engines.vllm.kernels import kernel_variables, with_kernel_defaults
 from rlzoo.engines.vllm.options import check_options, underscored, without_none
 from rlzoo.errors import UserError
 from rlzoo.logs.machine import USER_SETS_THREADS
+from rlzoo.utils.loopback import interface_variables
+from rlzoo.utils.network import LOCALHOST, is_loopback
 from rlzoo.utils.server_split import SERVER_SHARE, ServerSplit
 
-LOCALHOST = "127.0.0.1"
-LOOPBACK = ("localhost", LOCALHOST, "::1")
 # Users cannot set these vLLM options in `engine.options`. The options that `serve_command` sets are
 # reserved too, except for `scheduling_policy`.
 RESERVED_OPTIONS = (
@@ -132,13 +132,18 @@ class ServerSettings:
             "disable_uvicorn_access_log": True,
         }
 
-    def variables(self, gpus: Sequence[str]) -> dict[str, str]:
-        """Returns the environment variables for a server on these GPUs, except the API key."""
+    def variables(self, gpus: Sequence[str], host: str = LOCALHOST) -> dict[str, str]:
+        """Returns the environment variables for a server on these GPUs, except the API key.
+
+        Args:
+            host: the address at which the server listens for requests.
+        """
         variables = {
             "VLLM_SERVER_DEV_MODE": "1",
             "VLLM_NO_USAGE_STATS": os.environ.get("VLLM_NO_USAGE_STATS") or "1",
             # The server's own processes connect to each other at this address.
             "VLLM_HOST_IP": LOCALHOST,
+            **interface_variables(remote_nccl=self.uses_nccl and not is_loopback(host)),
         }
         if gpus:
             return variables | kernel_variables() | {"CUDA_VISIBLE_DEVICES": ",".join(gpus)}

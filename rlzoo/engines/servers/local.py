@@ -16,12 +16,13 @@ import psutil
 from rlzoo.engines.auto import missing_build_tools
 from rlzoo.engines.base import ServerError
 from rlzoo.engines.servers import vllm_main
-from rlzoo.engines.servers.command import LOCALHOST, ServerSettings, inherited_variables
+from rlzoo.engines.servers.command import ServerSettings, inherited_variables
 from rlzoo.engines.servers.http import Replicas
 from rlzoo.engines.vllm.base import VLLMBase
 from rlzoo.engines.vllm.errors import MAX_CAUSE
 from rlzoo.errors import UserError
 from rlzoo.utils import supervisor
+from rlzoo.utils.network import LOCALHOST
 from rlzoo.utils.optional_packages import install_command
 
 # Matches the last line of a stack trace or of an argparse error. It also matches pydantic's "Value
@@ -113,7 +114,7 @@ class LocalServers:
                 log_file = model.log_file.with_suffix(f".server{index}.log")
                 server = LocalServer(host, first_port + index if first_port else 0, log_file)
                 command = settings.command(model, host, server.port)
-                server.start(command, inherited | settings.variables(own_gpus))
+                server.start(command, inherited | settings.variables(own_gpus, host))
                 self.servers.append(server)
         except BaseException:
             self.stop()

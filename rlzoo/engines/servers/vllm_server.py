@@ -25,7 +25,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast
-from urllib.parse import urlsplit
 
 import aiohttp
 import torch
@@ -47,7 +46,7 @@ from rlzoo.engines.base import (
     longest_first,
     stop_strings_of,
 )
-from rlzoo.engines.servers.command import LOOPBACK, ServerSettings, rlzoo_serve_command
+from rlzoo.engines.servers.command import ServerSettings, rlzoo_serve_command
 from rlzoo.engines.servers.command import serve_command as serve_command  # Keeps old imports valid.
 from rlzoo.engines.servers.confirmation import LOST_WEIGHTS, Confirmations
 from rlzoo.engines.servers.http import (
@@ -79,6 +78,7 @@ from rlzoo.errors import UserError
 from rlzoo.models.images import reads_images
 from rlzoo.types.images import vision
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.network import has_remote_host
 from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.ranks import all_gather, sharing_errors, world
 from rlzoo.utils.server_split import ServerSplit, check_one_machine, check_server_choice
@@ -138,7 +138,9 @@ class VLLMServerEngine(VLLMBase):
             )
         super().__init__(*model, **shared)
         key = read_key(api_key_variable)
-        self.replicas = Replicas(addresses, timeout, key, rlzoo_serve_command(self))
+        command = rlzoo_serve_command(self)
+        self.replicas = Replicas(addresses, timeout, key, command, key_variable=api_key_variable)
+        self.has_remote_servers = has_remote_host(addresses)
         # The path is made absolute, since a server may have a different working directory.
         self.folder = Path(folder).absolute()
         self.weight_file = WeightFile(self.folder)
@@ -362,7 +364,7 @@ class VLLMServerEngine(VLLMBase):
     def _is_open(self, address: str) -> bool:
         """Returns whether a replica accepts requests from other machines without a key."""
         if self.replicas.key is None:
-            return urlsplit(address).hostname not in LOOPBACK
+            return has_remote_host([address])
         return replace(self.replicas, key=None).statuses([address])[address] == 200
 
     def _check_replica(self, address: str, description: dict[str, Any]) -> None:
