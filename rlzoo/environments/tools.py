@@ -6,7 +6,6 @@ A tool is a function or, as in TRL, a method of an environment class.
 import inspect
 import logging
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -23,7 +22,8 @@ from rlzoo.environments.games import Game, create_instance
 from rlzoo.environments.instances import Instances
 from rlzoo.errors import EnvironmentFailure, UserError, one_line
 from rlzoo.rewards.inputs import copy_containers, copy_prompt
-from rlzoo.rewards.threads import in_background, wait_for
+from rlzoo.rewards.threads import wait_for
+from rlzoo.rewards.time_limits import CallTimeout, call_in_thread
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
@@ -272,12 +272,10 @@ class ToolRunner:
         def run() -> Any:
             return wait_for(function(**arguments))
 
-        started = time.monotonic()
+        name = f"The tool {tool_name(function)}"
         try:
-            return in_background(run, "rlzoo-tool", Random(seed)).result(self.seconds)
-        except TimeoutError:
-            if time.monotonic() - started < self.seconds:
-                raise
+            return call_in_thread(run, name, self.seconds, Random(seed))
+        except CallTimeout:
             message = f"no result within environment.seconds={self.seconds:g}"
             raise TimeoutError(message) from None
 

@@ -1,12 +1,14 @@
 """Calls a reward function with a time limit, checks what it returns, and holds its scores."""
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
 from pkgutil import resolve_name
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -14,22 +16,20 @@ from torch import Tensor
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, one_line
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict
+from rlzoo.rewards.concurrency import can_hand_over, in_main_thread
 from rlzoo.rewards.declaration import declared, read_declaration
 from rlzoo.rewards.frameworks import adapt, to_numbers
 from rlzoo.rewards.inspection import USE_PER_RESPONSE, accepted, is_model
-from rlzoo.rewards.threads import in_background, wait_for
+from rlzoo.rewards.main_thread import hand_over
+from rlzoo.rewards.threads import MainThreadNeeded, until_alarm, wait_for
+from rlzoo.rewards.time_limits import call_in_main_thread, call_in_thread, raising_signal
 from rlzoo.types import Prompt
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.values import Positive
 
-# A reward function is not called again after this many of its calls have timed out.
-MAX_TIMEOUTS = 3
 # Given as an import path, because importing this class also imports transformers.
 LOADED_CLASSIFIER = "rlzoo.rewards.classifier.LoadedClassifier"
-
-
-class CallTimeout(Exception):
-    """A reward did not return within its time limit."""
+T = TypeVar("T")
 
 
 class Stage(IntEnum):
@@ -62,7 +62,8 @@ class Part:
     # Whether the function is called separately for each group, the responses to one prompt. A
     # reward can also ask for this with its attribute `by_group`.
     by_group: bool = False
-    num_timeouts: int = field(default=0, init=False)
+    # Whether the function has tried to set an alarm in a background thread.
+    sets_alarms: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
         if is_model(self.reward):
@@ -121,18 +122,15 @@ class Part:
 
         The list has an id for each response whose reference answer or tests cannot be used.
 
-        Unless the reward limits its own time, the call runs in a thread that is abandoned after
-        `seconds`.
-
         Raises:
-            CallTimeout: the call did not return in time, or `MAX_TIMEOUTS` earlier calls did not.
+            CallTimeout: the call did not return in time.
         """
 
         def call() -> tuple[object, list[str]]:
             try:
                 returned = wait_for(self.adapted(*arguments, **accepted(self.adapted, keywords)))
             except SystemExit as error:
-                if self.declaration.limits_itself:
+                if self.declaration.limits_itself or raising_signal(error):
                     raise
                 # A reward may run the program of a response, which must not end the run.
                 raise UserError(f"The reward {self.name} raised {error!r}.") from error
@@ -140,24 +138,44 @@ class Part:
             # call.
             return returned, [*declared(self.reward, "unparsed_references", ())]
 
-        limits_itself = self.declaration.limits_itself
-        if limits_itself and self.reward is self.function:
-            return call()
-        # A configured reward function (a `functools.partial`) that enforces its own time limit may
-        # use `signal.alarm`. So it runs through `in_background`, whose threads emulate that signal.
-        if limits_itself:
-            return in_background(call, "rlzoo-reward-part").result()
-        if self.num_timeouts >= MAX_TIMEOUTS:
-            raise CallTimeout
-        future = in_background(call, "rlzoo-reward-part")
-        try:
-            return future.result(self.seconds)
-        except TimeoutError:
-            # The reward itself raised the TimeoutError, for example in a request to a server.
-            if future.done():
-                raise
-            self.num_timeouts += 1
-            raise CallTimeout from None
+        return self.run(call)
+
+    def run(self, call: Callable[[], T]) -> T:
+        """Runs a call of the reward function in a suitable thread, with its time limit.
+
+        Signals can interrupt almost any call in the main thread, so a call that is made there stays
+        there. A call from another thread runs in the background, where it overlaps with generation
+        and training, unless the function sets alarms.
+        """
+        name = f"The reward {self.name}"
+        seconds = None if self.declaration.limits_itself else self.seconds
+        in_main = partial(call_in_main_thread, partial(without_torch_modes, call), name, seconds)
+        is_main = in_main_thread()
+        if not is_main and not can_hand_over.get():
+            return call_in_thread(call, name, seconds)
+        # A notebook runs an event loop in the main thread, so `asyncio.run` would fail there.
+        if is_main and (seconds is None or not has_event_loop()):
+            return in_main()
+        if not self.sets_alarms:
+            with suppress(MainThreadNeeded):
+                return call_in_thread(partial(until_alarm, call), name, seconds)
+            self.sets_alarms = True
+        return in_main() if is_main else hand_over(in_main)
+
+
+def has_event_loop() -> bool:
+    try:
+        return asyncio.get_running_loop().is_running()
+    except RuntimeError:
+        return False
+
+
+def without_torch_modes(call: Callable[[], T]) -> T:
+    """Runs a call without this thread's autocast and inference mode, as a new thread would."""
+    with torch.inference_mode(False), ExitStack() as stack:
+        for device in filter(torch.is_autocast_enabled, ("cpu", "cuda")):
+            stack.enter_context(torch.autocast(device, enabled=False))
+        return call()
 
 
 def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
@@ -247,6 +265,8 @@ class ScoreTable:
         self.values: dict[str, Tensor] = {}
         # For each reward function, the number of responses on which it failed.
         self.failed: Counter[str] = Counter()
+        # For each reward function, the number of its latest calls that timed out in a row.
+        self.timeouts: Counter[str] = Counter()
         # For each response, the names of the reward functions that failed on it.
         self.failed_parts: list[list[str]] = [[] for _ in range(count)]
         # The first error message for each pair of reward function and exception type.

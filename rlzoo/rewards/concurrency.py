@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from threading import main_thread
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -22,6 +23,9 @@ _began: ContextVar[int | None] = ContextVar("rlzoo_began", default=None)
 # Holds one check function for each reward call that this thread is running. A check returns True
 # once its call has been cancelled by closing the reward.
 _checks: ContextVar[tuple[Callable[[], bool], ...]] = ContextVar("rlzoo_checks", default=())
+# Whether this background thread works for the main thread, which then runs the calls that it hands
+# over. This is False if the user has started the run in another thread.
+can_hand_over: ContextVar[bool] = ContextVar("rlzoo_can_hand_over", default=False)
 
 
 class Abandoned(BaseException):
@@ -74,14 +78,21 @@ def raise_if_abandoned() -> None:
         raise Abandoned
 
 
+def in_main_thread() -> bool:
+    # `main_thread` is imported by name, because `threads.py` replaces `threading.main_thread`.
+    return threading.current_thread() is main_thread()
+
+
 def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
     """Wraps a thread's target so that cancelling the current reward call cancels it too."""
     began = _began.get() or time.monotonic_ns()
     checks = _checks.get()
+    works_for_main = in_main_thread() or can_hand_over.get()
 
     def run() -> None:
         _began.set(began)
         _checks.set(checks)
+        can_hand_over.set(works_for_main)
         target()
 
     return run

@@ -15,6 +15,7 @@ from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.concurrency import as_same_work
 from rlzoo.rewards.inputs import without_stop
+from rlzoo.rewards.main_thread import CHECK_SECONDS, run_handed_calls
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 from rlzoo.utils.thread_device import on_same_gpu
@@ -23,7 +24,6 @@ from rlzoo.utils.thread_device import on_same_gpu
 # Batching helps because each reward call has a fixed cost, and the scoring thread takes time from
 # the inference engine. There is no wait once generation is complete.
 _GATHER_SECONDS = 0.25
-_REPORT_SECONDS = 0.05  # the interval between updates of the progress bar
 
 # A pair: the messages that follow an episode's prompt, and the episode's environment object.
 Conversation = tuple[list[dict[str, Any]], Any]
@@ -73,8 +73,7 @@ class StreamingScorer:
 
     def __exit__(self, *exception: object) -> None:
         self._is_cancelled = True
-        self._finished.put(None)
-        self._thread.join()
+        self._join()
 
     def add(
         self,
@@ -92,6 +91,7 @@ class StreamingScorer:
         Raises:
             Exception: the reward has raised this in the thread, and `stops_generation` is set.
         """
+        run_handed_calls()
         if self._error is not None and self.stops_generation:
             raise self._error
         self.num_received += 1
@@ -114,11 +114,8 @@ class StreamingScorer:
             Exception: raised by the reward.
             RuntimeError: responses are missing.
         """
-        self._finished.put(None)
         report = increments(advance)
-        while self._thread.is_alive():
-            self._thread.join(_REPORT_SECONDS)
-            report(self.num_scored)
+        self._join(report)
         if self._error is not None:
             raise self._error
         if added is not None:
@@ -134,6 +131,14 @@ class StreamingScorer:
             zeros = torch.zeros(count, dtype=torch.float32)
             return Scores(zeros, torch.zeros(count, dtype=torch.int8))
         return self.reward.total(self.table)
+
+    def _join(self, report: Callable[[int], None] = lambda done: None) -> None:
+        """Waits until the thread has ended, and reports the number of scored responses."""
+        self._finished.put(None)
+        while self._thread.is_alive():
+            run_handed_calls()
+            self._thread.join(CHECK_SECONDS)
+            report(self.num_scored)
 
     def _run(self) -> None:
         try:

@@ -1,14 +1,15 @@
 """Runs rewards and tools in threads as if they were in the main thread.
 
-TRL and verl call reward functions in the main thread, so many of them limit their time with
-`signal.alarm`. Python allows that only in the main thread. Here a timer emulates the alarm, and
-raises the handler's exception in the calling thread. A call can also get its own generator for
-`random`, because all threads share the module's generator.
+TRL and verl call reward functions and tools in the main thread, so many of them limit their time
+with `signal.alarm`. Python allows that only in the main thread. A reward function that sets an
+alarm is therefore moved there (`until_alarm`). Tools run concurrently and stay in their threads,
+where a timer emulates the alarm. A call can also get its own generator for `random`, because all
+threads share the module's generator.
 
-To do this, functions of `signal` and `random` are replaced while such a thread runs. In all other
-threads the replacements call the originals. A module that has imported one of them by name, as in
-`from signal import alarm`, keeps the original. An alarm does not fire in a coroutine, and a
-blocking call such as `time.sleep` finishes before the alarm's exception is raised.
+To do this, functions of `signal`, `threading` and `random` are replaced while such a thread runs.
+In all other threads the replacements call the originals. A module that has imported one of them by
+name, as in `from signal import alarm`, keeps the original. An emulated alarm does not fire in a
+coroutine, and cannot interrupt native code or a blocking call such as `time.sleep`.
 """
 
 import ctypes
@@ -23,6 +24,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from threading import main_thread as real_main_thread
 from typing import Any, TypeVar
 
 from rlzoo.rewards.concurrency import as_same_work
@@ -38,15 +40,22 @@ class Alarm:
     """A mixin for exceptions raised by the handler of an emulated `signal.alarm`."""
 
 
+class MainThreadNeeded(BaseException):
+    """Ends a call of `until_alarm`. It is not an `Exception`, which many functions would catch."""
+
+
 class State(threading.local):
     in_background = False
+    # Whether this thread is running `until_alarm`, and whether its call has tried to set an alarm.
+    is_movable = False
+    needs_main_thread = False
     handler: Any = None  # this thread's handler for SIGALRM; None uses that of the process
     timer: threading.Timer | None = None
     deadline = 0.0  # when the timer fires, by `time.monotonic`
 
 
 class Replacements:
-    """Patches functions of `signal` and `random` while any background call needs the patches."""
+    """Patches functions of the standard library while any background call needs the patches."""
 
     def __init__(self) -> None:
         self.calls: set[object] = set()
@@ -62,6 +71,7 @@ class Replacements:
                 return
             for name, function in (("signal", handle), ("alarm", alarm), ("setitimer", setitimer)):
                 self.set(signal, name, by_thread(signal, name, function))
+            self.set(threading, "main_thread", by_thread(threading, "main_thread", main_thread))
             for name in RANDOM:
                 replacement = by_thread(random._inst, name)
                 self.set(random._inst, name, replacement)
@@ -78,7 +88,7 @@ class Replacements:
                 self.restore()
 
     def restore(self) -> None:
-        """Undoes the patches of `signal` and `random`, even if abandoned calls still run."""
+        """Undoes the patches, even if abandoned calls still run."""
         with self.lock:
             for (owner, name), original in self.originals.items():
                 if original is None:
@@ -124,9 +134,44 @@ def in_background(
 
 def wait_for(result: Any) -> Any:
     """Runs `result` and returns its value if it is a coroutine; else returns it unchanged."""
-    if inspect.iscoroutine(result):
-        return LoopThread.shared("rlzoo-reward-loop").submit(result).result()
-    return result
+    if not inspect.iscoroutine(result):
+        return result
+    future = LoopThread.shared("rlzoo-reward-loop").submit(result)
+    try:
+        return future.result()
+    finally:
+        # If the wait was interrupted, the coroutine must not keep running.
+        future.cancel()
+
+
+def until_alarm(call: Callable[[], T]) -> T:
+    """Runs a call in a thread of `in_background`, but ends it as soon as it sets an alarm.
+
+    Raises:
+        MainThreadNeeded: the call has to be repeated in the main thread.
+    """
+    _state.is_movable = True
+    try:
+        return call()
+    except ValueError as error:
+        # This is the error of a `signal.signal` that was imported by name.
+        _state.needs_main_thread |= "main thread" in str(error)
+        raise
+    finally:
+        # The function may have caught the first exception.
+        if _state.needs_main_thread:
+            raise MainThreadNeeded
+
+
+def move_if_possible() -> None:
+    if _state.is_movable:
+        _state.needs_main_thread = True
+        raise MainThreadNeeded
+
+
+def main_thread() -> threading.Thread:
+    """Makes `until_alarm` pass for the main thread, since some rewards set alarms only there."""
+    return threading.current_thread() if _state.is_movable else real_main_thread()
 
 
 @contextmanager
@@ -176,6 +221,7 @@ def handle(number: int, handler: Any) -> Any:
     """Emulates `signal.signal` in a background thread."""
     if number != signal.SIGALRM:
         raise ValueError("signal only works in the main thread")
+    move_if_possible()
     previous = _state.handler
     _state.handler = handler
     return previous
@@ -194,11 +240,13 @@ os.register_at_fork(after_in_child=use_real_signals)
 
 def alarm(seconds: int) -> int:
     """Emulates `signal.alarm` in a background thread."""
+    move_if_possible()
     return math.ceil(ring_in(seconds))
 
 
 def setitimer(which: int, seconds: float, interval: float = 0.0) -> tuple[float, float]:
     """Emulates `signal.setitimer` in a background thread. The timer fires only once."""
+    move_if_possible()
     return ring_in(seconds), 0.0
 
 

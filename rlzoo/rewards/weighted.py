@@ -4,6 +4,7 @@ import inspect
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from signal import SIGALRM
 from typing import Annotated, Any, Literal
 
 import torch
@@ -14,7 +15,7 @@ from rlzoo.errors import UserError, describe_raised
 from rlzoo.logs.scores import AGENT
 from rlzoo.rewards.agent_outcomes import BY_AGENT, write_outcomes
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict, is_correct, is_graded
-from rlzoo.rewards.calling import MAX_TIMEOUTS, CallTimeout, Part, Stage, check_scores
+from rlzoo.rewards.calling import Part, Stage, check_scores
 from rlzoo.rewards.calling import ScoreTable as ScoreTable
 from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
 from rlzoo.rewards.correctness_source import deciding_parts
@@ -30,7 +31,8 @@ from rlzoo.rewards.inputs import (
 )
 from rlzoo.rewards.inspection import accepted, is_reward_function
 from rlzoo.rewards.records import load_scores, to_records
-from rlzoo.rewards.threads import Alarm, replacements
+from rlzoo.rewards.threads import replacements
+from rlzoo.rewards.time_limits import CallTimeout, raising_signal
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
 from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.score_records import ScoreRecord
@@ -50,6 +52,9 @@ MIN_COUNT = 10
 # If a reward function fails within this many seconds, it is retried on each half of its batch. This
 # applies only to functions that score each response independently.
 RETRY_SECONDS = 1.0
+# After this many timeouts in a row, a reward function is not called for the remaining responses of
+# a `ScoreTable`. Otherwise a step could wait for a service that is down once for each group.
+MAX_TIMEOUTS = 3
 Progress = Callable[[int], None]
 
 log = logging.getLogger(__name__)
@@ -306,12 +311,17 @@ class WeightedReward:
             keywords["token_ids"] = [table.token_ids[i].clone() for i in indices]
             keywords["lengths"] = [len(table.token_ids[i]) for i in indices]
         try:
+            if table.timeouts[name] >= MAX_TIMEOUTS:
+                raise CallTimeout
             returned, unparsed_references = part.call(arguments, keywords)
+            table.timeouts[name] = 0
             scores = check_scores(returned, [table.prompts[i] for i in indices], part.name)
             table.unparsed_references += unparsed_references
         except Exception as error:
-            if part.declaration.limits_itself:
+            # Other signals than the reward's own alarm are meant for the whole program.
+            if part.declaration.limits_itself or raising_signal(error) not in (None, SIGALRM):
                 raise
+            table.timeouts[name] += isinstance(error, CallTimeout)
             is_quick = time.monotonic() - started < RETRY_SECONDS
             if part.declaration.by_response and len(indices) > 1 and is_quick:
                 middle = len(indices) // 2
@@ -322,7 +332,7 @@ class WeightedReward:
             for i in indices:
                 table.failed_parts[i].append(name)
             table.column(failure_column(name))[list(indices)] = 1.0
-            table.excluded[list(indices)] |= is_outage(error, lambda x: isinstance(x, Alarm))
+            table.excluded[list(indices)] |= is_outage(error, lambda x: bool(raising_signal(x)))
             table.errors.setdefault((name, type(error).__name__), self.message(name, error))
             unknown = torch.full((len(indices),), torch.nan, dtype=torch.float32)
             scores = Scores(unknown, torch.full_like(unknown, Verdict.UNVERIFIABLE).char())
@@ -556,10 +566,7 @@ class WeightedReward:
             return str(error)
         if isinstance(error, CallTimeout):
             setting = f" (reward.parts.{name}.seconds)" if name else ""
-            return (
-                f"The reward {part.name} did not return within {part.seconds:g} s{setting}. After"
-                f" {MAX_TIMEOUTS} timeouts, it will not be called again."
-            )
+            return f"The reward {part.name} did not return within {part.seconds:g} s{setting}."
         return f"The reward {part.name} raised {describe_raised(error)}."
 
     def close(self) -> None:

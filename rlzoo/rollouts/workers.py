@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 
 from rlzoo.data.environment import Conversation, Episodes
 from rlzoo.engines.base import Response
+from rlzoo.rewards.main_thread import wait_for_thread
 from rlzoo.rewards.threads import in_background
 from rlzoo.rollouts.generate import RankRollouts, RolloutGenerator, SamplingRequest, merge_ranks
 from rlzoo.rollouts.groups import score_rank_groups
@@ -101,7 +102,7 @@ class StepWorker:
     def stop(self) -> None:
         """Tells the worker's thread to stop at its next response, and waits briefly for that."""
         self.is_stopped = True
-        wait([self.future], timeout=CLOSE_SECONDS)
+        wait_for_thread(self.future, CLOSE_SECONDS)
 
 
 class Ended(NamedTuple):

@@ -12,6 +12,7 @@ from unittest import mock
 
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
+from rlzoo.rewards import watchdog
 from rlzoo.utils import supervisor
 from tests.helpers.forked import SERVER
 
@@ -34,7 +35,8 @@ class ForkedPopen(subprocess.Popen):
 
     def can_fork(self, command):
         is_program = command[0] == sys.executable and python_arguments(command)[0] != "-c"
-        watches_parent = supervisor.__file__ in command  # which would be the server
+        # The parent of a forked program would be the server.
+        watches_parent = supervisor.__file__ in command or watchdog.__file__ in command
         return is_program and not watches_parent and "pass_fds" not in self.options
 
     def _execute_child(self, args, *rest):

@@ -14,6 +14,7 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.base import Scores, Verdict
 from rlzoo.rewards.calling import Part
+from rlzoo.rewards.concurrency import in_main_thread
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.rollouts.generate import RolloutGenerator
@@ -53,7 +54,7 @@ class Recorder:
 
     def __call__(self, prompts: list[Prompt], texts: list[str], truncated: list[bool]):
         self.was_called.set()
-        self.calls.append((len(texts), threading.current_thread() is threading.main_thread()))
+        self.calls.append((len(texts), in_main_thread()))
         pairs = zip(prompts, texts, truncated, strict=True)
         return [float(rf"{{{p.answer}}}" in text) - 0.5 * cut for p, text, cut in pairs]
 

@@ -1,7 +1,6 @@
 """Weighted sums of rewards: verdicts, failures of parts, and runs with custom parts."""
 
 import csv
-import time
 from functools import partial
 
 import pyarrow.parquet
@@ -14,7 +13,7 @@ from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.errors import UserError
 from rlzoo.loop.checks.parts import check_reward
 from rlzoo.rewards.base import Scores
-from rlzoo.rewards.calling import MAX_TIMEOUTS, Part
+from rlzoo.rewards.calling import Part
 from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.parts import soft_overlong
@@ -121,21 +120,6 @@ def test_an_outage_in_a_part_is_no_result_of_the_policy(error, verdict):
     parts = {"accuracy": Part(lambda solution_str: 1.0), "remote": Part(remote)}
     result = WeightedReward(parts)(PROMPTS[:2], ["lucky", "unlucky"], [False] * 2)
     assert result.verdicts.tolist() == [1, verdict]
-
-
-def test_a_part_that_never_returns_is_abandoned(caplog):
-    calls = []
-
-    def hangs(prompts, texts, truncated):
-        calls.append(len(texts))
-        time.sleep(30)
-
-    reward = weighted(hangs=Part(hangs, seconds=0.05))
-    started = time.monotonic()
-    for _ in range(MAX_TIMEOUTS + 2):
-        assert scores(reward).rewards.tolist() == [1.0, 1.0, 0.5, 1.0]
-    assert time.monotonic() - started < 10 and calls == [4] * MAX_TIMEOUTS
-    assert "hangs did not return within 0.05 s (reward.parts.hangs.seconds)" in caplog.text
 
 
 def test_parts_are_built_from_their_nodes():
