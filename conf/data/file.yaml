@@ -31,7 +31,7 @@ source_column: auto     # names the source of each row; null: none; auto: column
 weights: null           # fraction of training prompts from each source, such as {gsm8k: 0.7, math: 0.3}; null: by size
 answer_format: auto     # how the reference answer is read from its cell: plain | boxed | hashes | sentence | any_of | first | all | letter | index | index_from_1 | option | any
 skip_totals: true       # leave out the last row of a CSV file if it has a label and the sums of the rows above
-on_bad_row: error       # error | skip: for rows that are unreadable, lack question or answer, or repeat a question with another answer
+on_bad_row: auto        # auto | error | skip: for rows that are unreadable, lack a question or answer, or have conflicting answers; auto: skip training rows if they are under 1%
 val_prompts: ${num_validated:512}  # maximum number of validation prompts, sampled with the seed: 512, fewer if limits.* make the run short; null: all
 environment: ${oc.select:environment.target,null}  # if there is one, rows with the same question may differ in another column
 max_prompts: null       # maximum number of prompts per split, sampled with the seed; null: all

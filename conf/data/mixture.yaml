@@ -15,7 +15,7 @@ shared:                  # for each source that has the setting and does not set
   tools_column: own      # schemas of tools for the chat template
   template_arguments_column: own  # arguments of the chat template for each row
   answer_format: own     # how reference answers are read from their cells
-  on_bad_row: own        # what to do with an unusable row: error | skip
+  on_bad_row: own        # what to do with an unusable row: auto | error | skip
   val_path: own          # validation prompts: a list, with a path or null for each source
   test_path: own         # test prompts: a list, with a path or null for each source
   val_fraction: own      # fraction held out for validation

@@ -8,26 +8,26 @@ import csv
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from functools import partial
-from itertools import chain, islice, pairwise
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, compress, islice, pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeVar
 from zipfile import ZipFile
 
 import fsspec
 import numpy as np
 import pyarrow
-import pyarrow.compute
-import pyarrow.csv
 import pyarrow.feather
+import pyarrow.json
 import pyarrow.parquet
 
-from rlzoo.data.json_text import MARKING, array_elements, line_blocks
+from rlzoo.data.decimal_commas import convert_commas
 from rlzoo.errors import UserError
-from rlzoo.utils.input_limits import DOCUMENT, ROW, TEXT, OverLimit
+from rlzoo.utils.input_limits import LINE, ROW, OverLimit
+
+T = TypeVar("T")
 
 COMPRESSED = {  # magic bytes -> fsspec's name of the compression
     b"\x1f\x8b": "gzip",
@@ -48,16 +48,11 @@ NO_TABLES = {
     ),
     rb".{257}ustar": "a tar archive. Unpack it with tar xf",
 }
-# Arrow reads a CSV file in blocks of this many bytes. It cannot read a row that is longer than a
-# block.
-CSV_BLOCK = 2**24
-# The header line of a CSV file may have at most this many characters of column names.
-MAX_HEADER = 2**20
 # A Parquet file is read in batches of at most this many rows.
 BATCH_ROWS = 4096
 # Batches have fewer rows if they would exceed this many bytes, as with embedded images.
 BATCH_BYTES = 2**25
-# JSON and text files are read in blocks of this many characters.
+# JSON, CSV and text files are read in blocks of about this many characters.
 BLOCK = 2**22
 # A text file is read into a table with a single column of this name, with one prompt per line.
 PROMPT = "prompt"
@@ -97,6 +92,8 @@ class Content(NamedTuple):
     kind: str  # "jsonl", "csv", "parquet", "arrow", or "text" with a prompt on each line
     encoding: str  # the text encoding, such as "utf-8"
     packing: str | None  # fsspec's name of the compression; None if uncompressed
+    # The column names that the settings ask for. They help to find the header of a CSV file.
+    columns: tuple[str, ...] = ()
 
 
 def open_file(path: Path, packing: str | None) -> IO[bytes]:
@@ -158,6 +155,8 @@ def detect_kind(path: Path, head: bytes, encoding: str) -> str:
     is_prompt = is_text and re.match(r"[\[{]\w", start)
     if (JSON_START.match(start) and not is_prompt) or not start:
         return "jsonl"
+    if path.suffix.lower() in (".yaml", ".yml"):
+        raise UserError(f"{path} is a YAML file. Save its rows as JSON, JSON Lines or CSV.")
     return "text" if is_text and not is_table(start) else "csv"
 
 
@@ -168,7 +167,7 @@ def is_table(text: str) -> bool:
     many separators as every other line.
     """
     lines = [line for line in text.splitlines()[:20] if line.strip()]
-    separator, names, _ = find_header(lines)
+    separator, names, *_ = find_header(lines)
     # Skip the last line, which may be cut off.
     counts = {line.count(separator) for line in lines[:-1]}
     is_even = len(names) > 1 and len(lines) > 2 and len(counts) == 1
@@ -206,11 +205,46 @@ def open_batches(file: IO[bytes], content: Content) -> pyarrow.RecordBatchReader
             return pyarrow.ipc.open_stream(file)
         return pyarrow.feather.read_table(file).to_reader()
     text = io.TextIOWrapper(file, content.encoding)
-    blocks = iter(partial(text.read, BLOCK), "")
+    head = text.read(BLOCK)
     if content.kind == "text":
         schema = pyarrow.schema({PROMPT: pyarrow.string()})
-        return pyarrow.RecordBatchReader.from_batches(schema, map(text_batch, line_blocks(blocks)))
-    return pyarrow.RecordBatchReader.from_batches(JSON_SCHEMA, map(json_batch, json_lines(blocks)))
+        batches = map(text_batch, line_blocks(head, text))
+        return pyarrow.RecordBatchReader.from_batches(schema, batches)
+    blocks, unit = json_lines(head, text)
+    schema = JSON_SCHEMA.with_metadata({UNIT: unit})
+    return pyarrow.RecordBatchReader.from_batches(schema, map(json_batch, blocks))
+
+
+def line_blocks(head: str, text: IO[str]) -> Iterator[bytes]:
+    """Yields a file's text in UTF-8 blocks of whole lines. `head` has been read from it already.
+
+    Raises:
+        OverLimit: a line is too long even to skip.
+    """
+    num_lines = 0
+    while head:
+        num_lines += head.count("\n")
+        rest = text.readline(LINE.size + 1)
+        if excess := LINE.excess(size=len(rest)):
+            raise OverLimit.at(f"line {num_lines + 1}", excess)
+        yield (head + rest).encode()
+        num_lines += 1
+        head = text.read(BLOCK)
+
+
+def in_blocks(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Groups rows into lists of about BLOCK characters."""
+    block = []
+    size = 0
+    for row in rows:
+        block.append(row)
+        size += size_of(row)
+        if size >= BLOCK:
+            yield block
+            block = []
+            size = 0
+    if block:
+        yield block
 
 
 def text_column(texts: Sequence[str | None]) -> pyarrow.Array:
@@ -232,6 +266,14 @@ JSON_SCHEMA = pyarrow.schema({JSON: pyarrow.string()})
 # Matches the opening bracket of JSON, which may follow comment lines or a Markdown code fence.
 JSON_START = re.compile(r"(?:\s*(?://|#|```).*\n)*\s*[\[{]")
 FILLED = re.compile(rb"\S")
+# Matches the commas and white space between two JSON values.
+GAP = re.compile(r"[\s,]*")
+# This decoder keeps each number as its original text, prefixed by a null character.
+MARKING = json.JSONDecoder(
+    parse_float="\0{}".format, parse_int="\0{}".format, parse_constant="\0{}".format
+)
+# This key of a schema's metadata holds the word for a row in messages: "line" or "row".
+UNIT = b"rlzoo_unit"
 
 
 def json_batch(block: bytes) -> pyarrow.RecordBatch:
@@ -252,17 +294,42 @@ def json_buffer(batch: pyarrow.RecordBatch) -> pyarrow.Buffer:
     return lines[: int(np.frombuffer(offsets, np.int32, len(batch) + 1)[-1])]
 
 
-def json_lines(texts: Iterator[str]) -> Iterator[bytes]:
-    """Converts a JSON file of any layout to blocks of JSON Lines, with one row per line."""
-    head = next(texts, "")
+def json_columns(batch: pyarrow.RecordBatch, names: Iterable[str]) -> pyarrow.Table:
+    """Quickly parses only the given columns of a batch of JSON lines.
+
+    Raises:
+        ArrowInvalid: a line is invalid, or one of these cells is not a string.
+    """
+    lines = json_buffer(batch)
+    schema = pyarrow.schema(dict.fromkeys(names, pyarrow.string()))
+    return pyarrow.json.read_json(
+        pyarrow.BufferReader(lines),
+        pyarrow.json.ReadOptions(block_size=len(lines) + 1),
+        pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore"),
+    )
+
+
+def json_lines(head: str, text: IO[str]) -> tuple[Iterator[bytes], str]:
+    """Converts a JSON file to blocks of JSON Lines. Any other layout has to fit in memory.
+
+    Returns the blocks, and the word for a row in messages: "line" or "row".
+    """
     start = JSON_START.match(head)
     if start and start[0].endswith("["):
-        return joined_lines(array_elements(chain(filter(None, [head[start.end() :]]), texts)))
-    blocks = line_blocks(chain([head], texts))
+        return joined_lines(array_rows(head + text.read(), start.end())), "row"
+    blocks = line_blocks(head, text)
     first_blocks = [*islice(blocks, 2)]
-    if has_object_lines(first_blocks):
-        return chain(first_blocks, blocks)
-    return joined_lines(document_rows(read_document(chain(first_blocks, blocks))))
+    if not start or has_object_lines(first_blocks):
+        return chain(first_blocks, blocks), "line"
+    content = b"".join(chain(first_blocks, blocks)).decode()
+    try:
+        rows = object_rows(content, start.end() - 1)
+    except json.JSONDecodeError:
+        # Unless the objects span several lines, the file is JSON Lines with some invalid rows.
+        if content.startswith("\n", start.end()):
+            raise
+        return joined_lines(content.removesuffix("\n").split("\n")), "line"
+    return joined_lines(rows), "line" if rows == [content.strip()] else "row"
 
 
 def has_object_lines(blocks: Sequence[bytes]) -> bool:
@@ -277,48 +344,33 @@ def has_object_lines(blocks: Sequence[bytes]) -> bool:
 
 def joined_lines(rows: Iterable[str]) -> Iterator[bytes]:
     """Joins rows into blocks of about BLOCK characters, with one row per line."""
-    lines = []
-    size = 0
-    for row in rows:
-        lines.append(row.encode())
-        size += len(row)
-        if size >= BLOCK:
-            yield b"\n".join([*lines, b""])
-            lines = []
-            size = 0
-    if lines:
-        yield b"\n".join([*lines, b""])
+    return ("\n".join([*block, ""]).encode() for block in in_blocks(rows, len))
 
 
-def read_document(blocks: Iterable[bytes]) -> str:
-    """Reads a whole JSON file into memory, for files that are neither an array nor JSON Lines."""
-    content = bytearray()
-    for block in blocks:
-        if excess := DOCUMENT.excess(size=len(content) + len(block)):
-            raise OverLimit(
-                f"from line 1: {excess.description}, and the file is not in JSON Lines format"
-            )
-        content += block
-    return content.decode()
+def array_rows(text: str, start: int) -> Iterator[str]:
+    """Returns the rows of a JSON array whose first element begins at `start`."""
+    end = len(text.rstrip("` \n\t")) - 1
+    if text[end] != "]":
+        raise ValueError("the JSON array is unclosed or followed by extra text")
+    return json_values(text, start, end)
 
 
-def document_rows(text: str) -> Iterable[str]:
-    """Splits a JSON document into rows, each as its original text on a single line.
+def object_rows(text: str, start: int) -> list[str]:
+    """Returns the rows of a sequence of JSON objects. A single object may hold a whole table."""
+    rows = [*json_values(text, start, len(text.rstrip("` \n\t")))]
+    return (table_lines(rows[0]) if len(rows) == 1 else []) or rows
 
-    The document holds either a sequence of multi-line objects, or a single object, which is one row
-    or a whole table.
 
-    Raises:
-        ValueError: a closing bracket has no opening one, or the object contains several tables.
-    """
-    if start := JSON_START.match(text):
-        text = text[start.end() - 1 :].rstrip("` \r\n\t")
-        blocks = (text[i : i + BLOCK] for i in range(0, len(text), BLOCK))
-        with suppress(json.JSONDecodeError):
-            rows = [*array_elements(chain(blocks, ["]"]))]
-            return (table_lines(text) if len(rows) == 1 else []) or rows
-    # The text is not valid JSON as a whole. Treat each line as a row; some will be invalid.
-    return text.removesuffix("\n").split("\n")
+def json_values(text: str, position: int, end: int) -> Iterator[str]:
+    """Yields the original text of each JSON value in `text[position:end]`, on a single line."""
+    number = 1
+    while (start := GAP.match(text, position).end()) < end:  # type: ignore[union-attr]
+        try:
+            _, position = MARKING.raw_decode(text, start)
+        except RecursionError:
+            raise OverLimit.at(f"row {number}", ROW.too_deep()) from None
+        yield text[start:position].replace("\n", " ")
+        number += 1
 
 
 def table_lines(text: str) -> list[str]:
@@ -380,16 +432,7 @@ def table_rows(table: dict[str, Any]) -> list[dict[str, Any]]:
 
 # Functions that read CSV files
 
-# Matches a thousands separator: a dot or a space, including no-break and thin spaces.
-_THOUSANDS = r"[.\s\x{a0}\x{2009}\x{202f}]"
-# Matches a number with an optional decimal comma, such as 1.209.600,50.
-_COMMA_NUMBER = rf"^[+-]?([0-9]{{1,3}}({_THOUSANDS}[0-9]{{3}})+|[0-9]+)(,[0-9]+)?$"
-# Matches a number such as 1,5 or 1.209.600, which shows that its column uses decimal commas. It
-# does not match 1,209, whose comma could be a thousands separator.
-_DECIMAL_COMMA = r",([0-9]{1,2}|[0-9]{4,})$|\.[0-9]{3}(\.|,)"
-# Matches numbers such as "0,125", "1209,500" and "1 209,500". The digits before the comma show that
-# it is a decimal comma, not a thousands separator.
-_NO_FIRST_GROUP = r"^[+-]?0[0-9]*,|[0-9]{4},|[^0-9+-][0-9]{3},"
+csv.field_size_limit(ROW.size)
 
 
 def read_csv(path: Path, content: Content) -> pyarrow.Table:
@@ -399,111 +442,94 @@ def read_csv(path: Path, content: Content) -> pyarrow.Table:
     separator that some spreadsheets add to each line.
     """
     with open_file(path, content.packing) as file:
-        separator, names, num_lines = find_header(first_lines(file, content))
-    if len(names) > TEXT.values or sum(map(len, names)) > MAX_HEADER:
-        raise OverLimit(f"line {num_lines}: is too long to be a header row")
-    names = [name or f"unnamed {i}" for i, name in enumerate(names)]
-    try:
-        with open_file(path, content.packing) as file:
-            table = read_short_rows(file, content, separator, names, num_lines)
-    except pyarrow.ArrowInvalid as error:
-        # Arrow has no exception class for a row longer than a block; its message says "straddles".
-        if "straddl" not in str(error):
-            raise
-        with open_file(path, content.packing) as file:
-            table = read_long_rows(file, content, separator, names, num_lines)
-    table = table.select([i for i, name in enumerate(names) if name != f"unnamed {i}"])
-    return convert_commas(table) if separator == ";" else table
+        text = io.TextIOWrapper(file, content.encoding, newline="")
+        lines = iter(lambda: text.readline(LINE.size), "")
+        head = [*islice(lines, 100)]
+        header = find_header(head, content.columns)
+        schema = pyarrow.schema([(name, pyarrow.string()) for name in header.names if name])
+        batches = []
+        rows = csv_rows(path, chain(head, lines), header)
+        for block in in_blocks(rows, lambda row: sum(map(len, row))):
+            columns = compress(zip(*block, strict=True), header.names)
+            arrays = [text_column([cell or None for cell in cells]) for cells in columns]
+            batches.append(pyarrow.record_batch(arrays, schema))
+    table = pyarrow.Table.from_batches(batches, schema)
+    # Programs that write decimal commas don't use commas as separators.
+    return table if header.separator == "," else convert_commas(table, header.separator, path)
 
 
-def first_lines(file: IO[bytes], content: Content) -> list[str]:
-    """Reads the first lines of a CSV file, to detect its layout. The last line may be cut off."""
-    start = io.TextIOWrapper(file, content.encoding, newline="")
-    lines: list[str] = []
-    room = CSV_BLOCK
-    while room and len(lines) < 100 and (line := start.readline(room)):
-        lines.append(line)
-        room -= len(line)
-    return lines
+class Header(NamedTuple):
+    """The layout of a CSV file, as detected from its first lines."""
+
+    separator: str
+    names: list[str]  # the column names; "" for an unnamed column
+    num_lines: int  # the number of lines before the data
+    has_spaces: bool  # whether a space follows each separator
 
 
-def read_short_rows(
-    file: IO[bytes], content: Content, separator: str, names: list[str], num_skipped: int
-) -> pyarrow.Table:
-    """Reads a CSV file with Arrow, which is fast but fails on a row longer than CSV_BLOCK."""
-    return pyarrow.csv.read_csv(
-        file,
-        pyarrow.csv.ReadOptions(
-            column_names=names,
-            skip_rows=num_skipped,
-            block_size=CSV_BLOCK,
-            encoding=content.encoding,
-        ),
-        pyarrow.csv.ParseOptions(
-            delimiter=separator,
-            newlines_in_values=True,
-            invalid_row_handler=lambda row: "error" if row.text.strip("` ") else "skip",
-        ),
-        pyarrow.csv.ConvertOptions(
-            column_types=dict.fromkeys(names, pyarrow.string()),
-            strings_can_be_null=True,
-            null_values=[""],
-        ),
-    )
+def csv_rows(path: Path, lines: Iterable[str], header: Header) -> Iterator[list[str]]:
+    """Yields the rows below the header. A repeated header, as in joined files, is an empty row.
 
-
-def read_long_rows(
-    file: IO[bytes], content: Content, separator: str, names: list[str], num_skipped: int
-) -> pyarrow.Table:
-    """Reads a CSV file with Python's csv module, which handles rows too long for Arrow.
-
-    A row over the size limit raises an error that gives its number.
+    Arrow's reader is not used, since it reads all rows after an unclosed quote as one cell.
     """
-    text = io.TextIOWrapper(file, content.encoding, newline="")
-    rows: list[list[str]] = []
-    size = 0  # characters of the current row read so far
-
-    def lines() -> Iterator[str]:
-        nonlocal size
-        for line in islice(iter(partial(text.readline, ROW.size + 1), ""), num_skipped, None):
-            size += len(line)
-            is_unquoted = size == len(line) and '"' not in line
-            if excess := ROW.excess(values=line.count(separator) * is_unquoted, size=size):
-                raise OverLimit.at(f"row {len(rows) + 1}", excess)
-            yield line
-
+    separator, names, num_lines, has_spaces = header
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=has_spaces, strict=True)
+    known = {*names}
+    line = 1
     try:
-        for row in csv.reader(lines(), delimiter=separator, strict=True):
-            size = 0
-            if len(row) == len(names):
-                rows.append(row)
-            elif len(row) > 1 or "".join(row).strip("` "):
-                raise csv.Error(f"expected {len(names)} columns, got {len(row)}")
+        for row in reader:
+            is_blank = len(row) != len(names) and len(row) < 2 and not "".join(row).strip("` ")
+            if reader.line_num <= num_lines or is_blank:
+                pass
+            elif len(row) != len(names):
+                raise csv.Error(f"the header has {len(names)} cells, but this row has {len(row)}")
+            elif row[-1].strip() in known and is_header(row, names, f"{path}, line {line}"):
+                yield [""] * len(names)
+            else:
+                yield row
+            line = reader.line_num + 1
     except csv.Error as error:
-        raise ValueError(f"row {len(rows) + 1}: {error}") from error
-    cells = ([row[i] or None for row in rows] for i in range(len(names)))
-    return pyarrow.table([pyarrow.array(column, pyarrow.string()) for column in cells], names=names)
+        raise UserError(
+            f"{path}, line {line}: {error}. Enclose a cell in double quotes if it contains "
+            f"{separator!r} or a quote. Double each quote inside it, and put no space outside the "
+            "quotes."
+        ) from error
 
 
-csv.field_size_limit(ROW.size)
+def is_header(row: list[str], names: list[str], location: str) -> bool:
+    """Returns whether a row repeats the header, and raises a UserError if its order differs."""
+    cells = [cell.strip('\ufeff" ') for cell in row]
+    if cells != names and sorted(cells) == sorted(names):
+        raise UserError(
+            f"{location}: a second header has the columns in a different order. Save the rows "
+            "from there on as a separate file, and list both files in data.path."
+        )
+    return cells == names
 
 
-def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
-    """Returns a CSV file's separator, its column names, and the number of lines before the data.
+def find_header(lines: Sequence[str], columns: Collection[str] = ()) -> Header:
+    """Finds a CSV file's separator and column names.
 
     Title lines above the header are skipped. A line is a title if only its first cell is filled, or
-    if a later line contains two of the usual column names.
+    if a later line contains two of the usual column names, or one of `columns`.
     """
+
+    def count_names(row: list[str]) -> int:
+        return len({cell.lower() for cell in row} & NAMES) + 2 * len({*row} & {*columns})
+
     results = []
     for separator in ",\t;|":
-        reader = csv.reader(lines, delimiter=separator)
+        reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
         stripped = (([cell.strip() for cell in row], reader.line_num) for row in reader)
         rows = [(row, line) for row, line in stripped if any(row) and row[0][:4] != "sep="]
-        known = [len({cell.lower() for cell in row} & NAMES) for row, _ in rows]
+        known = [count_names(row) for row, _ in rows]
         index = [i for i, count in enumerate(known) if count > 1 or (count and i == 0)]
         for i, ((row, _), (below, _)) in enumerate(pairwise(rows)):
             index += [i] * (any(row[1:]) and len(row) <= len(below))
         (names, line), (below, next_line) = [*rows[[*index, 0][0] :], ([], 1), ([], 1)][:2]
+        # The cells of a Markdown table are padded with spaces too, but are not quoted.
+        num_spaces = "".join(lines[line - 1 : line]).count(f"{separator} ")
+        has_spaces = separator != "|" and 0 < num_spaces == len(names) - 1
         # Skip the line of dashes below the header of a Markdown table.
         if below and {*"".join(below)} <= {*"-: "}:
             line = next_line
@@ -513,21 +539,6 @@ def find_header(lines: Sequence[str]) -> tuple[str, list[str], int]:
         elif len(below) == len(names) + 1 and separator == "\t":
             # R writes a first column of row numbers, and gives it no name in the header.
             names = ["", *names]
-        num_known = len({name.lower() for name in names} & NAMES)
-        results.append(((num_known, len(names) > 1, -line), separator, names, line))
-    return max(results, key=itemgetter(0))[1:]
-
-
-def convert_commas(table: pyarrow.Table) -> pyarrow.Table:
-    """Rewrites 1.209.600,50 as 1209600.50 in columns of numbers with decimal commas."""
-    decimal_comma = f"{_DECIMAL_COMMA}|{_NO_FIRST_GROUP}"
-    for i, name in enumerate(table.column_names):
-        # Trim the cells, since a space may follow each separator.
-        column = pyarrow.compute.utf8_trim_whitespace(table[i])
-        numbers = column.drop_null()
-        is_number = pyarrow.compute.match_substring_regex(numbers, _COMMA_NUMBER)
-        has_comma = pyarrow.compute.match_substring_regex(numbers, decimal_comma)
-        if pyarrow.compute.all(is_number).as_py() and pyarrow.compute.any(has_comma).as_py():
-            digits = pyarrow.compute.replace_substring_regex(column, _THOUSANDS, "")
-            table = table.set_column(i, name, pyarrow.compute.replace_substring(digits, ",", "."))
-    return table
+        header = Header(separator, names, line, has_spaces)
+        results.append(((count_names(names), len(names) > 1, -line), header))
+    return max(results, key=itemgetter(0))[1]

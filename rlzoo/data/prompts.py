@@ -9,6 +9,7 @@ from typing import Any, Literal
 import numpy as np
 
 from rlzoo.data.answers import ANY, ANY_OF
+from rlzoo.data.bad_rows import OnBadRow
 from rlzoo.data.columns import AUTO, OPTIONAL, REQUIRED, Columns
 from rlzoo.data.detection import detect_layout
 from rlzoo.data.files import has_splits, path_text
@@ -68,8 +69,9 @@ class FilePrompts:
             uses `data_source`.
         weights: each source's share of the training prompts; None weights the sources by size.
         on_bad_row: what to do with a row that is invalid, lacks a question or an answer, repeats
-            another row's id, or repeats a question with a different answer. `error` stops; `skip`
-            leaves such rows out and logs their number. Rows with the same question and answer count
+            another row's id, or has a question with conflicting answers. `error` stops, and `skip`
+            leaves such rows out and logs them. `auto` skips them in the training data if they are
+            under 1% of its rows, and otherwise stops. Rows with the same question and answer count
             as one prompt.
         min_val_prompts: at least this many prompts are held out for validation, but this minimum is
             capped at a fifth of all prompts.
@@ -120,7 +122,7 @@ class FilePrompts:
         file_format: Literal["auto", "jsonl", "parquet", "csv", "arrow", "text"] = "auto",
         answer_format: AnswerFormat = "auto",
         skip_totals: bool = True,
-        on_bad_row: Literal["error", "skip"] = "error",
+        on_bad_row: OnBadRow = "auto",
         max_prompts: AtLeast1 | None = None,
         val_prompts: AtLeast1 | None = None,
         min_val_prompts: AtLeast0 = 8,
@@ -230,15 +232,11 @@ class FilePrompts:
         """Returns the prompts of `train`, `val` or `test`, in file order.
 
         Raises:
-            UserError: a file or column is missing or unreadable, a row is invalid under
-                `on_bad_row=error`, or the split has no prompts.
+            UserError: a file or column is missing or unreadable, `on_bad_row` doesn't allow
+                skipping the invalid rows, or the split has no prompts.
         """
-        table, reader = self.open_split(split if self.is_separate(split) else "train")
-        if table not in self._sources:
-            is_main = split == "train" or self.paths[split] is None or self.paths["train"] is None
-            needs_sources = is_main and not any(self._sources.values())
-            self._scans[table] = scan(table, reader, self.on_bad_row, self.drops_long_rows)
-            self._sources[table] = self.find_sources(table, needs_sources)
+        is_evaluated = split != "train" and self.is_separate(split)
+        table, reader = self.scan_split(split, is_evaluated)
         rows = self._scans[table]
         indices = self.split_indices(rows, split)
         if not len(indices):
@@ -260,6 +258,23 @@ class FilePrompts:
 
         prompts = LazyPrompts(rows.prompts.at(indices), create, sources, rows.has_images)
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
+
+    def scan_split(self, split: str, is_evaluated: bool) -> tuple[Table, RowReader]:
+        """Validates the table that holds a split, and returns it with its row reader.
+
+        Args:
+            is_evaluated: whether the table is for evaluation. `on_bad_row=auto` then skips no rows,
+                since a score on fewer questions is not comparable with others.
+        """
+        table, reader = self.open_split(split if self.is_separate(split) else "train")
+        is_strict = is_evaluated and self.on_bad_row == "auto"
+        if table not in self._sources or (is_strict and self._scans[table].has_skipped_rows):
+            is_main = split == "train" or self.paths[split] is None or self.paths["train"] is None
+            needs_sources = is_main and not any(self._sources.values())
+            on_bad_row = "error" if is_strict else self.on_bad_row
+            self._scans[table] = scan(table, reader, on_bad_row, self.drops_long_rows)
+            self._sources[table] = self.find_sources(table, needs_sources)
+        return table, reader
 
     def find_sources(self, table: Table, is_required: bool) -> SourceIndex | None:
         """Returns each valid row's source data set; None if the table is not a mixture.
@@ -353,7 +368,8 @@ class FilePrompts:
         origin = path, name, split if has_own_files else None
         if origin not in self._tables:
             options |= {"purpose": split, "split": name, "file_format": self.file_format}
-            options |= {"skip_totals": self.skip_totals}
+            columns = {*self.columns.question, self.columns.answer or AUTO} - {AUTO, OPTIONAL}
+            options |= {"skip_totals": self.skip_totals, "columns": tuple(sorted(columns))}
             table = open_table(path, key, **options)
             needs_solution = self.needs_solution and split == "train"
             settings = self.columns

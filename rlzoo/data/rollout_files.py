@@ -22,7 +22,6 @@ from torch import Tensor
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.image_columns import BASE64_IMAGE
-from rlzoo.data.json_text import json_excess
 from rlzoo.data.saved_rows import array_values
 from rlzoo.data.typed_cells import from_tagged, needs_tags, to_tagged
 from rlzoo.errors import UserError
@@ -390,8 +389,9 @@ def read_rollouts(
     try:
         return table_rollouts(path, table, rollout_step, tokenizer, model)
     except RecursionError:
-        check_nesting(path, table)
-        raise
+        raise UserError(
+            f"{path} has a cell that is nested too deeply. Use the unmodified file from the run."
+        ) from None
 
 
 def table_rollouts(
@@ -527,17 +527,6 @@ def column_names(path: Path) -> list[str]:
 
 def invalid_file(path: Path, error: Exception) -> UserError:
     return UserError(f"{path} cannot be replayed: it is not a valid parquet file ({error}).")
-
-
-def check_nesting(path: Path, table: pyarrow.Table) -> None:
-    """Raises a UserError that names the first cell whose JSON is nested too deeply."""
-    for name in (name for name in (ROW, IMAGES, DETAILS, "turns") if name in table.column_names):
-        for number, text in enumerate(table[name].to_pylist(), 1):
-            if text and (excess := json_excess(text.encode())) and excess.is_nesting:
-                raise UserError(
-                    f"{path}, row {number}: column {name!r} {excess.description}. Use the "
-                    "unmodified file from the run."
-                ) from None
 
 
 def check_tokens(path: Path, table: pyarrow.Table, tokenizer: PreTrainedTokenizerBase) -> None:

@@ -8,13 +8,12 @@ from typing import Any
 
 import numpy as np
 import pyarrow
-import pyarrow.json
 
 from rlzoo.data.cell_text import is_filled
 from rlzoo.data.columns import AUTO, missing_column
 from rlzoo.data.detection import rows_with
 from rlzoo.data.files import cached_arrays
-from rlzoo.data.formats import JSON, json_buffer
+from rlzoo.data.formats import JSON, json_columns
 from rlzoo.data.lazy import Array, SourceIndex
 from rlzoo.data.tables import Table, first_rows, has_column, parse
 from rlzoo.errors import UserError
@@ -139,13 +138,7 @@ def read_cells(batch: pyarrow.RecordBatch, column: str) -> list[Any]:
     if JSON in batch.schema.names and "." not in column:
         # If a line is invalid or a cell is not a string, fall back to parsing whole rows.
         with suppress(pyarrow.ArrowInvalid):
-            lines = json_buffer(batch)
-            schema = pyarrow.schema({column: pyarrow.string()})
-            rows = pyarrow.json.read_json(
-                pyarrow.BufferReader(lines),
-                pyarrow.json.ReadOptions(block_size=len(lines) + 1),
-                pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore"),
-            )
+            rows = json_columns(batch, [column])
     if column in rows.schema.names and len(rows) == len(batch):
         return list(rows[column].to_pylist())
     return [get_cell(row, column) if isinstance(row, dict) else None for row in parse(batch)]

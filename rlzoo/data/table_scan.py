@@ -1,5 +1,6 @@
 """Validates and hashes all rows of a table before training uses them."""
 
+import json
 import logging
 import os
 import re
@@ -11,17 +12,17 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow
-import pyarrow.json
 import xxhash
 from tqdm import tqdm
 
+from rlzoo.data.bad_rows import MAX_NAMED, BadRows, OnBadRow
 from rlzoo.data.cell_text import to_text
 from rlzoo.data.chats import (
     read_question,
 )
 from rlzoo.data.columns import quoted, unused_columns
 from rlzoo.data.files import LARGE, cached_arrays
-from rlzoo.data.formats import JSON, json_buffer
+from rlzoo.data.formats import JSON, json_columns
 from rlzoo.data.image_columns import image_columns
 from rlzoo.data.inspection import unused_keys, warn_of_unused_keys
 from rlzoo.data.lazy import (
@@ -40,6 +41,7 @@ from rlzoo.data.tables import (
     RawRow,
     Table,
     is_converted,
+    is_within_limits,
     parse,
 )
 from rlzoo.errors import UserError
@@ -51,8 +53,6 @@ from rlzoo.types.prompts import row_key, text_hash, text_key
 from rlzoo.utils.input_limits import TEXT
 
 log = logging.getLogger(__name__)
-# A warning names at most this many rows with odd reference answers.
-MAX_NAMED = 10
 
 
 class TableScan(NamedTuple):
@@ -61,10 +61,11 @@ class TableScan(NamedTuple):
     rows: Array  # [P] row indices in the table
     prompts: PromptIndex  # [P]
     has_images: bool = False
+    has_skipped_rows: bool = False
 
 
 def scan(
-    table: Table, reader: RowReader, on_bad_row: str, drops_long_rows: bool = False
+    table: Table, reader: RowReader, on_bad_row: OnBadRow, drops_long_rows: bool = False
 ) -> TableScan:
     """Validates and hashes all rows, and logs the columns used and the rows left out.
 
@@ -74,10 +75,10 @@ def scan(
         drops_long_rows: whether a row over a size limit is left out, regardless of `on_bad_row`.
 
     Raises:
-        UserError: no row is valid, or some row is invalid and `on_bad_row` is "error".
+        UserError: no row is valid, or `on_bad_row` doesn't allow skipping the invalid rows.
     """
     path = table.name
-    contents = ("rows", "odd_answers", "caseless_texts", PromptIndex._fields)
+    contents = ("rows", "bad_rows", "odd_answers", "caseless_texts", PromptIndex._fields)
     key: object = (*contents, table.stamp, len(table), reader)
     is_fresh = False
 
@@ -90,29 +91,30 @@ def scan(
     # saved. Retry with a new cache key until the result matches the current files.
     while True:
         arrays = cached_arrays(key, len(table), scan_now)
-        image_paths = arrays.pop("image_paths").tobytes()
+        image_paths = arrays["image_paths"].tobytes()
         stamp = stamp_of_files(image_paths)
+        bad_rows = read_bad_rows(arrays, drops_long_rows)
         # A download that has stopped an earlier run is tried again.
-        has_stopped = reader.fetch_images and on_bad_row == "error" and bool(arrays["problems"][1])
-        if stamp == arrays.pop("image_stamp") and (is_fresh or not has_stopped):
+        has_stopped = reader.fetch_images and bad_rows.stop_run(on_bad_row)
+        if stamp == arrays["image_stamp"] and (is_fresh or not has_stopped):
             break
         key = key, stamp
-    has_images = bool(arrays.pop("has_images"))
-    warn_of_unused_keys(arrays.pop("unused_keys").tolist(), path)
-    rows = arrays.pop("rows")
-    skipped, first_error, repeated = arrays.pop("problems").tolist()
-    dropped = check_long_rows(arrays.pop("long_rows"), drops_long_rows or on_bad_row == "skip")
-    if first_error and on_bad_row == "error":
-        raise invalid_row_error(first_error)
+    warn_of_unused_keys(arrays["unused_keys"].tolist(), path)
+    rows = arrays["rows"]
+    dropped = describe_dropped(arrays["long_rows"]) if drops_long_rows else ""
+    if bad_rows.stop_run(on_bad_row):
+        raise bad_rows.error(on_bad_row)
     if not len(rows):
-        raise UserError(f"{path} has no usable rows. {skipped or dropped}".rstrip())
+        raise UserError(f"{path} has no usable rows. {bad_rows.first or dropped}".rstrip())
     if dropped:
         log.warning(f"{path}: {dropped}.")
-    if first_error:
-        log.warning(f"{path}: {skipped}.")
-    if repeated:
-        log.info(f"{path}: {repeated}.")
-    warn_of_odd_answers(table, reader, arrays.pop("odd_answers"), len(rows))
+    if bad_rows.problems:
+        bad_rows.warn(path)
+    if count := int(arrays["num_duplicates"]):
+        log.info(
+            f"{path}: {count:,} duplicate rows dropped (same question and answer as another row)."
+        )
+    warn_of_odd_answers(table, reader, arrays["odd_answers"], len(rows))
     has_answers = not reader.is_supervised and all(x.answer for x in reader.layout.variants)
     if has_answers and (count := (arrays["answers"] == np.uint64(text_hash(""))).sum()):
         log.warning(
@@ -121,7 +123,24 @@ def scan(
         )
     noun = "prompt" if len(rows) == 1 else "prompts"
     log.info(f"{path}: {len(rows):,} {noun}; {reader.layout.description()}.")
-    return TableScan(rows, PromptIndex(**arrays), has_images)
+    index = PromptIndex(*(arrays[name] for name in PromptIndex._fields))
+    return TableScan(rows, index, bool(arrays["has_images"]), bool(bad_rows.problems))
+
+
+def read_bad_rows(arrays: dict[str, Array], drops_long_rows: bool) -> BadRows:
+    """Returns the invalid rows of a scan. They include the long rows, unless those are dropped."""
+    long_rows = [] if drops_long_rows else arrays["long_rows"].tolist()
+    problems = [*json.loads(arrays["bad_rows"].tobytes()), *long_rows]
+    first = str(arrays["first_error"]) or "".join(long_rows[:1])
+    return BadRows(
+        problems, first, len(problems) + len(arrays["rows"]) + int(arrays["num_duplicates"])
+    )
+
+
+def describe_dropped(long_rows: Array) -> str:
+    if not len(long_rows):
+        return ""
+    return f"{len(long_rows):,} rows dropped for being too long. First: {long_rows[0]}"
 
 
 def warn_of_odd_answers(table: Table, reader: RowReader, odd_rows: Array, num_rows: int) -> None:
@@ -139,30 +158,6 @@ def warn_of_odd_answers(table: Table, reader: RowReader, odd_rows: Array, num_ro
         "Check them, and fix or remove those rows. "
         f"{'First: ' if len(odd_rows) > MAX_NAMED else ''}{examples}."
     )
-
-
-def invalid_row_error(problem: str) -> UserError:
-    fix = "Fix the row, or skip invalid rows with data.on_bad_row=skip."
-    if re.search(r"\(data\.answer_column\)( is null| is empty|\. Columns)", problem):
-        fix += " If some tasks don't need reference answers, set data.answer_column=optional."
-    elif "data.image_folder" in problem:
-        fix += " If the policy needs no images, set data.image_column=null."
-    return UserError(f"{problem}. {fix}")
-
-
-def check_long_rows(long_rows: Array, are_dropped: bool) -> str:
-    """Raises a UserError for oversized rows, unless `are_dropped` allows dropping them.
-
-    Returns a log message about the dropped rows, or "" if there are none.
-    """
-    if not len(long_rows):
-        return ""
-    if not are_dropped:
-        raise UserError(
-            f"{long_rows[0]}. Remove the row, or skip such rows with data.on_bad_row=skip or, in "
-            "training, with datamodule.on_too_long=drop."
-        )
-    return f"{len(long_rows):,} rows dropped for being too long. First: {long_rows[0]}"
 
 
 def stamp_of_files(paths: bytes) -> str:
@@ -186,7 +181,7 @@ class ScanFindings:
         self.parts = [index_prompts([])]
         # In supervised training, hashes of the solutions distinguish rows with the same question.
         self.solutions: list[int] = []
-        self.errors: list[tuple[int, str]] = []  # (row, message)
+        self.errors: dict[int, str] = {}  # messages by row
         self.long_rows: list[str] = []
         self.image_paths: list[str] = []
         self.has_images = False
@@ -211,7 +206,7 @@ class ScanFindings:
             except LongRow as problem:
                 self.long_rows.append(f"{table.location(i)}: {problem}")
             except InvalidRow as problem:
-                self.errors.append((i, str(problem)))
+                self.errors[i] = str(problem)
                 # Record the paths of invalid images, so that fixing one of these files invalidates
                 # the cached validation result.
                 self.image_paths += getattr(problem, "paths", ())
@@ -227,8 +222,9 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
 
     Besides the fields of a `TableScan`, the result has:
 
-    - `problems`: three messages, about the number of invalid rows, the first invalid row, and the
-      number of rows that repeat an earlier one.
+    - `bad_rows`: a JSON list with a short message for each invalid row.
+    - `first_error`: a detailed message about the first of them.
+    - `num_duplicates`: the number of rows with the same question and answer as an earlier one.
     - `image_paths`: the image files that the results depend on.
     - `image_stamp`: the `stamp_of_files` of those files.
     - `unused_keys`: the ignored keys in the cells of all rows.
@@ -252,44 +248,34 @@ def scan_table(table: Table, reader: RowReader) -> dict[str, Array]:
     rows = np.concatenate(found.valid)
     index = PromptIndex(*map(np.concatenate, zip(*found.parts, strict=True)))
     added = np.array(found.solutions or 0, np.uint64)
-    first, is_equal = find_repeats(table, reader, rows, index, added)
+    first, is_equal, is_disputed = find_repeats(table, reader, rows, index, added)
     is_new = first == np.arange(len(rows))
     # These rows are invalid: they repeat an id, or repeat a question with a different answer.
-    repeats = np.flatnonzero(~is_new & ~is_equal)
-    conflicts = (index.questions[repeats] == index.questions[first[repeats]]).sum()
-    skipped = describe_skipped(len(found.errors) + len(repeats), conflicts)
-    if len(repeats):
-        repeat = int(rows[repeats[0]])
-        original = int(rows[first[repeats[0]]])
-        found.errors.append((repeat, describe_repeat(table, reader, repeat, original)))
-    error = (
-        f"{table.location(min(found.errors)[0])}: {min(found.errors)[1]}" if found.errors else ""
-    )
-    equal = f"{is_equal.sum():,} duplicate rows dropped (same question and answer as another row)"
-    problems = [
-        f"{skipped}. First: {error}" if found.errors else "",
-        error,
-        equal if is_equal.any() else "",
-    ]
+    is_repeat = ~is_new & ~is_equal
+    errors = dict.fromkeys(rows[is_repeat].tolist(), "repeats the id of an earlier row")
+    # No copy of such a question is kept, since the first answer may be the wrong one.
+    errors |= dict.fromkeys(rows[is_disputed].tolist(), "its question has conflicting answers")
+    errors |= found.errors
+    if is_repeat.any():
+        repeat = int(rows[is_repeat][0])
+        original = int(rows[first[is_repeat][0]])
+        errors[repeat] = found.errors[repeat] = describe_repeat(table, reader, repeat, original)
+    problems = {row: f"{table.location(row)}: {errors[row]}" for row in sorted(errors)}
+    is_new &= ~is_disputed
     paths = b"".join(os.fsencode(path) + b"\0" for path in found.image_paths)
     is_odd = found.kinds.odd_mask(index.answers, may_be_labels=not reader.searches_answers)
     return index.at(is_new)._asdict() | {
         "rows": rows[is_new],
         "odd_answers": rows[is_new & is_odd],
-        "problems": np.array(problems),
+        "bad_rows": np.frombuffer(json.dumps([*problems.values()]).encode(), np.uint8),
+        "first_error": np.array(problems[min(found.errors)] if found.errors else ""),
+        "num_duplicates": np.array((is_equal & ~is_disputed).sum()),
         "long_rows": np.array(found.long_rows, str),
         "has_images": np.array(found.has_images),
         "unused_keys": np.array(sorted(found.keys), str),
         "image_paths": np.frombuffer(paths, np.uint8),
         "image_stamp": np.array(stamp_of_files(paths)),
     }
-
-
-def describe_skipped(num_rows: int, num_conflicts: int) -> str:
-    text = f"{num_rows:,} rows skipped"
-    if num_conflicts:
-        text += f", {num_conflicts:,} of them with a different answer to the same question"
-    return text
 
 
 def checked_prompt(reader: RowReader, row: RawRow, image_paths: list[str]) -> Prompt:
@@ -309,12 +295,13 @@ def solution_hash(prompt: Prompt) -> int:
 
 def find_repeats(
     table: Table, reader: RowReader, rows: Array, index: PromptIndex, added: Array
-) -> tuple[Array, Array]:
+) -> tuple[Array, Array, Array]:
     """Finds the prompts that repeat the question or the id of an earlier prompt.
 
-    Returns two [P] arrays: the index of the first prompt with the same question or id, and whether
-    a row merely duplicates an earlier question and answer. If an environment reads the rows, the
-    second is always False, since a duplicate may be meant as another episode.
+    Returns three [P] arrays: the index of the first prompt with the same question or id, whether a
+    row merely duplicates an earlier question and answer, and whether its question has conflicting
+    answers. If an environment reads the rows, the second is always False, since a duplicate may be
+    meant as another episode.
 
     Args:
         rows: [P] the prompts' row indices in the table.
@@ -334,7 +321,8 @@ def find_repeats(
         values = [answer_value(reader.prompt(row).answer) for row in table.rows(pairs)]
         is_equal[chunk] = [a == b for a, b in zip(values, values[len(chunk) :], strict=False)]
     is_equal[others] = is_equal[first]
-    return np.minimum(same_question, same_id), is_equal
+    is_disputed = np.isin(same_question, same_question[is_repeat & ~is_equal])
+    return np.minimum(same_question, same_id), is_equal, is_disputed
 
 
 def answer_value(answer: str) -> Fraction | str:
@@ -368,18 +356,10 @@ def index_columns(
     has_arguments = columns.tools or columns.template_arguments or columns.image
     if answer is None or any(more) or has_arguments or needs_row or len(columns.question) != 1:
         return None
-    if reader.has_declared_lists:
+    if reader.has_declared_lists or not is_within_limits(batch):
         return None
     try:
-        rows = batch
-        if JSON in batch.schema.names:
-            lines = json_buffer(batch)
-            schema = pyarrow.schema(dict.fromkeys((question, answer), pyarrow.string()))
-            rows = pyarrow.json.read_json(
-                pyarrow.BufferReader(lines),
-                pyarrow.json.ReadOptions(block_size=len(lines) + 1),
-                pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore"),
-            )
+        rows = json_columns(batch, (question, answer)) if JSON in batch.schema.names else batch
         if len(rows) != len(batch) or any(is_converted(rows.field(x)) for x in (question, answer)):
             return None
         if any(map(may_be_too_long, (rows[question], rows[answer]))):

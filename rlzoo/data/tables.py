@@ -17,18 +17,14 @@ from zipfile import BadZipFile
 import numpy as np
 import pyarrow
 import pyarrow.compute
-import pyarrow.csv
-import pyarrow.feather
-import pyarrow.parquet
 from numpy.typing import NDArray
 
 from rlzoo.data.files import cache_file, find_files, path_text
-from rlzoo.data.formats import JSON, Content, detect_content, read_batches
-from rlzoo.data.oversized import read_excess, screen, to_metadata
+from rlzoo.data.formats import JSON, UNIT, Content, detect_content, json_buffer, read_batches
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
-from rlzoo.utils.input_limits import ROW, TEXT, OverLimit, find_excess
+from rlzoo.utils.input_limits import ROW, TEXT, Excess, OverLimit, find_excess, load_json
 from rlzoo.utils.open_files import allow_open_files
 
 NARROW = {pyarrow.float32(): np.float32, pyarrow.float16(): np.float16}
@@ -46,6 +42,8 @@ SAMPLE_VALUES = 8
 # Each memory map counts as an open file, and a run opens its data several times. So the limit on
 # open files is raised to this many for each data file.
 OPEN_FILES_PER_FILE = 16
+# Deleting these bytes from JSON lines leaves only the opening brackets of each line.
+NOT_BRACKETS = bytes({*range(256)} - {*b"[{\n"})
 
 
 class InvalidRow(ValueError):
@@ -114,12 +112,9 @@ class Table:
             with path.open("rb") as file:
                 self.maps.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
             stream = pyarrow.ipc.open_stream(pyarrow.py_buffer(self.maps[-1]))
-            unit = "line" if JSON in stream.schema.names else "row"
+            unit = (stream.schema.metadata or {}).get(UNIT, b"row").decode()
             self.files.append(TableFile(name, sum(sizes), unit))
-            batches = [
-                batch.replace_schema_metadata(dict(metadata)) if read_excess(metadata) else batch
-                for batch, metadata in stream.iter_batches_with_custom_metadata()
-            ]
+            batches = [*stream]
             if name in sheets:
                 batches = without_totals(batches, name)
             self.batches += batches
@@ -188,17 +183,41 @@ def first_rows(table: Table) -> list[Row]:
 
 
 def parse(batch: pyarrow.RecordBatch) -> list[RawRow]:
-    if excess := read_excess(batch.schema.metadata):
-        return [(InvalidRow if excess.is_nesting else LongRow)(excess.description)] * len(batch)
     if JSON in batch.schema.names:
         return [parse_json(line) for line in batch[JSON].to_pylist()]
-    rows = batch.to_pylist()
-    for field in batch.schema:
-        if is_converted(field):
-            for row in rows:
-                row[field.name] = restore_cell(row[field.name], field.type, field.name in SPARSE)
+    converted = [*filter(is_converted, batch.schema)]
+    is_large = batch.get_total_buffer_size() > ROW.size
+    return [restore_row(row, converted, is_large) for row in batch.to_pylist()]
+
+
+def restore_row(row: Row, converted: Sequence[pyarrow.Field], may_be_large: bool) -> RawRow:
+    """Checks a row from Arrow against the limits, and restores the cells of `converted`."""
+    if may_be_large and (excess := find_excess(row, ROW)):
+        return excess_error(excess)
+    try:
+        for field in converted:
+            row[field.name] = restore_cell(row[field.name], field.type, field.name in SPARSE)
+    except OverLimit as error:
+        return InvalidRow(str(error))
     # Spreadsheets may end in rows whose cells are all empty. Treat them like empty lines.
-    return [row if any(cell is not None for cell in row.values()) else None for row in rows]
+    return row if any(cell is not None for cell in row.values()) else None
+
+
+def excess_error(excess: Excess) -> InvalidRow:
+    return (InvalidRow if excess.is_nesting else LongRow)(excess.description)
+
+
+def is_within_limits(batch: pyarrow.RecordBatch) -> bool:
+    """Returns whether all rows of a batch are within the limits, and parses few of them."""
+    if batch.get_total_buffer_size() > ROW.size:
+        return False
+    if JSON in batch.schema.names:
+        brackets = json_buffer(batch).to_pybytes().translate(None, NOT_BRACKETS).split(b"\n")
+        suspects = [i for i, line in enumerate(brackets) if len(line) > ROW.depth]
+        rows = parse_at(batch, np.array(suspects))
+    else:
+        rows = parse(batch.select([x.name for x in batch.schema if "arrow.json" in str(x.type)]))
+    return not any(isinstance(row, InvalidRow) for row in rows)
 
 
 def parse_at(batch: pyarrow.RecordBatch, positions: NDArray[Any]) -> list[RawRow]:
@@ -234,7 +253,7 @@ def restore_cell(value: Any, type_: pyarrow.DataType, is_sparse: bool) -> Any:
     if value is None:
         return None
     if isinstance(type_, pyarrow.JsonType):
-        return json.loads(value)
+        return load_json(value)
     if isinstance(type_, pyarrow.BaseExtensionType):
         return value
     if isinstance(type_, pyarrow.MapType):
@@ -261,6 +280,7 @@ def open_table(
     *,
     file_format: str = "auto",
     skip_totals: bool = False,
+    columns: tuple[str, ...] = (),
     **options: Any,
 ) -> Table:
     """Opens data files, or one split of a folder or hub data set, as a `Table`.
@@ -269,6 +289,7 @@ def open_table(
         path, key, options: see `rlzoo.data.files.find_files`.
         file_format: the expected format; "auto" accepts any.
         skip_totals: see `rlzoo.data.prompts.FilePrompts`.
+        columns: names that the header of a CSV file is expected to have.
 
     Raises:
         UserError: there are no such files, or they cannot be read.
@@ -283,8 +304,9 @@ def open_table(
             content = detect_content(file, file_format)
             if content.kind == "csv":
                 sheets.append(str(file))
+                content = content._replace(columns=columns)
             write = partial(write_stream, file, content)
-            stream = cache_file((file_stamps([file]), content, ROW), ".arrow", write)
+            stream = cache_file((file_stamps([file]), content), ".arrow", write)
         except UserError:
             raise
         except OverLimit as error:
@@ -294,7 +316,7 @@ def open_table(
             # unreadable.
             if isinstance(error, OSError) and error.errno in FULL:
                 raise
-            raise unreadable(file, first_line(error)) from error
+            raise unreadable(file, error) from error
         streams.append((str(file), stream))
     if file_stamps(files) != stamp:
         raise UserError(
@@ -304,9 +326,12 @@ def open_table(
     return Table(path_text(path), streams, stamp, sheets if skip_totals else ())
 
 
-def unreadable(file: Path, reason: str) -> UserError:
+def unreadable(file: Path, error: Exception) -> UserError:
+    reason = first_line(error)
     fix = "Check that it is complete."
-    if "utf" in reason.lower():
+    if isinstance(error, json.JSONDecodeError):
+        fix = "Fix the JSON at that position."
+    elif "utf" in reason.lower():
         fix = convert_text(file)
     elif re.search("too deep|depth", reason):
         fix = "A column is nested too deeply for Arrow. Remove it, or store it as a JSON string."
@@ -320,20 +345,14 @@ def file_stamps(files: Sequence[Path]) -> list[tuple[str, int, int]]:
 
 
 def write_stream(file: Path, content: Content, path: Path) -> None:
-    """Writes a file's rows as an Arrow stream, and replaces each oversized row by an empty one."""
+    """Writes a file's rows as an Arrow stream."""
     with read_batches(file, content) as batches:
         names = batches.schema.names
         if twice := [name for name, count in Counter(names).items() if count > 1]:
             raise UserError(f"{file}: two columns have the name {twice[0]!r}. Rename one.")
-        num_rows = 0
         with pyarrow.ipc.new_stream(str(path), batches.schema) as sink:
-            for part, excess in (pair for batch in batches for pair in screen(batch)):
-                num_rows += len(part)
-                # In a CSV file, an oversized row raises an error instead of being dropped, since
-                # the CSV reader already fails on most such rows.
-                if excess and content.kind == "csv":
-                    raise OverLimit.at(f"row {num_rows}", excess)
-                sink.write_batch(part, custom_metadata=to_metadata(excess))
+            for batch in batches:
+                sink.write_batch(batch)
 
 
 def json_object(pairs: list[tuple[str, Any]]) -> Row:
@@ -356,10 +375,16 @@ def parse_json(line: str) -> RawRow:
     line = line.rstrip()
     if not line:
         return None
+    if excess := ROW.excess(size=len(line)):
+        return excess_error(excess)
     try:
         row = DECODER.decode(line)
+    except RecursionError:
+        return excess_error(ROW.too_deep())
     except InvalidOperation:
         return InvalidRow("has a number with too large an exponent")
     except ValueError as error:
         return InvalidRow(f"is not valid JSON ({error}); write one object per line")
+    if line.count("[") + line.count("{") > ROW.depth and (excess := find_excess(row, ROW)):
+        return excess_error(excess)
     return row if isinstance(row, dict) else InvalidRow("is JSON, but not an object")

@@ -182,6 +182,8 @@ class Suite:
         Error messages refer to the benchmark's config keys, `eval.NAME.*`.
         """
         try:
+            if self.split == "train" and isinstance(self.data, FilePrompts):
+                self.data.scan_split("train", is_evaluated=True)
             return self.data.load(self.split)
         except UserError as error:
             raise UserError(use_suite_keys(name, str(error))) from error

@@ -5,6 +5,7 @@ search its texts.
 """
 
 import json
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -52,13 +53,12 @@ class InputLimits(NamedTuple):
 
 
 # The limits for a data row leave room for embedded images and for a program's test cases.
-ROW = InputLimits("a row", MAX_DEPTH, 5_000_000, 256_000_000)
+ROW = InputLimits("a row", MAX_DEPTH, sys.maxsize, 256_000_000)
 # These limits apply to each value in a data row that is tokenized or searched. They allow about 5
 # million tokens.
 TEXT = InputLimits("a text", MAX_DEPTH, 200_000, 20_000_000, "characters")
-# Limits for one line or JSON document of a file. Once they are exceeded, the file reader stops at
-# once, without searching for the end of the line or document.
-DOCUMENT = InputLimits("a single line or document", MAX_DEPTH, 20_000_000, 512_000_000)
+# A file reader stops at a line over this size, without searching for its end.
+LINE = ROW._replace(subject="a line", size=512_000_000)
 # The limits for settings are low, because OmegaConf needs many stack frames per level and Hydra
 # parses values slowly.
 SETTINGS = InputLimits("settings", 32, 20_000, 1_000_000)
@@ -122,20 +122,9 @@ def load_json(text: str, **options: Any) -> Any:
     return value
 
 
-def check_file_size(path: Path) -> None:
-    """Raises a UserError if a stored file is too large to be read at once."""
-    if excess := DOCUMENT.excess(size=path.stat().st_size):
-        raise UserError(f"{path} {excess.description}. Restore the file that rlzoo wrote.")
-
-
 def load_json_file(path: Path) -> Any:
-    """Reads a stored JSON file. Raises a UserError if it is too large or nested too deeply."""
-    check_file_size(path)
+    """Reads a JSON file that rlzoo wrote. Raises a UserError if it is nested too deeply."""
     try:
-        value = json.loads(path.read_bytes())
-        excess = find_excess(value, DOCUMENT)
-    except RecursionError:
-        excess = DOCUMENT.too_deep()
-    if excess:
-        raise UserError(f"{path} {excess.description}. Restore the file that rlzoo wrote.")
-    return value
+        return load_json(path.read_text("utf-8-sig"))
+    except OverLimit as error:
+        raise UserError(f"{path} {error}. Restore the file that rlzoo wrote.") from None

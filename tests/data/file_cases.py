@@ -377,6 +377,69 @@ GIVEN = [
         {"a.csv": 'question,answer\n"What is 1 + 1?,2\nq,3\n'},
         prompts=None,
     ),
+    Case(
+        "CSV: an unclosed quote in the last column",
+        {"a.csv": 'question,answer,notes\np,2,"see p. 3\nq,4,\nr,6,\n'},
+        prompts=None,
+    ),
+    Case(
+        "CSV: an unclosed quote in the header",
+        {"a.csv": 'question,answer,"notes\n' + "".join(f"{i}?,1,\n" for i in range(150))},
+        prompts=None,
+    ),
+    Case(
+        "CSV: a tab-separated cell that begins with a quote",
+        {"a.tsv": 'question\tanswer\n"Half of 8" is what?\t4\n'},
+        prompts=None,
+    ),
+    Case(
+        "CSV: a backslash before a quote",
+        {"a.csv": 'question,answer\n"What is \\"two\\" plus 1?",3\n'},
+        prompts=None,
+    ),
+    Case(
+        "CSV: an unquoted comma below a cell of two lines",
+        {"a.csv": 'question,answer\n"p\nq",1\nIf x=2, what is 2x?,4\n'},
+        prompts=None,
+    ),
+    Case("CSV: files joined with cat", {"a.csv": f"\ufeff{CSV}\ufeff{CSV}"}),
+    Case(
+        "CSV: joined files with different column orders",
+        {"a.csv": f"{CSV}answer,question\n4,What is 2 + 2?\n"},
+        prompts=None,
+    ),
+    Case(
+        "CSV: a space after each comma",
+        {"a.csv": 'id, question, answer\n1, "What is 1, plus 1?", "2"\n'},
+        prompts=[("What is 1, plus 1?", "2")],
+    ),
+    Case(
+        "CSV: a title above custom column names",
+        {"a.csv": "Stand,2024-03-01\nAufgabe,Ergebnis\nWhat is 1 + 1?,2\n"},
+        {"question_column": "Aufgabe", "answer_column": "Ergebnis"},
+        ONE,
+    ),
+    Case(
+        "CSV: an ambiguous number among decimal commas and text",
+        {"a.csv": "question;answer\np;4,25\nq;1,125\nr;1/3\n"},
+        prompts=None,
+    ),
+    Case(
+        "CSV: an ambiguous number among decimal commas with units",
+        {"a.tsv": "question\tanswer\np\t4,25 kg\nq\t1,125 kg\n"},
+        prompts=None,
+    ),
+    Case(
+        "CSV: thousands separators among text",
+        {"a.csv": "question;answer\np;1,125\nq;1/3\n"},
+        prompts=[("p", "1,125"), ("q", "1/3")],
+    ),
+    Case(
+        "JSON: a null answer in an array",
+        {"a.json": json.dumps([*ROWS, {"question": "q", "answer": None}], indent=2)},
+        prompts=None,
+    ),
+    Case("Any file: YAML", {"a.yaml": "- question: What is 1 + 1?\n  answer: 2\n"}, prompts=None),
     Case("CSV: a repeated column name", {"a.csv": "question,answer,answer\nq,1,2\n"}, prompts=None),
     Case("CSV: with data.file_format=jsonl", {"a.csv": CSV}, {"file_format": "jsonl"}, None),
     Case(

@@ -141,3 +141,13 @@ def test_two_objects_on_a_line_are_an_invalid_row(tmp_path: Path) -> None:
     (tmp_path / "rows.jsonl").write_text("{}\n{}{}\n{}\n".format(*rows))
     with pytest.raises(UserError, match="line 2: is not valid JSON"):
         FilePrompts(str(tmp_path / "rows.jsonl")).load("train")
+
+
+@pytest.mark.parametrize("key", [None, "data"])
+def test_syntax_error_in_a_json_document_has_its_line(tmp_path: Path, key: str | None) -> None:
+    rows = [{"question": f"q{i}?", "answer": i} for i in range(5)]
+    text = json.dumps({key: rows} if key else rows, indent=2).replace('"q3?",', '"q3?"')
+    (tmp_path / "rows.json").write_text(text)
+    line = text.partition('"q3?"')[0].count("\n") + 2
+    with pytest.raises(UserError, match=f"line {line} column .*Fix the JSON"):
+        open_table(str(tmp_path / "rows.json"))

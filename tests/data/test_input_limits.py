@@ -3,7 +3,6 @@
 import csv
 import gzip
 import json
-import random
 import sys
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,7 @@ import pytest
 from rlzoo.cli.grade import accepted_answers
 from rlzoo.cli.study.variants import read_study
 from rlzoo.config.config_file import read_settings
-from rlzoo.data import formats, json_text, long_rows, prompts
+from rlzoo.data import formats, long_rows, prompts
 from rlzoo.data.messages import parse_arguments
 from rlzoo.data.mixture import Mixture
 from rlzoo.data.prompts import FilePrompts
@@ -30,12 +29,12 @@ from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.judges.rubric_judge import read_rubric
 from rlzoo.types.sources import Source
 from rlzoo.utils import input_limits
-from rlzoo.utils.input_limits import DOCUMENT, MAX_DEPTH, load_json_file
+from rlzoo.utils.input_limits import MAX_DEPTH, load_json_file
 
 pytestmark = pytest.mark.slow
 TOKENIZER = load_tokenizer("tiny")
 DEEP = "[" * 200_000 + "]" * 200_000
-SMALL = {"ROW": (2000, 40_000), "TEXT": (200, 4000), "DOCUMENT": (8000, 80_000)}  # values, size
+SMALL = {"ROW": (40_000, 40_000), "TEXT": (200, 4000), "LINE": (80_000, 80_000)}  # values, size
 FORMATS = ("jsonl", "jsonl.gz", "json", "csv", "parquet", "arrow")
 
 
@@ -49,7 +48,6 @@ def small_limits(monkeypatch):
             if vars(module).get(name) is limits:
                 monkeypatch.setattr(module, name, limits._replace(values=values, size=size))
     monkeypatch.setattr(formats, "BLOCK", 1000)
-    monkeypatch.setattr(formats, "CSV_BLOCK", 2000)
 
 
 def nested(depth: int) -> Any:
@@ -98,29 +96,24 @@ def answers(loaded: Any) -> str:
         ({"question": "x" * 4001}, "column 'question' has more than 4,000 characters"),
         ({"answer": "1" * 4001}, "column 'answer' has more than 4,000 characters"),
         ({"extra": "x" * 40_001}, "has more than 40,000 bytes"),
-        ({"extra": [0] * 2001}, "has more than 2,000 values"),
     ],
-    ids=["question", "answer", "bytes", "values"],
+    ids=["question", "answer", "bytes"],
 )
 def test_large_row_is_refused_by_line_or_dropped(tmp_path, file_format, cells, cause, caplog):
     path = write(tmp_path, file_format, make_rows(**cells))
-    if file_format == "csv" and "values" in cause:  # The list is a text, which nothing reads.
-        assert answers(source_of(path).load("train")) == "123456"
-        return
     with pytest.raises(UserError, match=f"rows.{file_format}, (line|row) 3: {cause}"):
         encode_split(source_of(path), "train", TOKENIZER, 99, "error")
-    if file_format != "csv" or "bytes" not in cause:
-        assert answers(encode_split(source_of(path), "train", TOKENIZER, 99, "drop")) == "12456"
-        assert "1 rows dropped" in caplog.text
-        assert answers(source_of(path, on_bad_row="skip").load("train")) == "12456"
+    assert answers(encode_split(source_of(path), "train", TOKENIZER, 99, "drop")) == "12456"
+    assert "1 rows dropped" in caplog.text
+    assert answers(source_of(path, on_bad_row="skip").load("train")) == "12456"
 
 
 @pytest.mark.usefixtures("small_limits")
-@pytest.mark.parametrize("file_format", ["jsonl", "json", "csv", "txt"])
+@pytest.mark.parametrize("file_format", ["jsonl", "txt"])
 def test_reader_stops_at_a_line_without_end(tmp_path, file_format):
     path = write(tmp_path, file_format, make_rows(question="x" * 90_000))
     file_format = "text" if file_format == "txt" else "auto"
-    with pytest.raises(UserError, match=r"(line|row) 3: has more than .* bytes.*Fix the file"):
+    with pytest.raises(UserError, match=r"line 3: has more than .* bytes.*Fix the file"):
         open_table(path, file_format=file_format)
 
 
@@ -168,14 +161,22 @@ def test_deep_row_is_invalid_in_any_layout(tmp_path, depth, layout):
     rows[1] = rows[1].replace('"X"', "[" * depth + "]" * depth)
     path = tmp_path / "rows.json"
     path.write_text(layout.format(*rows))
-    with pytest.raises(UserError, match="line 2: has more than 100 levels of nesting"):
+    with pytest.raises(UserError, match="(line|row) 2: has more than 100 levels of nesting"):
         encode_split(source_of(str(path)), "train", TOKENIZER, 99, "drop")
-    assert answers(source_of(str(path), on_bad_row="skip").load("train")) == "24"
+    # Only in JSON Lines can the end of a row be found without parsing it.
+    if depth < 1000 or layout == "{}\n{}\n{}\n":
+        assert answers(source_of(str(path), on_bad_row="skip").load("train")) == "24"
 
 
-@pytest.mark.parametrize(
-    "text", [DEEP, "[" * 200_000, f'{DEEP}\n{{"question": "q"}}', '{"a":' * 9000], ids=range(4)
-)
+def test_deep_json_in_an_unused_parquet_column_is_invalid(tmp_path):
+    extra = pyarrow.array(["1", "1", DEEP, "1", "1", "1"], pyarrow.json_())
+    table = pyarrow.Table.from_pylist(make_rows()).append_column("extra", extra)
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    with pytest.raises(UserError, match="row 3: has more than 100 levels of nesting"):
+        source_of(str(tmp_path / "rows.parquet")).load("train")
+
+
+@pytest.mark.parametrize("text", [DEEP, "[" * 200_000 + "]", '{"a":' * 200_000], ids=range(3))
 def test_file_that_begins_with_deep_brackets_is_refused(tmp_path, text):
     (tmp_path / "rows.jsonl").write_text(text)
     with pytest.raises(UserError, match="(line|row) 1: has more than 100 levels of nesting"):
@@ -203,32 +204,6 @@ def test_deep_json_in_a_cell_is_no_recursion_error(tmp_path, deep):
     message = {"tool_calls": [{"name": "f", "arguments": deep}]}
     assert parse_arguments(message) == message
     assert read_rubric(deep) is None and accepted_answers(deep) == [deep]
-
-
-def random_value(rng: random.Random, depth: int) -> Any:
-    if not depth or rng.random() < 0.2:
-        return rng.choice([12, None, "".join(rng.choices('[]{}",\\é ', k=rng.randint(0, 6)))])
-    values = [random_value(rng, depth - 1) for _ in range(rng.randint(1, 3))]
-    return values if rng.random() < 0.5 else {f'"{i}[': x for i, x in enumerate(values)}
-
-
-def depth_of(value: Any) -> int:
-    values = value.values() if isinstance(value, dict) else value
-    return 1 + max(map(depth_of, values)) if isinstance(value, dict | list) else 0
-
-
-def test_any_cut_of_an_array_gives_its_elements_and_depth():
-    rng = random.Random(0)
-    for _ in range(30):
-        values = [random_value(rng, 3) for _ in range(3)]
-        text = json.dumps(values, ensure_ascii=False, indent=rng.choice([None, 1]))
-        size = rng.randint(1, 20)
-        blocks = [text[i : i + size] for i in range(1, len(text), size)]
-        assert [*map(json.loads, json_text.array_elements(iter(blocks)))] == values
-        scanner = json_text.Scanner()
-        for block in ["[", *blocks]:
-            scanner.scan(block.encode())
-        assert (scanner.max_depth, scanner.depth) == (depth_of(values), 0)
 
 
 @pytest.fixture
@@ -309,7 +284,3 @@ def test_stored_json_is_read_within_the_limits(tmp_path):
         path.write_text("[" * depth + "]" * depth)
         with pytest.raises(UserError, match="levels of nesting"):
             load_json_file(path)
-    with path.open("wb") as file:
-        file.truncate(DOCUMENT.size + 1)
-    with pytest.raises(UserError, match="bytes, the limit"):
-        load_json_file(path)

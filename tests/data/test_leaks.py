@@ -73,9 +73,9 @@ def test_two_answers_or_two_questions_with_an_id_are_invalid(
     with pytest.raises(UserError, match=f"line 3: repeats .*{message}.*data.on_bad_row=skip"):
         source(path, id_column="id", val_fraction=0.0).load("train")
     kept = source(path, id_column="id", val_fraction=0.0, on_bad_row="skip").load("train")
-    assert [(p.id, p.answer) for p in kept] == [("a", "2"), ("9", "2")]
-    conflicts = "1 of them with a different answer" in caplog.text
-    assert "1 rows skipped" in caplog.text and conflicts == ("answer" in changes)
+    is_disputed = "answer" in changes
+    assert [p.id for p in kept] == (["9"] if is_disputed else ["a", "9"])
+    assert f"skipped {1 + is_disputed} of 3 rows" in caplog.text
 
 
 @pytest.mark.slow

@@ -243,9 +243,10 @@ def test_bad_rows_are_skipped_counted_and_reported_once(
     prompts = source(path, on_bad_row="skip", val_fraction=0.5)
     with caplog.at_level(logging.WARNING):
         found = [*prompts.load("train"), *prompts.load("val"), *prompts.load("train")]
-    assert {int(p.answer) for p in found} == {*range(1, 21), 99}
+    # One of the bad rows disputes the answer 2, so that question is skipped too.
+    assert {int(p.answer) for p in found} == {*range(1, 21), 99} - {2}
     (record,) = caplog.records
-    assert f"{len(BAD_ROWS)} rows" in record.getMessage()
+    assert f"skipped {len(BAD_ROWS) + 1} of" in record.getMessage()
 
 
 def test_bytes_that_are_not_utf8_are_refused_with_the_fix(tmp_path: Path) -> None:
@@ -421,4 +422,4 @@ def test_supervised_rows_without_a_solution_are_bad_rows(
         else:
             data.setup("fit")
             assert [solution for _, solution in data.corpus] == ["It is 0.", "It is 1.", "It is 3."]
-    assert "1 rows skipped" in caplog.text
+    assert "skipped 1 of 4 rows" in caplog.text

@@ -73,14 +73,14 @@ def test_recorded_rollouts_are_read_back_to_the_bit(tmp_path):
     assert (read.rollout_step, read.policy_version, read.replayed) == (5, 0, True)
 
 
-def test_deep_json_in_a_file_is_refused_by_row(tmp_path):
+def test_deep_json_in_a_file_is_refused(tmp_path):
     path = tmp_path / "step.parquet"
     write_rollouts(path, recorded(), TOKENIZER)
     table = pyarrow.parquet.read_table(path)
     rows = pyarrow.array(["[" * 200_000] * len(table))
     name = rollout_files_module.ROW
     pyarrow.parquet.write_table(table.set_column(table.column_names.index(name), name, rows), path)
-    with pytest.raises(UserError, match="step.parquet, row 1: .* 100 levels of nesting"):
+    with pytest.raises(UserError, match="step.parquet has a cell that is nested too deeply"):
         read_rollouts(path, rollout_step=0)
 
 

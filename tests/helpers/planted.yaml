@@ -147,7 +147,7 @@
 # rlzoo/data
 - [test questions are compared with their system prompts, is_trained_on, "np.isin(index.texts, keys) | np.isin(index.questions, keys)", "np.isin(index.questions, keys)", tests/evaluation/test_trained_questions.py]
 - [a run counts fewer training questions than its study, index_train_split, "prompts.hashes_as_loaded or prompts.hashes", "prompts.hashes", tests/evaluation/test_trained_questions.py]
-- [a row over the limits is parsed, oversized.batch_excess, "next(filter(None, map(json_column_excess, texts)), None)", None, tests/data/test_input_limits.py]
+- [a deep row passes the fast scan, table_scan.index_columns, "not is_within_limits(batch)", "False", tests/data/test_input_limits.py]
 - [a huge question is searched, RowReader.prompt, "check_texts(row, columns, self.searches_answers)", pass, tests/data/test_input_limits.py]
 - [a huge text is tokenized whole, long_rows.leading_tokens, "len(token_ids) > max_tokens + CUT_TOKENS", "False", tests/data/test_input_limits.py]
 - ["a chat gets a second system message", read_question, "turns[0]['role'] != 'system'", "True", tests/data/test_chats.py]
@@ -158,7 +158,8 @@
 - [a prompt is ignored beside the bare question, detect_question, "texts[bare] == texts.get(prompt, texts[bare])", "True", tests/data/test_columns.py]
 - ["a missing shard goes unnoticed", files.check_shards, "sorted(set(range(total)) - numbers)", "[]", tests/data/test_files.py]
 - ["a hub name with a dot is a file", files.is_hub_name, "path.lower().endswith((*FORMATS, *PACKED, '.txt'))", "Path(path).suffix", tests/data/test_hub.py]
-- [decimal commas are thousands, formats.read_csv, "separator == ';'", "False", tests/data/test_files.py]
+- [decimal commas are thousands, convert_commas, "separator == ';'", "False", tests/data/test_files.py]
+- [the first of two conflicting answers is kept, scan_table, "is_new &= ~is_disputed", pass, tests/data/test_bad_rows.py]
 - ["damaged LaTeX goes to training unseen", warn_of_damage, "[match[0] for match in examples if match]", "[]", tests/data/test_inspection.py]
 - ["overlap is told by id", lazy.drop_overlap, "np.isin(questions, val.hashes.questions)", "np.isin(index_prompts(train).ids, index_prompts(val).ids)", tests/data/test_leaks.py]
 - ["ranks may read other files", check_same_on_ranks, "[rank for rank, value in enumerate(digests) if value != digests[0]]", "[]", tests/data/test_leaks.py]

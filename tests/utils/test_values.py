@@ -79,7 +79,7 @@ NO_VALUES = {
         for key, words in {
             "data.file_format=xml": "data.file_format must be one of 'auto', 'jsonl', 'parquet'",
             "data.answer_format=box": "data.answer_format must be one of 'auto', 'any'",
-            "data.on_bad_row=ignore": "data.on_bad_row must be one of 'error', 'skip'",
+            "data.on_bad_row=ignore": "data.on_bad_row must be one of 'auto', 'error', 'skip'",
             "data.val_fraction=1": "data.val_fraction must be a number, at least 0, below 1, got 1",
             "data.test_fraction=-0.1": "data.test_fraction must be a number, at least 0, below 1",
             "data.max_prompts=0": "data.max_prompts must be a whole number, at least 1, or null",

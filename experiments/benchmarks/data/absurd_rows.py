@@ -32,7 +32,7 @@ import pyarrow.parquet
 import rlzoo
 import rlzoo.__main__
 from rlzoo.errors import UserError
-from rlzoo.utils.input_limits import DOCUMENT, ROW, SETTINGS, TEXT
+from rlzoo.utils.input_limits import LINE, ROW, SETTINGS, TEXT
 
 MAX_SECONDS = 10
 MAX_MB = 4000
@@ -50,25 +50,24 @@ def words(size: int) -> str:
 ABSURD: dict[str, tuple[Callable[[], Row], str]] = {  # cells of the row, and a pattern of the cause
     "nesting": (lambda: {"extra": MARK}, "levels of nesting"),
     "chat_nesting": (lambda: {"question": f'[{{"role": {DEEP}}}]'}, "levels of nesting"),
-    "values": (lambda: {"extra": [0] * (ROW.values + 1)}, "values, the limit"),
     "question": (lambda: {"question": words(3 * TEXT.size)}, "characters, the limit"),
     "answer": (lambda: {"answer": words(3 * TEXT.size)}, "characters, the limit"),
-    "row": (lambda: {"extra": words(ROW.size)}, "bytes, the limit"),
-    "line": (lambda: {"question": words(DOCUMENT.size + 2**23)}, "bytes, the limit"),
+    "row": (lambda: {"extra": words(ROW.size)}, "bytes, the limit|field limit"),
+    "line": (lambda: {"question": words(LINE.size + 2**23)}, "bytes, the limit|field limit"),
     "tokens": (lambda: {"question": words(TEXT.size - 100)}, r"at least [\d,]+ (prompt )?tokens"),
     "solution": (lambda: {"solution": words(TEXT.size - 100)}, "solution of at least"),
 }
 ROWS_OF_FORMAT = {
-    "jsonl": "nesting chat_nesting values question answer row line tokens",
+    "jsonl": "nesting chat_nesting question answer row line tokens",
     "jsonl.gz": "nesting question row",
-    "array.json": "nesting values question row line",
-    "object.json": "nesting values question row line",
+    "array.json": "nesting question row line",
+    "object.json": "nesting question row line",
     "csv": "chat_nesting question row line",
     "txt": "question row line",
-    "parquet": "nesting values question row",
-    "arrow": "nesting values question row",
+    "parquet": "nesting question row",
+    "arrow": "nesting question row",
     "folder": "question row",
-    "list": "nesting values question row",
+    "list": "nesting question row",
 }
 RUN = ("run", "data={file}", "max_responses=64")
 COMMANDS = {
@@ -204,7 +203,8 @@ def has_cause(case: Case, output: str) -> bool:
     elif (case.command, case.row) == ("drop", "tokens"):
         pattern = f"Prompts dropped.*{ABSURD[case.row][1]}"
     else:
-        number = 1 if case.file_format == "object.json" else 3
+        # In a CSV file, the header is line 1.
+        number = {"object.json": 1, "csv": "[34]"}.get(case.file_format, 3)
         pattern = rf"((line|row) {number}:|of row 2) .*{ABSURD[case.row][1]}"
     return bool(re.search(pattern, output)) and "Traceback" not in output
 

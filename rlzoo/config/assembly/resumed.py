@@ -29,6 +29,7 @@ GROUPS_OF_OLD_TRAINERS = ("model", "algo", "sampler", "engine", "trainer")
 CHANGED_DEFAULTS = (
     *("sizes.max_responses", "sizes.val_every", "data*.min_val_prompts", "data*.skip_totals"),
     *("data*.tools_column", "data*.template_arguments_column", "data*.image_column"),
+    *("data*.on_bad_row", "eval.*.on_bad_row"),
     *("datamodule.end_of_turn", "datamodule.loss_keys", "environment.describe_format"),
     *(f"algo.{name}" for name in ("tis_cap", "head_dtype", "old_logprobs", "max_logprob_gap")),
     *(f"sampler.{name}" for name in (*FIRST_GVM, "discount")),

@@ -10,7 +10,6 @@ import logging
 import math
 import os
 import warnings
-import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -42,9 +41,8 @@ MAX_BYTES = 256 * 2**20
 MAX_ASPECT_RATIO = 200
 FETCH_SECONDS = 30
 PREVIEW_PIXELS = 384**2
-PNG_SIGNATURE = b"\x89PNG\r\n\x1a\n"
-# The types of the PNG chunks that hold text metadata.
-PNG_TEXTS = (b"tEXt", b"zTXt", b"iTXt")
+# By default, Pillow rejects a PNG file with more than 1 MiB of metadata, which editors may write.
+PngImagePlugin.MAX_TEXT_CHUNK = PngImagePlugin.MAX_TEXT_MEMORY
 # Maps an EXIF orientation to the transform that makes the image upright. Orientations 5 to 8 swap
 # width and height.
 UPRIGHT = {
@@ -215,8 +213,6 @@ def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
     """Opens an image with Pillow, and turns any decoding error into an InvalidImage."""
     Image.init()
     formats = [name for name in FORMATS if name in Image.OPEN]
-    if content.startswith(PNG_SIGNATURE):
-        content = b"".join(needed_chunks(content))
     try:
         with warnings.catch_warnings(action="ignore", category=Image.DecompressionBombWarning):
             image = Image.open(io.BytesIO(content), formats=formats)
@@ -229,38 +225,6 @@ def opened(content: bytes, path: Path | None) -> Iterator[Image.Image]:
         name = f"the image {path}, which" if path else "an image that"
         paths = [path] if path else []
         raise InvalidImage(f"has {name} cannot be decoded ({reason})", *paths) from None
-
-
-def needed_chunks(png: bytes) -> Iterator[memoryview]:
-    """Yields the chunks of a PNG file, except for text chunks and an oversized color profile.
-
-    Pillow would reject the whole image if one of those exceeded its size limit.
-    """
-    view = memoryview(png)
-    start = len(PNG_SIGNATURE)
-    yield view[:start]
-    while start < len(png):
-        size = int.from_bytes(view[start : start + 4])
-        kind = png[start + 4 : start + 8]
-        # 12 bytes hold the chunk's size, type and checksum.
-        chunk = view[start : start + size + 12]
-        if kind not in PNG_TEXTS and not (kind == b"iCCP" and is_large_profile(chunk[8:-4])):
-            yield chunk
-        # Stop at the last chunk, or at an invalid chunk type, which means that the file is damaged.
-        if kind == b"IEND" or not kind.isalpha():
-            return
-        start += len(chunk)
-
-
-def is_large_profile(content: memoryview) -> bool:
-    """Returns whether the color profile in an iCCP chunk exceeds Pillow's size limit.
-
-    The chunk holds a name, a compression method, and the compressed profile.
-    """
-    stream = zlib.decompressobj()
-    with suppress(zlib.error):
-        stream.decompress(bytes(content).partition(b"\0")[2][1:], PngImagePlugin.MAX_TEXT_CHUNK)
-    return len(stream.unconsumed_tail) > 0
 
 
 def check_pixels(file: ImageFile) -> None:
@@ -279,8 +243,7 @@ def decode(file: ImageFile, max_pixels: int | None = None) -> Image.Image:
     """Decodes an image to RGB as a viewer shows it: upright, in sRGB, on a white background.
 
     Only the first frame is used. The trainer, engines, rewards and the report all get their pixels
-    from this function. Damaged EXIF data and damaged color profiles are ignored, and so is a PNG's
-    profile over Pillow's limit of 1 MiB.
+    from this function. Damaged EXIF data and damaged color profiles are ignored.
 
     Raises:
         UserError: the file is missing, or has changed since the data was read.

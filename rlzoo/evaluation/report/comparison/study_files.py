@@ -19,7 +19,7 @@ from rlzoo.evaluation.report.comparison.results import (
 )
 from rlzoo.logs.warning_files import parse_warning
 from rlzoo.utils.atomic_files import atomic_write, write_json
-from rlzoo.utils.input_limits import check_file_size, load_json_file
+from rlzoo.utils.input_limits import load_json_file
 from rlzoo.utils.own_files import remove_own, reserve
 
 log = logging.getLogger(__name__)
@@ -177,7 +177,6 @@ def read_table(path: Path, axes: Sequence[str]) -> Iterator[tuple[Labels, int, d
     if not path.exists():
         return
     fix = "Restore the file that rlzoo study wrote, or remove it and run the study again."
-    check_file_size(path)
     reader = csv.DictReader(io.StringIO(path.read_text("utf-8-sig", errors="replace")))
     if missing := [name for name in (*axes, "seed") if name not in (reader.fieldnames or ())]:
         raise UserError(f"{path}: column {missing[0]!r} is missing. {fix}")
