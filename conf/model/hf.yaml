@@ -18,6 +18,7 @@ model:
   _partial_: true        # built later, when a strategy can shard it
   path: ???              # directory or hub name of a model or of a peft adapter
   base_model: null       # the base model of the adapter at model.path; null: the one that its adapter_config.json names
+  ignore_adapter: false  # true: use a model that has an adapter in a subfolder, as verl writes it, without that adapter
   dtype: float32         # dtype of the weights: float32, bfloat16, float16
   attention: auto        # auto: packed (no padding) if the family supports it, else sdpa or eager; or an attn_implementation
   gradient_checkpointing: auto   # recompute activations in the backward pass; auto: on a GPU, unless microbatches of 4,096 tokens fit without (several GPUs: 8,192; if sharded: with a fifth of the memory free)

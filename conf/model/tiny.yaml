@@ -20,6 +20,7 @@ model:
   _partial_: true        # built later, when a strategy can shard it
   path: tiny             # the policy in rlzoo/models/tiny
   base_model: null       # see hf.yaml
+  ignore_adapter: false  # see hf.yaml
   dtype: float32         # dtype of the weights: float32, bfloat16, float16
   attention: auto        # auto: packed (no padding) if the family supports it, else sdpa or eager; or an attn_implementation
   gradient_checkpointing: false  # recompute activations in the backward pass; auto: on a GPU, unless microbatches of 4,096 tokens fit without (several GPUs: 8,192; if sharded: with a fifth of the memory free)

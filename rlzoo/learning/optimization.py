@@ -33,6 +33,8 @@ POLYNOMIAL = "get_polynomial_decay_schedule_with_warmup"
 MIN_LR_COSINE = "get_cosine_with_min_lr_schedule_with_warmup"
 # rlzoo first warns of zero gradients after this many consecutive updates with a gradient of 0.
 EMPTY_WARNING = 10
+# Rounding may swallow the updates of at most this fraction of the weights.
+MAX_LOST = 0.5
 
 
 def get_constant_schedule_with_warmup(
@@ -294,7 +296,7 @@ def warn_of_lost_updates(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
         lr = peak_lr(group)
         half = [p for p in group["params"] if p.dtype in HALF]
-        if (lost := lost_update_fraction(half, lr)) > 0.5:
+        if (lost := lost_update_fraction(half, lr)) > MAX_LOST:
             dtype = str(half[0].dtype).removeprefix("torch.")
             log.warning(
                 f"Updates with lr={lr:g} are rounded to 0 for {lost:.0%} of the"

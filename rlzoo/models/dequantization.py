@@ -111,15 +111,16 @@ def dequantizing_options(quantization: Settings | None) -> dict[str, Any]:
 
 
 def convert_weights(model: PreTrainedModel, dtype: torch.dtype) -> None:
-    """Gives all weights of a dequantized model the dtype that `from_pretrained(dtype=...)` gives.
+    """Gives all weights of a model the dtype that `from_pretrained(dtype=...)` gives.
 
-    transformers itself leaves some of them in bfloat16, or in the dtype of their file.
+    In a dequantized model, transformers leaves some in bfloat16, or in the dtype of their file.
     """
     float32_parts = {*(model._keep_in_fp32_modules_strict or ())}
     if dtype == torch.float16:
         float32_parts.update(model._keep_in_fp32_modules or ())
     for name, weight in model.state_dict(keep_vars=True).items():
-        if weight.is_floating_point():
+        # The scales of a 4-bit weight, such as `weight.absmax`, keep their dtype.
+        if weight.is_floating_point() and ".weight." not in name:
             needs_float32 = any(part in name for part in float32_parts)
             weight.data = weight.data.to(torch.float32 if needs_float32 else dtype)
     set_config_dtype(model, dtype)

@@ -23,7 +23,8 @@ from transformers import (
 from transformers.integrations.deepspeed import is_deepspeed_zero3_enabled
 
 from rlzoo.errors import UnreadableCheckpoint, UserError, one_line
-from rlzoo.models.adapter_paths import AdapterLocation, find_adapter
+from rlzoo.logs.run_settings import read_settings
+from rlzoo.models.adapter_paths import AdapterLocation, find_adapter, is_merged_copy
 from rlzoo.models.attention import decoder_attention
 from rlzoo.models.dequantization import (
     check_format,
@@ -48,11 +49,12 @@ from rlzoo.models.images import (
 )
 from rlzoo.models.lora.adapted_model import apply_adapter, loaded_part
 from rlzoo.models.lora.adapter_vocabulary import adapted_vocabulary, describe_vocabulary
+from rlzoo.models.lora.merged_rounding import read_merged, rounding_dtype
 from rlzoo.models.lora.stored_adapter import StoredAdapter
 from rlzoo.models.nesting import other_parts
 from rlzoo.models.partitioning import load_partitioned
+from rlzoo.models.paths import SETTINGS, explaining_base
 from rlzoo.models.paths import TINY as TINY
-from rlzoo.models.paths import explaining_base
 from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
     UNQUANTIZED,
@@ -144,6 +146,23 @@ def weight_files(directory: str) -> list[Path]:
             shards = [model_file(directory, shard) for shard in sorted(names)]
             return [shard for shard in shards if shard is not None]
     return []
+
+
+def saved_model_settings(path: str) -> Mapping[str, Any]:
+    """Returns the `model` settings that rlzoo has saved with a local or hub model, if any."""
+    try:
+        file = model_file(model_directory(path), SETTINGS)
+        settings = None if file is None else read_settings(file).get("model")
+    except (UserError, OSError, ValueError):
+        # Loading the model reports these errors.
+        return {}
+    return settings if isinstance(settings, Mapping) else {}
+
+
+def has_merged_lora(path: str) -> bool:
+    """Returns whether rlzoo has saved a model with LoRA adapters merged into its weights."""
+    is_beside_adapter = is_merged_copy(Path(path).expanduser() / "adapter")
+    return is_beside_adapter or saved_model_settings(path).get("lora") is not None
 
 
 def load_config(
@@ -280,6 +299,8 @@ def load_model(
     else:
         arguments = (directory, quantization, source, images, adapter is not None)
         read = partial(read_unquantized, *arguments, **options)
+        if rounding_dtype(dtype) and has_merged_lora(directory):
+            read = partial(read_merged, read, dtype=dtype)
     if adapter is not None:
         read = partial(read_adapted, read, config, adapter, is_continued)
     policy = load_partitioned(read, dtype) if is_deepspeed_zero3_enabled() else read()

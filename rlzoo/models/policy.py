@@ -1,7 +1,6 @@
 """Loads a policy from a directory, the hub or a checkpoint."""
 
 import functools
-import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -14,7 +13,7 @@ from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.models.adapter_paths import with_base
 from rlzoo.models.attention import PACKED
-from rlzoo.models.checkpoints import QUANTIZATION, is_checkpoint, policy_weights, read_state
+from rlzoo.models.checkpoints import is_checkpoint, policy_weights
 from rlzoo.models.checks import AUTO, check_after_placement
 from rlzoo.models.gather import (
     has_shards,
@@ -29,13 +28,11 @@ from rlzoo.models.loading import (
 )
 from rlzoo.models.lora.adapters import add_lora
 from rlzoo.models.lora.continuing import continued_settings, is_continued, load_continued
-from rlzoo.models.paths import SETTINGS, training_settings
+from rlzoo.models.lora.merged_rounding import compute_dtype, round_merged
 from rlzoo.models.quantization import Quantization, check_quantization, quantize_like
 from rlzoo.models.shared_loading import load_once, load_shared, unmap_weights
 from rlzoo.types import PolicyFactory
 from rlzoo.utils.values import PathText
-
-log = logging.getLogger(__name__)
 
 IMAGES_REFUSED = "model.images=false, but the data has images. Set model.images=auto."
 
@@ -51,6 +48,7 @@ def load_policy(
     quantization: Annotated[Quantization | None, Effect.RUN] = None,
     images: Annotated[bool | Literal["auto"], Effect.CONTENT] = "auto",
     base_model: Annotated[PathText | None, Effect.NOTHING] = None,
+    ignore_adapter: Annotated[bool, Effect.NOTHING] = False,
 ) -> PreTrainedModel:
     """Loads a causal language model for training.
 
@@ -72,6 +70,8 @@ def load_policy(
         quantization: "nf4" or "fp4" keeps the frozen linear layers under `lora` in 4 bits.
         images: whether prompts may have images; a run sets "auto" to True if its data has any.
         base_model: replaces the base model that the adapter at `path` names.
+        ignore_adapter: lets a run use a model that has an adapter in a subfolder, as verl writes
+            it, without that adapter.
 
     Raises:
         UserError: the model does not exist; its weights are missing, unexpected or not finite;
@@ -94,8 +94,6 @@ def load_policy(
     lora = continued_settings(lora, path, trust_remote_code)
     arguments = (path, dtype, attention, trust_remote_code, init_from, quantization, images)
     policy = load_frozen(*arguments, is_continued=continues)
-    if quantization is not None and not continues:
-        warn_of_second_quantization(init_from or path)
     if lora is None:
         freeze_listed(policy, path)
     else:
@@ -126,6 +124,7 @@ def load_frozen(
     quantization: Quantization | None = None,
     images: bool | Literal["auto"] = "auto",
     base_model: PathText | None = None,
+    ignore_adapter: bool = False,
     is_continued: bool = False,
 ) -> PreTrainedModel:
     """Loads a model for inference: like `load_policy`, but without adapters and in any dtype.
@@ -134,7 +133,7 @@ def load_frozen(
     """
     path = with_base(path, base_model)
     arguments = (path, dtype, attention, trust_remote_code, init_from, quantization, images)
-    key = repr((*arguments, is_continued))
+    key = repr((*arguments, is_continued, compute_dtype.get()))
     policy = load_shared(key, lambda: read_weights(*arguments, is_continued))
     if attention not in (AUTO, PACKED):
         # transformers registers a kernel from the hub when it constructs a model, and only one rank
@@ -180,26 +179,13 @@ def load_checkpoint(model: PreTrainedModel, checkpoint: Path) -> None:
 
     def read() -> dict[str, Tensor]:
         weights = policy_weights(checkpoint, model.name_or_path)
-        return dict(weights.merged(model.dtype if weights.lora else None))
+        if not weights.lora:
+            return dict(weights.merged())
+        merged = weights.merged(weights.merged_dtype)
+        return {name: round_merged(name, weight, model.dtype) for name, weight in merged}
 
     state = load_once(read) if has_shards(model) else read()
     load_full_state(model, quantize_like(model, state))
-
-
-def warn_of_second_quantization(path: str) -> None:
-    """Warns if a model or checkpoint from 4-bit training (QLoRA) is being quantized again."""
-    local = Path(path).expanduser()
-    if is_checkpoint(local):
-        was_quantized = QUANTIZATION in read_state(local)
-    else:
-        settings = training_settings(local) if (local / SETTINGS).is_file() else {}
-        was_quantized = bool((settings.get("model") or {}).get("quantization"))
-    if was_quantized:
-        log.warning(
-            f"{path} was trained with 4-bit quantization. Quantizing it again would erase most of"
-            " what it has learned. Remove the quantization setting, or continue training its"
-            " adapter."
-        )
 
 
 def check_when_placed(policy: PreTrainedModel, source: str, attention: str) -> None:

@@ -19,9 +19,11 @@ from rlzoo.errors import UserError
 from rlzoo.models import loaded
 from rlzoo.models.adapter_paths import local_base, with_base
 from rlzoo.models.checks import AUTO, inherit_checks
+from rlzoo.models.dequantization import set_config_dtype
 from rlzoo.models.gather import is_partitioned
 from rlzoo.models.gradient_checkpointing import is_checkpointing
 from rlzoo.models.images import expect_images
+from rlzoo.models.initial_weights import refuse_second_quantization, refuse_unmerged_adapter
 from rlzoo.models.loading import (
     explain_errors,
     freeze_other_modalities,
@@ -36,11 +38,11 @@ from rlzoo.models.lora.from_peft import (
     settings_of_config,
     settings_without_towers,
 )
+from rlzoo.models.lora.merged_rounding import computing_in
 from rlzoo.models.lora.merging import quantization_error
 from rlzoo.models.lora.notices import (
     announce_adapter,
     check_adapter_was_loaded,
-    warn_of_unmerged_adapters,
 )
 from rlzoo.models.paths import LOADED_MODEL, model_directory
 from rlzoo.models.policy import (
@@ -110,6 +112,8 @@ class PolicySource:
         # The user's model object, or the first model that the user's function has returned.
         self.model: PreTrainedModel | None = None
         self.is_prepared = False
+        self.compute_dtype: torch.dtype | None = None
+        self.keeps_bfloat16 = False
         # True if the run is known to resume from a checkpoint, which will overwrite the model's
         # trainable weights.
         self.is_resumed = False
@@ -139,7 +143,7 @@ class PolicySource:
             self.inspect_adapter()
 
     def inspect_adapter(self) -> None:
-        """Takes the settings of an adapter that keeps training, and warns of one that is unused."""
+        """Takes the settings of an adapter that keeps training."""
         assert self.path is not None
         lora = self.options["lora"]
         if is_continued(lora):
@@ -149,7 +153,30 @@ class PolicySource:
         elif self.options["quantization"] and local_base(self.path, Path()):
             # Loading checks this too, but a dry run loads nothing.
             raise quantization_error(self.path)
-        warn_of_unmerged_adapters(self.path)
+
+    def check_initial_weights(self) -> None:
+        """Raises a UserError if a new run would not start from the weights that the user meant."""
+        path = self.options.get("init_from") or self.name
+        if path is None:
+            return
+        if self.loads_by_name and not self.options["ignore_adapter"]:
+            refuse_unmerged_adapter(path)
+        quantization = self.options.get("quantization")
+        # An adapter that keeps training stays separate from the 4-bit weights, and loses nothing.
+        if quantization and not is_continued(self.options["lora"]):
+            refuse_second_quantization(path, quantization)
+
+    def use_precision(self, compute_dtype: torch.dtype | None, keeps_bfloat16: bool) -> None:
+        """Adapts the models that are built from now on to a Trainer's precision.
+
+        Args:
+            compute_dtype: the half precision in which the Trainer computes, if any.
+            keeps_bfloat16: whether a loaded bfloat16 model trains without conversion to float32.
+        """
+        self.compute_dtype = compute_dtype
+        self.keeps_bfloat16 = keeps_bfloat16
+        if self.model is not None and "dtype" in self.options:
+            self.options["dtype"] = self.options_of(self.model)["dtype"]
 
     def add_option(self, name: str, value: Any) -> None:
         """Passes an algorithm's setting, such as `lora`, to `load_policy`, unless it is None."""
@@ -224,7 +251,8 @@ class PolicySource:
             if not self.is_taken:
                 announce_adapter(self.find_path(), self.options["lora"])
             self.is_taken = True
-            return self.initial_model()
+            with computing_in(self.compute_dtype):
+                return self.initial_model()
         model = self.another_model() if self.is_taken else self.initial_model()
         self.is_taken = True
         set_checkpointing(model, self.options.get("gradient_checkpointing", False), "The policy")
@@ -333,6 +361,8 @@ class PolicySource:
         # Turns off kernels from the hub, which newer versions of transformers load by default.
         model.use_kernels = False
         loaded.unshare_weights(model)
+        if self.needs_float32(model):
+            set_config_dtype(model.float(), torch.float32)
         loaded.restore_rotary_frequencies(model)
         prepare_quantized(model)
         loaded.disable_module_noise(model)
@@ -350,11 +380,22 @@ class PolicySource:
         if self.lora is not None:
             add_lora(model, self.lora)
 
+    def needs_float32(self, model: PreTrainedModel) -> bool:
+        """Returns whether a user's model has trainable bfloat16 weights, which would lose updates.
+
+        LoRA's adapters are always float32, and ZeRO-3 chooses the dtype of its shards.
+        """
+        if self.keeps_bfloat16 or self.lora is not None or has_adapters(model):
+            return False
+        weights = (x for x in model.parameters() if x.requires_grad and not is_partitioned(x))
+        return any(weight.dtype == torch.bfloat16 for weight in weights)
+
     def options_of(self, model: PreTrainedModel) -> dict[str, Any]:
         """Returns the `load_policy` arguments that match an already loaded model."""
         attention = model.config._attn_implementation
+        dtype = torch.float32 if self.needs_float32(model) else loaded.weight_dtype(model)
         return {
-            "dtype": str(loaded.weight_dtype(model)).removeprefix("torch."),
+            "dtype": str(dtype).removeprefix("torch."),
             "attention": AUTO if attention == "sdpa" else attention,
             "gradient_checkpointing": is_checkpointing(model) or "auto",
             "trust_remote_code": has_remote_code(model),

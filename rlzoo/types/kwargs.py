@@ -368,6 +368,7 @@ class TrainKwargs(TypedDict, total=False):
     group_size: Any
     head_dtype: Any
     id_column: Any
+    ignore_adapter: Any
     image_column: Any
     image_folder: Any
     images: Any

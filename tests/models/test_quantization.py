@@ -125,7 +125,7 @@ def test_gradient_is_that_of_the_dequantized_model():
 
 
 @pytest.mark.parametrize("make", [tiny, partial(gpt2, 353)], ids=["tiny", "gpt2"])
-def test_other_weights_are_loaded_with_their_scales(make, tmp_path, caplog):
+def test_other_weights_are_loaded_with_their_scales(make, tmp_path):
     path = directory(make(), tmp_path / "model")
     full = updated(GRPO(path))
     full.save_pretrained(tmp_path / "full")
@@ -134,7 +134,6 @@ def test_other_weights_are_loaded_with_their_scales(make, tmp_path, caplog):
     resumed = load_policy(path, **QLORA)
     resumed.load_state_dict(expected.state_dict())
     assert all(torch.equal(logits(x), logits(expected)) for x in (started, resumed))
-    assert "Quantizing it again" not in caplog.text
 
 
 def test_settings_that_cannot_work_are_refused(tmp_path):
@@ -205,7 +204,7 @@ def test_loaded_model_trains_on_two_ranks(tmp_path):
 
 
 @pytest.mark.heavy
-def test_run_resumes_and_warns_of_a_second_quantization(tmp_path, caplog):
+def test_run_resumes_and_is_not_quantized_again(tmp_path):
     settings = {"lr": 1e-3, "model.lora": LORA, "reward": by_parity, "temperature": 3.0}
     settings |= {"logger": "csv", "report": False, "sampler": "uniform", "num_val": 2}
     settings |= SIZES | {"max_response_tokens": 6, "max_responses": 64}
@@ -219,9 +218,8 @@ def test_run_resumes_and_warns_of_a_second_quantization(tmp_path, caplog):
     parts = train("parts", model=load_in_4_bits(), ckpt_path="last")
     assert torch.equal(logits(parts.model), logits(whole.model))
     for start in ("policy", "checkpoints/last.ckpt"):
-        caplog.clear()
-        load_policy("tiny", init_from=str(whole.path / start), **QLORA)
-        assert "Quantizing it again" in caplog.text
+        with pytest.raises(UserError, match="was trained with 4-bit quantization"):
+            train("again", init_from=str(whole.path / start), quantization="nf4")
 
 
 def test_engine_in_another_process_has_a_whole_copy(tmp_path):

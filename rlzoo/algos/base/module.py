@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from rlzoo.algos.base import arguments, pretrained
+from rlzoo.algos.base.half_precision import compute_dtype_of, keeps_bfloat16
 from rlzoo.algos.base.hyperparameters import HyperparameterRecord, for_loggers
 from rlzoo.algos.base.learning_rate import LRChoice
 from rlzoo.algos.base.protocols import LoopData, TrainingLoop
@@ -70,6 +71,7 @@ from rlzoo.models.quantization import (
     quantization_of,
     replaces_conv1d,
 )
+from rlzoo.models.resumed_run import is_resuming
 from rlzoo.models.serialization.saving import CheckpointPreparer, use_plain_lists
 from rlzoo.models.shared_loading import load_once
 from rlzoo.models.source import Policy, PolicySource
@@ -329,6 +331,11 @@ class PolicyModule(lightning.LightningModule):
         environment = getattr(self.trainer.strategy, "cluster_environment", None)
         if environment is not None and self.trainer.num_nodes > 1:
             set_gloo_interface(environment.main_address)
+        if not self.is_built:
+            source = self.policy_source
+            source.use_precision(compute_dtype_of(self.trainer), keeps_bfloat16(self.trainer))
+            if not is_resuming.get():
+                source.check_initial_weights()
         self._may_build_early = not self.is_built
         release_at_end(self.trainer)
         data = vars(self.trainer).get("datamodule")

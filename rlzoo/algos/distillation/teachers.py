@@ -15,10 +15,11 @@ from rlzoo.errors import UserError
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
 from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.images import check_takes_images
-from rlzoo.models.loading import limits_of, load_config
-from rlzoo.models.lora.notices import warn_of_unmerged_adapters
+from rlzoo.models.initial_weights import refuse_unmerged_adapter
+from rlzoo.models.loading import has_merged_lora, limits_of, load_config
 from rlzoo.models.paths import is_address
 from rlzoo.models.policy import load_frozen
+from rlzoo.models.resumed_run import is_resuming
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
 from rlzoo.rollouts.data import RolloutData
 from rlzoo.types import Credit, PolicyFactory, Prompt, RolloutBatch, Rollouts
@@ -250,7 +251,7 @@ def load_teacher(
 ) -> PreTrainedModel:
     config = teacher_config(path)
     # Loading rounds a merged adapter stochastically, whereas each forward pass could round it away.
-    if is_mixed and find_adapter(path):
+    if is_mixed and (find_adapter(path) or has_merged_lora(path)):
         dtype = torch.bfloat16
     if images:
         check_takes_images(config, f"algo.teacher={path}")
@@ -263,7 +264,8 @@ def check_tokenizers(tokenizer: Any, teacher: str) -> None:
     Warns if the teacher ends its responses with a different token.
     """
     teacher_config(teacher)
-    warn_of_unmerged_adapters(teacher, "algo.teacher")
+    if not is_resuming.get():
+        refuse_unmerged_adapter(teacher, "algo.teacher", "move the adapter out of its folder")
     other = load_tokenizer(teacher)
     vocabulary = tokenizer.get_vocab()
     others = other.get_vocab()

@@ -107,6 +107,8 @@ def resolve(
         policy = build_policy_factory(cfg)
         pad_token_id = build_tokenizer(cfg, given).pad_token_id if assumptions is None else None
         algo = build_algorithm(cfg, policy, pad_token_id)
+    if resumed is None:
+        algo.policy_source.check_initial_weights()
     if is_limit_automatic and algo.extends_rollouts:
         limit_own_responses(cfg, resumed)
     sampler = described_sampler(cfg, given)

@@ -16,14 +16,12 @@ from rlzoo.models.lora.adapter_vocabulary import (
     change_vocabulary,
     with_tied_rows,
 )
+from rlzoo.models.lora.merged_rounding import round_in_place
 from rlzoo.models.lora.merging import is_missing, merge_adapter
 from rlzoo.models.lora.names import NameTranslator
 from rlzoo.models.lora.stored_adapter import StoredAdapter, is_low_rank, module_name
 from rlzoo.models.nesting import is_nested_in, whole_model
 from rlzoo.models.weight_layout import match_names
-
-# Under this name, a model has the result of `merge_adapter` as an attribute.
-SURVIVAL = "adapter_survival"
 
 
 def apply_adapter(
@@ -42,7 +40,9 @@ def apply_adapter(
     if is_continued:
         continued = trainable_part(adapter, model).weights
         adapter = adapter.select(lambda name: name not in continued)
-    vars(model)[SURVIVAL] = merge_adapter(model, adapter)
+    merge_adapter(model, adapter)
+    if model.dtype == torch.float32 and any(map(is_low_rank, adapter.weights)):
+        round_in_place(model, torch.float32)
 
 
 def loaded_part(

@@ -45,19 +45,13 @@ IGNORED_FIELDS = {
     "runtime_config",
     "trainable_token_indices",
 }
-# `survival_in_bfloat16` looks at about this many rows of each weight.
-SAMPLED_ROWS = 64
 
 
-def merge_adapter(model: PreTrainedModel, adapter: StoredAdapter) -> float:
+def merge_adapter(model: PreTrainedModel, adapter: StoredAdapter) -> None:
     """Merges all weights of an adapter into a model, in place.
 
     Args:
         adapter: with the names of `model`; see `StoredAdapter.for_model`.
-
-    Returns:
-        The fraction of the low-rank change that rounding the result to the nearest bfloat16 values
-        would keep.
 
     Raises:
         UserError: a weight of the adapter does not fit the model, or belongs to a 4-bit layer.
@@ -67,11 +61,10 @@ def merge_adapter(model: PreTrainedModel, adapter: StoredAdapter) -> float:
         replace_weights(model, adapter.select(lambda name: not is_low_rank(name)))
         low_rank = adapter.select(is_low_rank)
         if not low_rank.weights:
-            return 1.0
+            return
         with injected(model, low_rank) as layers:
-            products = [merge_layer(name, layer) for name, layer in layers.items()]
-    kept, total = map(sum, zip(*products, strict=True))
-    return float(kept / total) if total else 1.0
+            for name, layer in layers.items():
+                merge_layer(name, layer)
 
 
 def check_not_quantized(model: PreTrainedModel, adapter: StoredAdapter) -> None:
@@ -218,39 +211,14 @@ def load_low_rank(model: PreTrainedModel, adapter: StoredAdapter) -> list[str]:
     return unapplied
 
 
-def merge_layer(name: str, layer: Any) -> tuple[float, float]:
-    """Merges a LoRA layer into its base layer in float32, and restores the weights' dtypes.
-
-    Returns:
-        The sums of `survival_in_bfloat16` over its weights.
-    """
+def merge_layer(name: str, layer: Any) -> None:
+    """Merges a LoRA layer into its base layer in float32, and restores the weights' dtypes."""
     weights: dict[str, nn.Parameter] = dict(layer.get_base_layer().named_parameters())
-    before = {key: (weight.dtype, sample_rows(weight)) for key, weight in weights.items()}
+    dtypes = {key: weight.dtype for key, weight in weights.items()}
     for weight in weights.values():
         weight.data = weight.data.float()
     while hasattr(layer, "base_layer"):
         layer.merge()
         layer = layer.base_layer
-    products = []
     for key, weight in weights.items():
-        dtype, old_rows = before[key]
-        weight.data = rounded(weight.data, dtype, f"{name}.{key}").contiguous()
-        products.append(survival_in_bfloat16(old_rows, sample_rows(weight)))
-    return sum(kept for kept, _ in products), sum(total for _, total in products)
-
-
-def sample_rows(weight: Tensor) -> Tensor:
-    rows = weight.data.flatten(0, -2) if weight.dim() > 1 else weight.data
-    return rows[:: max(1, len(rows) // SAMPLED_ROWS)].to(torch.float32, copy=True)
-
-
-def survival_in_bfloat16(old: Tensor, new: Tensor) -> tuple[float, float]:
-    """Measures how much of a weight's change is left after rounding to the nearest bfloat16.
-
-    Returns:
-        The inner product of the rounded change with the exact change, and that of the exact change
-        with itself. Their ratio is the fraction that is left.
-    """
-    change = new - old
-    rounded_change = new.bfloat16().float() - old.bfloat16().float()
-    return float((rounded_change * change).sum()), float(change.square().sum())
+        weight.data = rounded(weight.data, dtypes[key], f"{name}.{key}").contiguous()

@@ -10,7 +10,6 @@ from transformers import PreTrainedModel
 from rlzoo.errors import UserError
 from rlzoo.models.adapter_paths import SEPARATOR, find_adapter, local_base, unmerged_adapters
 from rlzoo.models.images import takes_images
-from rlzoo.models.lora.adapted_model import SURVIVAL
 from rlzoo.models.lora.adapters import lora_layers, lora_of
 from rlzoo.models.lora.continuing import is_continued
 from rlzoo.models.lora.from_peft import has_trained_adapters
@@ -19,9 +18,6 @@ from rlzoo.models.paths import local_folder
 from rlzoo.utils.cluster import is_first
 
 log = logging.getLogger(__name__)
-
-# At least this fraction of a merged adapter must survive the rounding of mixed precision.
-MIN_SURVIVAL = 0.9
 
 
 def announce_adapter(path: str, lora: Mapping[str, Any] | None) -> None:
@@ -84,25 +80,3 @@ def check_adapter_was_loaded(model: PreTrainedModel) -> None:
             f" weights whose names were saved for another class than {type(model).__name__}."
             " Pass the adapter's folder as the model, so that rlzoo translates the names."
         )
-
-
-def check_merged_precision(policy: PreTrainedModel, precision: str) -> None:
-    """Reports if mixed precision would round away a merged adapter in every forward pass.
-
-    Raises:
-        UserError: the merged weights are frozen, so the loss would be permanent.
-    """
-    survival = vars(policy).get(SURVIVAL, 1.0)
-    if "16" not in precision or survival >= MIN_SURVIVAL:
-        return
-    problem = (
-        f"trainer.precision={precision} rounds the weights to bfloat16 in each forward pass, which"
-        f" keeps only {survival:.0%} of the merged adapter {policy.name_or_path}."
-    )
-    if lora_of(policy) is not None:
-        raise UserError(
-            f"{problem} Set model.dtype=bfloat16, which rounds them stochastically and preserves"
-            " the adapter's effect, or set model.lora.continue=true."
-        )
-    if is_first():
-        log.warning(f"{problem} To keep all of it, set model.lora.continue=true.")

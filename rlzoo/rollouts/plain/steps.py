@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from lightning import Trainer
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
@@ -23,6 +24,7 @@ from rlzoo.rollouts.learner import Horizon
 from rlzoo.rollouts.loader import UpdateLoader
 from rlzoo.rollouts.plain.checks import check_device
 from rlzoo.rollouts.plain.learner import PlainLearner, PlainLog
+from rlzoo.rollouts.plain.lost_updates import check_first_update
 from rlzoo.rollouts.plain.training import PlainTraining
 from rlzoo.rollouts.stream import RolloutStream
 from rlzoo.rollouts.weight_sync import WeightSync
@@ -65,6 +67,7 @@ class PlainSteps:
         self.warn_once = WarnOnce(log)
         # The data module's state from before the step that was handed out last.
         self.previous_state: dict[str, Any] | None = None
+        self.update_check: RemovableHandle | None = None
         self.is_open = False
 
     def open(self, data: RolloutData, saved: dict[str, Any] | None) -> None:
@@ -94,6 +97,8 @@ class PlainSteps:
             self.stream.load_state_dict(saved)
             self.mismatch.first = saved["first_gap"]
         self.stream.skip_lost_steps()
+        if not self.is_open and (trainer is None or trainer.precision != "bf16-true"):
+            self.update_check = check_first_update(model)
         self.is_open = True
 
     def next(self) -> Rollouts:
@@ -150,6 +155,9 @@ class PlainSteps:
         if not self.is_open:
             return
         self.is_open = False
+        if self.update_check is not None:
+            self.update_check.remove()
+            self.update_check = None
         self.stream.abandon_step()
         # After an error in the middle of a step, the engine still holds GPU memory.
         if capabilities(self.learner.engine).asleep is False:

@@ -30,6 +30,10 @@ class UsersPolicy(PolicySource):
             )
         return model
 
+    def needs_float32(self, model: PreTrainedModel) -> bool:
+        """Keeps the model's dtype; see `rlzoo.rollouts.plain.lost_updates`."""
+        return False
+
     def options_of(self, model: PreTrainedModel) -> dict[str, Any]:
         """Keeps the model's attention and gradient checkpointing as the user has set them."""
         return super().options_of(model) | {

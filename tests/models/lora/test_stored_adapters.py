@@ -16,7 +16,6 @@ from rlzoo.errors import UserError
 from rlzoo.models import adapter_paths
 from rlzoo.models.loading import load_config, load_model
 from rlzoo.models.lora.adapters import initial_policy
-from rlzoo.models.lora.notices import check_merged_precision
 from rlzoo.models.policy import load_policy
 from rlzoo.models.saving import save_policy
 from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
@@ -261,13 +260,8 @@ def test_small_adapter_survives_bfloat16(make, adapter, tmp_path):
     assert fraction_kept({name: x.bfloat16() for name, x in exact.items()}, base, exact) < 0.7
     rounded = load_model(str(adapter), dtype=torch.bfloat16)
     assert fraction_kept(rounded.state_dict(), base, exact) == pytest.approx(1, abs=0.05)
-    check_merged_precision(rounded, "bf16-mixed")
     teacher = load_teacher(str(adapter), torch.float32, is_mixed=True)
     torch.testing.assert_close(teacher.state_dict(), rounded.state_dict(), atol=0, rtol=0)
-    in_float32 = load_policy(str(adapter), lora={"r": 2})
-    check_merged_precision(in_float32, "32-true")
-    with pytest.raises(UserError, match=r"model\.dtype=bfloat16"):
-        check_merged_precision(in_float32, "bf16-mixed")
 
 
 def test_4_bits_need_a_continued_adapter(make, adapter):
@@ -366,15 +360,22 @@ def test_hub_adapter_loads_from_the_cache(make, adapter, tmp_path, monkeypatch):
         adapter_paths.download_adapter.cache_clear()
 
 
-def test_adapter_in_a_subfolder_is_named(make, adapter, tmp_path, caplog):
+def test_adapter_in_a_subfolder_is_refused(make, adapter, tmp_path):
+    def check(policy):
+        GRPO(policy).policy_source.check_initial_weights()
+
     tuned = make("plain")
     GRPO(adapter, lora=CONTINUE).save_pretrained(tmp_path / "saved")
-    GRPO(tmp_path / "saved")
-    assert "not applied" not in caplog.text
+    check(tmp_path / "saved")
     sft.edit_config(adapter, base_model_name_or_path=None)
+    base = str(tmp_path / "base")
     inner = shutil.move(adapter, tmp_path / "base" / "lora_adapter")
-    GRPO(tmp_path / "base")
-    assert f"model={tmp_path / 'base'}+{inner}" in caplog.text
+    for policy in (base, partial(load_policy, "tiny", init_from=base)):
+        with pytest.raises(UserError, match="model.ignore_adapter=true") as error:
+            check(policy)
+        assert f"model={base}+{inner}" in str(error.value)
+    check(f"{base}+{inner}")
+    check(partial(load_policy, base, ignore_adapter=True))
     assert_same(load_policy(str(inner)), tuned)
 
 
