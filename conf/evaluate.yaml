@@ -13,6 +13,7 @@ num_threads: null        # CPU threads of torch; null: torch's default
 head_dtype: auto         # type in which logits leave the head, as algo.head_dtype of a run: float32, model; auto: float32 on a GPU
 debug: false             # show stack traces
 untrusted: false         # for a stranger's run or evaluation: run no code that it names outside rlzoo
+stored: {}               # stored.KEY=VALUE repeats a setting of the model's run, such as its judge's address or a secret
 
 eval: {}                 # settings of the chosen suites, by name
 

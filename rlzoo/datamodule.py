@@ -39,6 +39,7 @@ from rlzoo.config.assembly.trainer import (
 )
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
+from rlzoo.config.repeated import check_repeated_arguments
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.data.sizes import Sizes, fit_steps
@@ -552,7 +553,9 @@ class RolloutDataModule(RolloutData):
 
     # Hidden from type checkers, so that editors keep showing Lightning's signature.
     if not TYPE_CHECKING:
-        load_from_checkpoint = loading_safely(lightning.LightningDataModule)
+        load_from_checkpoint = loading_safely(
+            lightning.LightningDataModule, check_repeated_arguments
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state to checkpoint. An override must include `super().state_dict()`."""

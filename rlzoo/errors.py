@@ -4,9 +4,12 @@ import errno
 import os
 import re
 import shlex
+import sys
 import sysconfig
 import traceback
 from pathlib import Path
+
+from rlzoo.redaction import redact
 
 # The values of OSError.errno that mean a full disk or quota.
 FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -114,7 +117,8 @@ def refuse_remote_run_dir(run_dir: object) -> None:
 
 
 def first_line(error: BaseException) -> str:
-    return next((line.strip() for line in str(error).splitlines() if line.strip()), repr(error))
+    lines = redact(str(error)).splitlines()
+    return next((line.strip() for line in lines if line.strip()), repr(error))
 
 
 def is_user_code(file: str) -> bool:
@@ -150,7 +154,12 @@ def one_line(error: BaseException) -> str:
     if isinstance(error, BaseExceptionGroup):
         members = (f"{type(member).__name__}: {one_line(member)}" for member in error.exceptions)
         return "; ".join(dict.fromkeys(members))
-    return " ".join(str(error).split())
+    return " ".join(redact(str(error)).split())
+
+
+def print_stack_trace() -> None:
+    """Prints the exception that is being handled, without the secrets that it may quote."""
+    print(redact(traceback.format_exc()), end="", file=sys.stderr)
 
 
 def check_at_least(key: str, value: float, low: float) -> None:

@@ -5,7 +5,6 @@ import logging
 import os
 import re
 import sys
-import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
@@ -43,9 +42,17 @@ from rlzoo.config.sweeps import (
     recording_failures,
 )
 from rlzoo.config.texts import text as quoted
-from rlzoo.errors import UserError, describe_raised, is_out_of_memory, one_line, write_error
+from rlzoo.errors import (
+    UserError,
+    describe_raised,
+    is_out_of_memory,
+    one_line,
+    print_stack_trace,
+    write_error,
+)
 from rlzoo.logs.details import is_for_terminal
 from rlzoo.logs.warning_files import recording_warnings
+from rlzoo.redaction import redact
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.conf_folder import conf_dir
@@ -237,7 +244,7 @@ def train_or_exit(train: Callable[[DictConfig], object], cfg: DictConfig, sweep:
             sys.exit(INTERRUPTED)
         message = explain(error, cfg)
         if message is None or cfg.debug is True:
-            traceback.print_exc()
+            print_stack_trace()
         fail(message or describe_raised(error))
 
 
@@ -322,6 +329,7 @@ def go_on(cfg: DictConfig) -> str:
 
 
 def fail(message: str) -> NoReturn:
+    message = redact(message)
     print(f"rlzoo: {message}", file=sys.stderr)
     raise Failure(message)
 

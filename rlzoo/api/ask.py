@@ -27,7 +27,7 @@ def main() -> None:
 
     disable_progress_bar()
     try:
-        run = TrainedRun(arguments.run, untrusted=arguments.untrusted)
+        run = TrainedRun(arguments.run, untrusted=arguments.untrusted, stored=arguments.repeated)
         for response in run.generate(arguments.questions, images=arguments.image):
             print(response)
     except UserError as error:

@@ -43,6 +43,7 @@ from rlzoo.config.group_choices import chosen_groups
 from rlzoo.config.origins import is_set_by_user
 from rlzoo.config.other_libraries import explain
 from rlzoo.config.python_overrides import configured_by, split_settings
+from rlzoo.config.repeated import TRUST, repeated_by_training
 from rlzoo.config.schema import check_run_paths, check_settings
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.sources import expand_sources
@@ -263,17 +264,29 @@ def wait_for_results() -> None:
         distributed.barrier()
 
 
-def load(run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> TrainedRun:
+def load(
+    run_dir: str | os.PathLike[str],
+    *,
+    untrusted: bool = False,
+    trust_remote_code: bool | None = None,
+    stored: Mapping[str, Any] | None = None,
+) -> TrainedRun:
     """Opens the directory of a run that `rlzoo.train` or `rlzoo run` started.
 
     Args:
         untrusted: set this for a run from someone you do not trust. No class or function outside
             rlzoo that its settings name is called, and no custom code of its model runs
             (docs/trust.md).
+        trust_remote_code: whether to run the code that comes with the model. It is required if the
+            run was trained with `model.trust_remote_code=true`.
+        stored: the run's settings that apply only if you repeat them, by dotted key, as in
+            `{"environment.isolation": "limits"}`. These are its secrets, its judge's `address` and
+            `api_key_variable`, and `isolation=limits`.
     """
     from rlzoo.api.trained_run import TrainedRun
 
-    return TrainedRun(run_dir, untrusted=untrusted)
+    trust = {} if trust_remote_code is None else {TRUST: trust_remote_code}
+    return TrainedRun(run_dir, untrusted=untrusted, stored={**(stored or {}), **trust})
 
 
 def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
@@ -282,7 +295,7 @@ def trained_run(cfg: DictConfig, objects: local.Entries) -> TrainedRun:
     These are the objects without an import path, such as lambdas, that generation and evaluation
     may need as tools or rewards.
     """
-    run = load(Path(cfg.run_dir) / ("trial" if cfg.trial else ""))
+    run = load(Path(cfg.run_dir) / ("trial" if cfg.trial else ""), stored=repeated_by_training(cfg))
     nodes = [cfg.algo, cfg.get("sampler"), *cfg.callbacks.values()]
     for_training = {node.get("_target_") for node in nodes if node}
     run._local_objects = {path: x for path, x in objects.items() if path not in for_training}

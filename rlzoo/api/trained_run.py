@@ -18,10 +18,13 @@ from huggingface_hub import HfApi
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.config.import_guard import StoredRun
+from rlzoo.config.repeated import as_overrides
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import resume_files
+from rlzoo.logs.shared_settings import shared_settings
 from rlzoo.logs.status import has_ended
 from rlzoo.records import local
+from rlzoo.redaction import without_passwords
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
@@ -67,15 +70,22 @@ class TrainedRun:
 
     Args:
         run_dir: the directory of a run that `rlzoo.train` or `rlzoo run` started.
-        untrusted: see `rlzoo.load`.
+        untrusted, stored: see `rlzoo.load`.
 
     Raises:
         UserError: the directory has no run.
     """
 
-    def __init__(self, run_dir: str | os.PathLike[str], *, untrusted: bool = False) -> None:
+    def __init__(
+        self,
+        run_dir: str | os.PathLike[str],
+        *,
+        untrusted: bool = False,
+        stored: Mapping[str, Any] | None = None,
+    ) -> None:
         self.path = Path(run_dir).expanduser().absolute()
         self.untrusted = untrusted
+        self._repeated = dict(stored or {})
         # The caller's tools and reward functions that have no import path, such as lambdas. Set
         # only if this program has trained the run.
         self._local_objects = local.entries_of_run(self.path)
@@ -95,7 +105,7 @@ class TrainedRun:
 
     @run_property
     def _stored(self) -> StoredRun:
-        return StoredRun.of_directory(self.path, self.untrusted)
+        return StoredRun.of_directory(self.path, self.untrusted).repeating(self._repeated)
 
     @run_property
     def config(self) -> DictConfig:
@@ -238,7 +248,8 @@ class TrainedRun:
         if self.untrusted:
             overrides["untrusted"] = True
         arguments = [f"{key}={text(value)}" for key, value in overrides.items()]
-        cfg = configuration(expand_rewards(arguments))
+        repeated = [] if "model.path" in settings else as_overrides(self._repeated)
+        cfg = configuration(expand_rewards([*repeated, *arguments]))
         with local.owned_by(self._local_objects):
             evaluate(cfg)
         results = json.loads(Path(cfg.run_dir, "figures.json").read_text())
@@ -251,18 +262,22 @@ class TrainedRun:
 
         return Report(html.write([self.path], self.path / "report.html"))
 
-    def push_to_hub(self, name: str, *, private: bool = False, token: str | None = None) -> str:
+    def push_to_hub(self, name: str, *, private: bool = True, token: str | None = None) -> str:
         """Uploads the trained model, its model card and settings to the Hugging Face hub.
+
+        The uploaded settings, `policy/rlzoo_config.yaml`, are rewritten without the arguments of
+        your own components, since these may be keys.
 
         Args:
             name: the repository, as OWNER/NAME. It is created if it does not exist.
+            private: whether a new repository is private. An existing one keeps its visibility.
 
         Returns:
             The URL of the commit.
         """
         from rlzoo.export import write_card
 
-        write_card(self.policy_path, self.config, self.summary, name)
+        write_card(self.policy_path, shared_settings(self._stored.settings), self.summary, name)
         api = HfApi(token=token)
         api.create_repo(name, private=private, exist_ok=True)
         return str(api.upload_folder(repo_id=name, folder_path=self.policy_path))
@@ -270,7 +285,8 @@ class TrainedRun:
 
 def evaluation_name(settings: Mapping[str, Any]) -> str:
     """Names the folder of an evaluation after its settings, except `k`."""
-    text = "_".join(f"{key}={value}" for key, value in sorted(settings.items()) if key != "k")
+    pairs = sorted(without_passwords(dict(settings)).items())
+    text = "_".join(f"{key}={value}" for key, value in pairs if key != "k")
     name = re.sub(r"[^\w.=-]+", "-", text) or "default"
     if len(name.encode()) <= MAX_NAME_BYTES:
         return name

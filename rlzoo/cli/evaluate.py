@@ -10,7 +10,6 @@ import os
 import re
 import signal
 import sys
-import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -21,11 +20,13 @@ from rlzoo.config.composition import compose_config, no_flag, quoted_homes
 from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.origins import is_set_by_user, user_settings
 from rlzoo.config.schema import check_values, include_base_model, node_types, raise_problems
-from rlzoo.errors import UserError, describe_raised, write_error
+from rlzoo.config.secrets import STORED
+from rlzoo.errors import UserError, describe_raised, print_stack_trace, write_error
 from rlzoo.evaluation.tables import SUFFIXES, TableFormat
 from rlzoo.logs.details import log_to_terminal
 from rlzoo.logs.folder_lock import make
 from rlzoo.models.paths import model_directory
+from rlzoo.redaction import redact
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.garbage import large_imports
@@ -53,7 +54,7 @@ SHARED_SETTINGS = (
 )
 # The settings that `compare=` and `rescore=` use. These two modes generate no responses, so they
 # need only a few.
-READ_BY = {"compare": ("reference", "format"), "rescore": ("reward", "k", "math_verify")}
+READ_BY = {"compare": ("reference", "format"), "rescore": ("reward", "k", "math_verify", STORED)}
 # Config keys that `rlzoo evaluate` sets itself. Each maps to the advice shown to a user who tries
 # to override it.
 DERIVED = {
@@ -119,10 +120,10 @@ def main() -> None:
     except Exception as error:
         message = user_message(error, run_dir)
         if message is None or "debug=true" in map(str.lower, arguments):
-            traceback.print_exc()
+            print_stack_trace()
         # Only the first process on each machine prints the error.
         if os.environ.get("LOCAL_RANK", "0") == "0":
-            print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
+            print(f"rlzoo: {redact(message or describe_raised(error))}", file=sys.stderr)
         sys.exit(2)
 
 
@@ -152,6 +153,7 @@ def configuration(overrides: Sequence[str]) -> DictConfig:
     A top-level setting such as `k` is copied to every suite, unless the command line sets it for
     that suite, as in `eval.NAME.k=`.
     """
+    overrides = [f"++{x}" if x.startswith(f"{STORED}.") else x for x in overrides]
     cfg = compose_config(overrides, "evaluate")
     settings = user_settings(cfg)
     if cfg.template is not None:

@@ -6,22 +6,26 @@ that its setting requires.
 
 Checking this imports the module. Modules in the run's folder or in Python's standard library are
 never imported for it.
+
+Settings that choose a server, an environment variable or code outside a sandbox apply only if the
+user repeats them.
 """
 
 import argparse
-import logging
 import os
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from dataclasses import dataclass, field, replace
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 from rlzoo.config.component_allowlist import AGENT, ENVIRONMENT_CLASS, TOOL, Place, place_of
 from rlzoo.config.environment_class import is_agent_node
+from rlzoo.config.repeated import GUARDED, TRUST, NotRepeated, is_guarded, parse_repeated
+from rlzoo.config.secrets import STORED, is_users_argument, with_values, withheld_values
 from rlzoo.errors import UserError, describe_raised, is_user_code
 from rlzoo.logs.run_settings import (
     escaped,
@@ -34,8 +38,6 @@ from rlzoo.models.stored_paths import RunLocation
 from rlzoo.records import local
 from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.targets import is_node, target_of
-
-log = logging.getLogger(__name__)
 
 # Matches an import path, but not one with dunder parts such as `package.__main__` or
 # `function.__call__`.
@@ -51,11 +53,14 @@ class StoredRun:
             display it.
         folder: the folder that the settings came from. No module in it is ever imported.
         untrusted: whether to reject all import paths outside rlzoo, and a model's remote code.
+        repeated: the values that the user's command gives for the run's settings, by dotted key.
+            They replace the stored values, and their `${...}` references are resolved.
     """
 
     settings: Mapping[str, Any] = field(default_factory=dict)
     folder: Path | None = None
     untrusted: bool = False
+    repeated: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
     def of_directory(cls, run_dir: Path, untrusted: bool = False) -> "StoredRun":
@@ -64,6 +69,9 @@ class StoredRun:
         relocated = RunLocation.from_file(file, settings).relocate(settings)
         # The names of folders may contain `${` too.
         return cls(escaped(relocated), run_dir, untrusted)
+
+    def repeating(self, settings: Mapping[str, Any]) -> "StoredRun":
+        return replace(self, repeated=settings)
 
     def value(self, key: str) -> Any:
         """Returns the plain value at a dotted key, or None if there is none."""
@@ -85,26 +93,34 @@ class StoredRun:
 
         Raises:
             UserError: the node names something that must not be called, or that cannot be imported.
+            NotRepeated: the node has a secret, or a setting that the user has to repeat.
         """
         node = value_at(self.settings, key)
         if node is None:
             return None
         if not isinstance(node, dict):
             raise self.refusal(key, node, "is not a mapping")
-        for node_key, inner in mappings_in(key, node):
+        component: dict[str, Any] = with_values(node, self.repeated, (key,))
+        needed = withheld_values(node, tuple(key.split(".")))
+        for node_key, inner in mappings_in(key, component):
             self.check_node(node_key, inner)
-        return node
+            needed = {f"{node_key}.{x}": inner[x] for x in guarded_arguments(inner)} | needed
+        if missing := {name: x for name, x in needed.items() if name not in self.repeated}:
+            raise NotRepeated.of(self.folder, missing)
+        return component
 
-    @cached_property
+    @property
     def trust_remote_code(self) -> bool:
-        """Whether the model may run its own Python code. Logs a warning before returning True."""
-        if self.untrusted or self.value("model.trust_remote_code") is not True:
+        """Whether the model may run its own Python code, which only the user can allow.
+
+        Raises:
+            NotRepeated: the run was trained with that code, and the user has not decided.
+        """
+        if self.untrusted:
             return False
-        log.warning(
-            f"{self.folder} has model.trust_remote_code=true, so the Python code that comes with "
-            "its model will be executed. If you don't trust this run, set untrusted=true."
-        )
-        return True
+        if TRUST not in self.repeated and self.value(TRUST) is True:
+            raise NotRepeated.of(self.folder, {TRUST: True})
+        return self.repeated.get(TRUST) is True
 
     def check_node(self, key: str, node: Mapping[str, Any]) -> None:
         for name_key, name, place in names_in(key, node):
@@ -112,7 +128,7 @@ class StoredRun:
         if "_target_" in node:
             self.check_loaded_code(key, node)
         # Positional arguments would bypass the checks of the named arguments.
-        if "_args_" in node and (self.untrusted or key == "environment"):
+        if "_args_" in node and (self.untrusted or key == "environment" or may_be_guarded(node)):
             raise self.refusal(f"{key}._args_", node["_args_"], "passes positional arguments")
         if not self.untrusted:
             return
@@ -181,6 +197,23 @@ class StoredRun:
             "loaded. To use only the weights with your own settings, run rlzoo evaluate "
             "model=RUN/policy."
         )
+
+
+def guarded_arguments(node: Mapping[str, Any]) -> list[str]:
+    """Returns the arguments of a checked node that apply only if the user repeats them."""
+    names = [name for name, value in node.items() if is_guarded(name, value)]
+    return [name for name in names if is_node(node) and not is_own_argument(node, name)]
+
+
+def may_be_guarded(node: Mapping[str, Any]) -> bool:
+    return is_node(node) and not all(is_own_argument(node, name) for name in GUARDED)
+
+
+def is_own_argument(node: Mapping[str, Any], name: str) -> bool:
+    """Returns whether one of the user's own modules gives an argument its meaning."""
+    module = str(getattr(target_of(node), "__module__", None))
+    is_own = local.is_local(node["_target_"]) or is_users_module(module)
+    return is_own and is_users_argument(node, name)
 
 
 def mappings_in(key: str, value: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
@@ -279,10 +312,11 @@ def plain_arguments(node: Any) -> Any:
 def parse_with_untrusted(
     parser: argparse.ArgumentParser, arguments: Sequence[str]
 ) -> argparse.Namespace:
-    """Parses the arguments of a command that opens a run, and also accepts `untrusted=true`.
+    """Parses the arguments of a command that opens a run, and the settings that say what it may do.
 
-    That is the form that `rlzoo evaluate` takes. It must never be mistaken for a positional
-    argument, such as a question or a folder.
+    These are `untrusted=true` and those that the user repeats, in the forms that `rlzoo evaluate`
+    takes. They must never be mistaken for a positional argument, such as a question or a folder.
+    The result has them as `untrusted` and `repeated`.
     """
     parser.add_argument(
         "--untrusted",
@@ -294,6 +328,11 @@ def parse_with_untrusted(
     values = {text.partition("=")[2].lower() for text in settings}
     if not values <= {"true", "false"}:
         parser.error(f"{settings[-1]}: use untrusted=true or untrusted=false.")
-    parsed = parser.parse_args([text for text in arguments if text not in settings])
+    repeated = [text for text in arguments if text.startswith((f"{STORED}.", f"{TRUST}="))]
+    parsed = parser.parse_args([text for text in arguments if text not in settings + repeated])
+    try:
+        parsed.repeated = parse_repeated(repeated)
+    except UserError as error:
+        parser.error(str(error))
     parsed.untrusted |= "true" in values
     return parsed

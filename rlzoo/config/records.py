@@ -10,6 +10,7 @@ from rlzoo.algos.base.settings import FIXED_ARGUMENTS
 from rlzoo.loop.run_record import OF_OTHER_NODES, algorithm_node, with_adapters
 from rlzoo.records.effects import REWARDS, Caller
 from rlzoo.records.record import Record, make_record, without_policy
+from rlzoo.redaction import is_withheld
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -28,7 +29,8 @@ def command_record(
     settings = {"environment": None, REWARDS: {}} | without_policy(config, config["model"])
     settings.pop(FIXED_ARGUMENTS, None)
     listed = {name: x for name, x in settings["algo"].items() if name not in OF_OTHER_NODES}
-    settings["algo"] = listed | algorithm_node(algo)
+    secrets = {name: x for name, x in listed.items() if is_withheld(x)}
+    settings["algo"] = listed | algorithm_node(algo) | secrets
     settings["model"] = with_adapters(settings["model"], algo)
     record = make_record(settings, Caller.EXACT, run_dir=config["run_dir"])
     model = config["model"]

@@ -20,6 +20,7 @@ from rlzoo.config.composition import did_you_mean, near_matches
 from rlzoo.config.names import OPTIONAL_KEYS, PART, refuse_passed_by_run, to_container
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_presets import add_reward_presets
+from rlzoo.config.secrets import protect_secrets
 from rlzoo.config.signatures import HYDRA, Signature, signature_of
 from rlzoo.config.source_nodes import reward_keys
 from rlzoo.config.sources import expand_sources
@@ -238,6 +239,7 @@ def check_values(
     cfg: DictConfig, types: Iterable[tuple[str, Any]], problems: dict[str, str]
 ) -> None:
     """Converts each value to its type, or records in `problems` why it does not fit."""
+    protect_secrets(cfg)
     # Collects the errors in values that other keys refer to with `${...}`. These errors are
     # reported first.
     referenced: dict[str, str] = {}

@@ -16,6 +16,7 @@ from hydra.core.utils import JobReturn, JobStatus
 from hydra.errors import CompactHydraException, HydraException
 from hydra.experimental.callback import Callback
 from hydra.plugins.config_source import ConfigLoadError
+from hydra.types import RunMode
 from omegaconf import DictConfig, read_write
 
 from rlzoo.config.composition import SEARCH_PATH, complete_keys, expand_choices
@@ -23,6 +24,8 @@ from rlzoo.config.config_file import expand_rewards
 from rlzoo.config.recipes import with_chosen_values
 from rlzoo.config.source_overrides import expand_source_overrides
 from rlzoo.errors import UserError
+from rlzoo.redaction import has_password, without_passwords
+from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import move_aside
 
 # Hydra writes this file into the sweep's directory.
@@ -83,6 +86,14 @@ class SweepCallback(Callback):
         hydra = GlobalHydra.instance().hydra
         assert hydra is not None
         hydra.config_loader = JobLoader(hydra.config_loader.get_search_path())
+
+    def on_job_start(self, config: DictConfig, **kwargs: Any) -> None:
+        """Masks the passwords in the settings that Hydra has written for a sweep."""
+        if config.hydra.mode == RunMode.MULTIRUN:
+            file = Path(config.hydra.sweep.dir) / SWEEP_FILE
+            if file.is_file() and has_password(text := file.read_text("utf-8")):
+                with atomic_write(file) as path:
+                    path.write_text(without_passwords(text), "utf-8")
 
     def on_job_end(self, config: DictConfig, job_return: JobReturn, **kwargs: Any) -> None:
         if job_return.status is JobStatus.FAILED and self.folder and self.folder.is_dir():

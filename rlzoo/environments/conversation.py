@@ -11,6 +11,7 @@ from rlzoo.environments.record import EpisodeRecord, PolicyCall, as_ids, turn_se
 from rlzoo.environments.tools import Tool, ToolResult, ToolRunner
 from rlzoo.errors import EnvironmentFailure, UserError
 from rlzoo.models.tokenizer import response_text
+from rlzoo.redaction import redact
 from rlzoo.rewards.inputs import OPENS_THINK, without_stop
 from rlzoo.utils.rng import derive_seed
 
@@ -51,7 +52,7 @@ class Conversation:
             results = self._results(response)
             return self._next_request(results) if results else None
         except EnvironmentFailure as error:
-            record.episode = record.episode._replace(failed=str(error))
+            record.episode = record.episode._replace(failed=redact(str(error)))
             return None
         finally:
             record.count(seconds=time.perf_counter() - started)

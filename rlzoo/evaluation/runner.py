@@ -23,9 +23,10 @@ from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.assembly.templates import resolve_template
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.import_guard import StoredRun
-from rlzoo.config.names import to_container
 from rlzoo.config.origins import is_set_by_user, user_settings
+from rlzoo.config.repeated import repeated_in_evaluation
 from rlzoo.config.reward_presets import add_reward_presets
+from rlzoo.config.secrets import storable
 from rlzoo.config.settings import add_settings, freeze
 from rlzoo.data.environment import Environment, context_tokens, make_environment, with_turn_ends
 from rlzoo.data.lazy import check_same_on_ranks, has_images
@@ -142,6 +143,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     The reward and the environment of the model's run apply unless the user sets one of their keys.
     """
     source = find_model(cfg.model.path, cfg.untrusted)
+    source = source._replace(run=source.run.repeating(repeated_in_evaluation(cfg)))
     cfg.run_dir = evaluation_dir(cfg)
     cfg.model.path = source.path
     cfg.model.init_from = source.init_from
@@ -376,7 +378,7 @@ def generation_conditions(
     cfg: DictConfig, tokenizer: PreTrainedTokenizerBase, environment: Environment | None = None
 ) -> dict[str, Any]:
     """Records the settings and digests of the model, the engine and the environment."""
-    config = to_container(cfg, resolve=True)
+    config = storable(cfg)
     model = config["model"]
     # The result is not used. The call raises a helpful error if the model is missing.
     load_config(model["path"], model["trust_remote_code"])
@@ -396,7 +398,7 @@ def generation_conditions(
 
 def reward_conditions(cfg: DictConfig) -> dict[str, Any]:
     """Records what the scores depend on: the reward's settings and math-verify's version."""
-    settings = {"reward": to_container(cfg.reward, resolve=True)}
+    settings = {"reward": storable(cfg)["reward"]}
     record = make_record(settings, Caller.EVALUATION, run_dir=cfg.run_dir)
     return {"math-verify": installed("math-verify"), REWARD: record.to_dict()}
 
@@ -461,7 +463,7 @@ def rescore_evaluation(cfg: DictConfig) -> None:
     add_reward_presets(cfg)
     tokenizer = read_tokenizer(str(source / TOKENIZER))
     settings = read_settings(source / "config.yaml")
-    settings = settings | {"reward": to_container(cfg.reward, resolve=True), "run_dir": cfg.run_dir}
+    settings = settings | {"reward": storable(cfg)["reward"], "run_dir": cfg.run_dir}
     reported = {name: reported_before(cfg, source, name) for name in names}
     overlaps = [*filter(is_overlap_warning, read_warnings(source))]
     if "reward" not in user_settings(cfg):

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from rlzoo.config.import_guard import parse_with_untrusted
+from rlzoo.config.repeated import TRUST
 from rlzoo.errors import UserError
 from rlzoo.utils.garbage import large_imports
 
@@ -29,7 +30,8 @@ def main() -> None:
 
     try:
         checkpoint = Path(arguments.checkpoint).expanduser().resolve()
-        export(checkpoint, Path(arguments.out).expanduser(), arguments.model, arguments.untrusted)
+        out = Path(arguments.out).expanduser()
+        export(checkpoint, out, arguments.model, arguments.untrusted, arguments.repeated.get(TRUST))
     except (UserError, OSError) as error:
         print(f"rlzoo: {error}", file=sys.stderr)
         sys.exit(2)

@@ -39,6 +39,7 @@ options = {{"max_new_tokens": {max_tokens}, "tokenizer": generate.tokenizer}}  #
 ```
 
 `rlzoo run --config rlzoo_config.yaml` repeats the run with the settings in this folder.
+An upload lacks the arguments of custom components, such as rewards, so add those yourself.
 """
 
 

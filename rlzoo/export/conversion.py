@@ -12,6 +12,7 @@ from transformers import (
 )
 
 from rlzoo.config.import_guard import StoredRun
+from rlzoo.config.repeated import TRUST
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
 from rlzoo.export.card import summary_at, write_card
@@ -34,7 +35,13 @@ from rlzoo.utils.plain_values import unescape
 log = logging.getLogger(__name__)
 
 
-def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: bool = False) -> None:
+def export(
+    checkpoint: Path,
+    out: Path,
+    model: str | None = None,
+    untrusted: bool = False,
+    trust_remote_code: bool | None = None,
+) -> None:
     """Exports a checkpoint's policy in Hugging Face format.
 
     The files are those of `rlzoo.models.saving.save_policy`.
@@ -47,6 +54,7 @@ def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: boo
         model: the directory or hub name of the base model; None uses the one that the run or the
             checkpoint names.
         untrusted: whether to refuse a model that needs custom code (`trust_remote_code`).
+        trust_remote_code: whether to run that code. It is required if the run was trained with it.
 
     Raises:
         UserError: the checkpoint or the model is missing, the weights belong to another model or
@@ -60,7 +68,7 @@ def export(checkpoint: Path, out: Path, model: str | None = None, untrusted: boo
     # checking that `out` is empty.
     if out.is_file() or any(path.name != UNFINISHED for path in out.glob("*")):
         raise UserError(f"{out} is not empty. Choose a new directory.")
-    write(checkpoint, out, model, untrusted=untrusted)
+    write(checkpoint, out, model, untrusted=untrusted, trust_remote_code=trust_remote_code)
     if is_policy_of_run(out, checkpoint):
         record_export(checkpoint.parent.parent, checkpoint)
     print(f"Exported the policy from {checkpoint} to {out} in Hugging Face format.")
@@ -72,12 +80,15 @@ def write(
     model: str | None = None,
     adapter_folder: Path | None = None,
     untrusted: bool = False,
+    trust_remote_code: bool | None = None,
 ) -> None:
     """Does the work of `export`, but also accepts a directory that already has files.
 
     `adapter_folder` is passed on to `save_policy`.
     """
     run = run_of(checkpoint, untrusted)
+    if trust_remote_code is not None:
+        run = run.repeating({TRUST: trust_remote_code})
     state = read_state(checkpoint)
     origin = complete_origin(state.get(ORIGIN, {}), run, is_model_given=model is not None)
     name = model or run.text("model.path") or model_of_trainer(checkpoint, state)

@@ -5,7 +5,9 @@ from pathlib import Path
 from typing import Any
 
 from rlzoo.config.import_guard import StoredRun
-from rlzoo.config.settings import to_yaml
+from rlzoo.config.names import to_container
+from rlzoo.config.secrets import masked, with_values, withheld_values
+from rlzoo.config.settings import Settings, to_yaml
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import stored_settings
 from rlzoo.models.checkpoints import read_state, run_state
@@ -49,4 +51,7 @@ def run_config(checkpoint: Path) -> dict[str, Any]:
 
 def write_settings(folder: Path, config: Mapping[str, Any]) -> None:
     """Writes the run's settings into a model's folder, as a file for `rlzoo run --config`."""
-    (folder / SETTINGS).write_text(to_yaml(config), encoding="utf-8")
+    settings = to_container(config, resolve=False) if isinstance(config, Settings) else config
+    # The references to secrets were escaped when the settings were read.
+    settings = masked(with_values(settings, withheld_values(settings)))
+    (folder / SETTINGS).write_text(to_yaml(settings), encoding="utf-8")

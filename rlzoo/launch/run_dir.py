@@ -12,8 +12,10 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
+from rlzoo.config.secrets import storable
+from rlzoo.config.settings import to_yaml
 from rlzoo.errors import UserError
 from rlzoo.logs.folder_lock import LOCK, FolderInUse, lock_folder, make, unlock
 from rlzoo.logs.machine import available_cores
@@ -32,6 +34,7 @@ from rlzoo.logs.run_folder import (
     run_files,
 )
 from rlzoo.logs.run_settings import resume_files
+from rlzoo.redaction import redact, without_passwords
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.cluster import is_first, log_name
 from rlzoo.utils.known_files import recognized_files
@@ -315,7 +318,7 @@ def describe(
     staleness_obstacle: str | None = None,
     follow_run_dir: Sequence[str] = (),
 ) -> None:
-    """Writes `config.yaml` (resolved) and `environment.json` (versions, commit, hardware).
+    """Writes `config.yaml` (see `storable`) and `environment.json` (versions, commit, hardware).
 
     A resume keeps them and adds `config.resume-1.yaml` and `environment.resume-1.json`, with the
     next number each time.
@@ -337,11 +340,11 @@ def describe(
     if resumed is not None:
         # Exports read `config.yaml`, so a missing one is restored from the checkpoint.
         if not first.exists():
-            write_text(run_dir, first.name, OmegaConf.to_yaml(OmegaConf.create(resumed)))
+            write_text(run_dir, first.name, redact(to_yaml(resumed)))
         suffix = f".resume-{len(resume_files(run_dir)) + 1}"
     elif first.exists() and not is_unedited(run_dir, first.name):
         move_aside(first)
-    write_text(run_dir, f"config{suffix}.yaml", OmegaConf.to_yaml(cfg, resolve=True))
+    write_text(run_dir, f"config{suffix}.yaml", to_yaml(storable(cfg)))
     environment = {
         "python": sys.version.split()[0],
         "packages": {name: version for name in PACKAGES if (version := installed(name))},
@@ -351,7 +354,7 @@ def describe(
         "cpus": available_cores(),
         "threads": torch.get_num_threads(),
         "gpus": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())],
-        "command": sys.argv,
+        "command": without_passwords(sys.argv),
         # The report imports no class of a run, so it could not recognize a subclass.
         "has_verifier": bool(cfg.get("reward")) and has_verifier(cfg.reward),
         "working_directory": os.getcwd(),

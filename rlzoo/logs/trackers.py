@@ -9,9 +9,11 @@ import json
 import math
 import os
 import re
+import sys
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
@@ -26,6 +28,7 @@ from rlzoo.logs.loggers import RESTARTED, REWARD_RESTARTED, Rows, RunLogger
 from rlzoo.logs.mlflow_store import artifact_location, relocate_artifacts
 from rlzoo.logs.panels import tensorboard_layout
 from rlzoo.logs.run_settings import escaped, latest_settings
+from rlzoo.logs.shared_settings import shared_settings
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.optional_packages import install_command
@@ -187,7 +190,8 @@ class Tracker(RunLogger):
 
         def send() -> None:
             if not self._has_settings and config.exists():
-                self.send_settings(run, latest_settings(self.run_dir))
+                settings = shared_settings(latest_settings(self.run_dir), keep_numbers=True)
+                self.send_settings(run, settings)
                 self._has_settings = True
             self.send_metrics(run, finite_numbers(metrics), step)
 
@@ -222,6 +226,17 @@ class Tracker(RunLogger):
             self.guard.end_pause()
             self.guard.attempt(lambda: self.end_run(self._run, succeeded))
         self._run = None
+
+
+@contextmanager
+def hidden_command_line() -> Iterator[None]:
+    """Hides the program's arguments, which may have secrets, from a library that uploads them."""
+    command = sys.argv
+    sys.argv = command[:1]
+    try:
+        yield
+    finally:
+        sys.argv = command
 
 
 @checked
@@ -271,16 +286,17 @@ class WandB(Tracker):
         if not self.owns_run:
             return wandb.run, wandb.run.id
         run_id = run_id or os.environ.get("WANDB_RUN_ID") or uuid.uuid4().hex[:12]
-        run = wandb.init(
-            project=self.project,
-            entity=self.entity,
-            name=self.title,
-            id=run_id,
-            resume="allow",  # continues the run with this id if it exists
-            dir=os.environ.get("WANDB_DIR") or str(self.run_dir),
-            mode=self.mode,
-            settings=wandb.Settings(silent=True, console="off"),
-        )
+        with hidden_command_line():
+            run = wandb.init(
+                project=self.project,
+                entity=self.entity,
+                name=self.title,
+                id=run_id,
+                resume="allow",  # continues the run with this id if it exists
+                dir=os.environ.get("WANDB_DIR") or str(self.run_dir),
+                mode=self.mode,
+                settings=wandb.Settings(silent=True, console="off"),
+            )
         return run, run_id
 
     def send_settings(self, run: Any, settings: dict[str, Any]) -> None:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from rlzoo.errors import is_user_code
 from rlzoo.migration.results import warnings_in_log
+from rlzoo.redaction import redacted_logs
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.cluster import is_first, log_name
 from rlzoo.utils.own_files import reserve
@@ -98,7 +99,8 @@ def active_recorder() -> WarningRecorder | None:
 def recording_warnings() -> Iterator[None]:
     """Collects the warnings logged within the block, so that `save_warnings` can write them.
 
-    Warnings that an enclosing block has collected but not saved are included.
+    Warnings that an enclosing block has collected but not saved are included. Secrets are removed
+    from all that is logged within the block.
     """
     recorder = WarningRecorder()
     outer = active_recorder()
@@ -113,7 +115,8 @@ def recording_warnings() -> Iterator[None]:
     for handler in handlers:
         root.addHandler(handler)
     try:
-        yield
+        with redacted_logs():
+            yield
     finally:
         for handler in handlers:
             root.removeHandler(handler)

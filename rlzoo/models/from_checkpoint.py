@@ -18,7 +18,7 @@ from rlzoo.models.stored_paths import RunLocation
 from rlzoo.utils.paths import expand_home
 
 
-def loading_safely(base: type) -> Any:
+def loading_safely(base: type, check: Callable[[Any, Any], None] | None = None) -> Any:
     """Returns a version of `base.load_from_checkpoint` that uses rlzoo's safe reader.
 
     If the reader refuses an object in a single-file checkpoint, Lightning's own `torch.load` call
@@ -28,6 +28,9 @@ def loading_safely(base: type) -> Any:
     placeholder instead of the path, and only the `torch.load` call with that placeholder is
     intercepted. Calls of `torch.load` in the constructor and the hooks, which Lightning runs next,
     are not affected.
+
+    Args:
+        check: called with the constructor's stored arguments and with those that the user passes.
     """
     method = vars(base)["load_from_checkpoint"]
 
@@ -46,6 +49,8 @@ def loading_safely(base: type) -> Any:
             else:
                 with libraries_load_safely(checkpoint_path, is_strict=False):
                     state = _load(checkpoint_path, **options)
+            if check is not None:
+                check(state.get(vars(base)["CHECKPOINT_HYPER_PARAMS_KEY"], {}), kwargs)
             if isinstance(checkpoint_path, str | os.PathLike):
                 relocate_arguments(Path(checkpoint_path), state)
             # Lightning builds the policy next, which needs the adapters of the checkpoint.

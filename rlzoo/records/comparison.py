@@ -27,6 +27,7 @@ from rlzoo.records.effects import (
     key_prefixes,
 )
 from rlzoo.records.record import Record
+from rlzoo.redaction import is_reference, is_withheld, without_passwords
 from rlzoo.utils.plain_values import leaves, value_at
 from rlzoo.utils.targets import IMPORT_PATH, is_known, is_node
 
@@ -160,6 +161,9 @@ class SettingComparison:
     def of_values(self, key: str, old: Any, new: Any) -> Iterator[Difference]:
         if self.name_same_file(old, new):
             return
+        is_supplied = is_stated(self.old, key, old) and is_stated(self.new, key, new)
+        if is_supplied and may_be_same_secret(old, new):
+            return
         are_other_classes = is_node(old) and is_node(new) and old["_target_"] != new["_target_"]
         if are_other_classes and is_sum(key, old) != is_sum(key, new):
             old, new = as_sum(old, like=new), as_sum(new, like=old)
@@ -194,6 +198,31 @@ class SettingComparison:
             # like a change of code.
             effect = Effect.CODE
         return Difference(key, none_if_missing(old), none_if_missing(new), effect, num_stated)
+
+
+def may_be_same_secret(old: Any, new: Any) -> bool:
+    """Returns whether two values differ at most in secrets, which are not recorded."""
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        pairs = [*zip(old, new, strict=True)]
+    elif isinstance(old, Mapping) and isinstance(new, Mapping):
+        if old.keys() != new.keys():
+            return False
+        pairs = [(old[name], new[name]) for name in old]
+    elif None in (old, new):
+        return False
+    else:
+        has_reference = any(isinstance(x, str) and is_reference(x) for x in (old, new))
+        return has_reference or (is_withheld(new) and without_passwords(old) == new)
+    return is_withheld([old, new]) and all(x == y or may_be_same_secret(x, y) for x, y in pairs)
+
+
+def uncompared_keys(old: Record, new: Record) -> list[str]:
+    """Returns the settings that `compare` cannot check, because one of the values is secret."""
+    return [
+        key
+        for key, value in leaves(new.settings)
+        if is_withheld([value, value_at(old.settings, key)])
+    ]
 
 
 def is_users_reward(key: str, node: Mapping[str, Any]) -> bool:

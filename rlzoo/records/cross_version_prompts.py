@@ -18,7 +18,7 @@ from rlzoo.logs.run_settings import read_settings
 from rlzoo.migration import CHANGES, find_data_state
 from rlzoo.migration.records import record_of_command
 from rlzoo.models.checkpoints import run_state
-from rlzoo.records.comparison import Difference, compare
+from rlzoo.records.comparison import Difference, compare, uncompared_keys
 from rlzoo.records.digests import named_files, short_digest
 from rlzoo.records.effects import effect_of, key_prefixes
 from rlzoo.records.record import Record, texts_in
@@ -35,14 +35,21 @@ IS_UPGRADED = "is_upgraded"
 
 
 def begin_resume(checkpoint: dict[str, Any], path: str | os.PathLike[str], now: Record) -> None:
-    """Warns of all that changes because another version wrote the checkpoint.
+    """Warns of secrets that can't be compared, and of changes since another version of rlzoo.
 
     All ranks must call it, before the data module loads its state.
     """
-    if "Loop" not in checkpoint.get("callbacks", {}) or not is_of_other_version(checkpoint):
+    if "Loop" not in checkpoint.get("callbacks", {}):
+        return
+    before = saved_record(Path(path), checkpoint) or Record()
+    if (keys := uncompared_keys(before, now)) and world()[0] == 0:
+        log.warning(
+            f"Secrets are not stored, so these settings could not be compared with the "
+            f"checkpoint: {', '.join(keys)}."
+        )
+    if not is_of_other_version(checkpoint):
         return
     changes = [*checkpoint.get(CHANGES, ())]
-    before = saved_record(Path(path), checkpoint) or Record()
     groups = ("algo", "sampler", "data", "datamodule", "reward")
     if unknown := [x for x in groups if now.settings.get(x) and x not in before.settings]:
         changes.append(f"It has no record of {', '.join(unknown)}. Today's defaults apply there.")

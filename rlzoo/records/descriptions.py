@@ -16,6 +16,7 @@ from rlzoo.errors import UserError
 from rlzoo.records import local
 from rlzoo.records.digests import short_digest
 from rlzoo.records.effects import deciding_names, declared_effects, is_reward_key, is_sum
+from rlzoo.redaction import without_passwords
 from rlzoo.rewards.calling import Part
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.utils.introspection import constructor_arguments, constructor_signature
@@ -67,7 +68,7 @@ class Describer:
             return self.import_path(key, value)
         if callable(value):
             return self.describe_mapping(key, node_of(value))
-        return described(value)
+        return without_passwords(described(value))
 
     def describe_mapping(self, key: str, node: Mapping[str, Any]) -> dict[str, Any]:
         if local.is_local(node.get("_target_")):

@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from rlzoo.errors import UserError
+from rlzoo.redaction import without_passwords
 from rlzoo.utils.cluster import in_slurm_step, is_first, under_torchrun
 
 # How many seconds the processes wait for each other in torchrun's key-value store.
@@ -107,6 +108,7 @@ def job_name(number: int, overrides: str) -> str:
 
     If they are not a valid folder name, they are cleaned up and prefixed with the job's number.
     """
+    overrides = without_passwords(overrides)
     if overrides and "/" not in overrides and len(overrides.encode()) <= MAX_JOB_NAME:
         return overrides
     varied = overrides.replace("/", "-").encode()[:MAX_JOB_NAME].decode(errors="ignore")

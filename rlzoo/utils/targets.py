@@ -120,3 +120,12 @@ def build(node: Node, /, *args: Any, **kwargs: Any) -> Any:
 def is_known(path: str) -> bool:
     """Returns whether an import path is in rlzoo or in another library that conf/ refers to."""
     return path.partition(".")[0] in KNOWN_PACKAGES
+
+
+def is_users_target(path: object) -> bool:
+    """Returns whether an import path names a component that the user has brought.
+
+    Lightning's loggers count as such, since rlzoo has its own.
+    """
+    added = ("rlzoo.records.local.", "lightning.pytorch.loggers.", "lightning.fabric.loggers.")
+    return not is_known(str(path)) or str(path).startswith(added)

@@ -5,6 +5,7 @@ from __future__ import annotations
 # The packages and the modules of the root, from the lowest up. docs/architecture.md explains them.
 LAYERS = (
     "declarations",
+    "redaction",  # removes secrets from texts
     "errors",
     "migration",
     "utils",

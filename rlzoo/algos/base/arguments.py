@@ -123,8 +123,9 @@ def require_saved(arguments: Mapping[str, Any]) -> None:
     missing = [name for name, value in arguments.items() if is_unsaved(value)]
     if missing:
         raise UserError(
-            f"The checkpoint doesn't include {' and '.join(missing)}, because functions and objects"
-            " are not saved. Pass the missing arguments again: load_from_checkpoint(path,"
+            f"The checkpoint doesn't include {' and '.join(missing)}, because functions, objects"
+            " and secrets are not saved. Pass the missing arguments again:"
+            " load_from_checkpoint(path,"
             f" {', '.join(f'{name}=...' for name in missing)})."
         )
 

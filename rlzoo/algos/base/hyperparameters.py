@@ -9,6 +9,7 @@ from lightning.fabric.utilities.data import AttributeDict
 from rlzoo.algos.base import arguments
 from rlzoo.models.serialization.nested import with_attribute_access
 from rlzoo.models.serialization.saving import holds_settings, is_plain_numpy
+from rlzoo.redaction import has_password
 from rlzoo.utils.plain_values import described
 from rlzoo.utils.values import LearningRate
 
@@ -27,10 +28,13 @@ class HyperparameterRecord:
         from_settings: names of the arguments that are OmegaConf containers or AttributeDicts, whose
             items the constructor may read as attributes.
         arrays: the arguments that are NumPy arrays. Checkpoints store them, but loggers do not.
+        secrets: names of the arguments that come from environment variables. Neither checkpoints
+            nor loggers get them.
     """
 
     def __init__(self, algo: LightningModule, given: dict[str, Any]) -> None:
         self.algo = algo
+        self.secrets = set[str]()
         self.from_settings = {name for name, value in given.items() if holds_settings(value)}
         defaults = arguments.own_defaults(type(algo))
         values = arguments.plain_arguments(arguments.running_arguments(algo) | defaults | given)
@@ -57,9 +61,16 @@ class HyperparameterRecord:
             vars(self.algo)["_hparams_initial"]["lr"] = lr
             self.implied.add("lr")
 
+    def without_secrets(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Replaces the secret arguments, and those with a URL's password, by a placeholder."""
+        return {
+            name: arguments.NOT_SAVED if name in self.secrets or has_password(value) else value
+            for name, value in values.items()
+        }
+
     def for_checkpoint(self) -> dict[str, Any]:
         """Returns the arguments with which `load_from_checkpoint` rebuilds this algorithm."""
-        values = arguments.plain_arguments(self.algo.hparams) | self.arrays
+        values = self.without_secrets(arguments.plain_arguments(self.algo.hparams)) | self.arrays
         for name in self.from_settings & values.keys():
             values[name] = with_attribute_access(values[name])
         return {name: value for name, value in values.items() if name not in self.implied}

@@ -266,7 +266,8 @@ class PolicyModule(lightning.LightningModule):
     def hparams_initial(self) -> AttributeDict:
         """The hyperparameters that loggers receive, as plain values."""
         data = getattr(self._trainer, "datamodule", None)
-        return for_loggers(super().hparams_initial, {} if data is None else data.hparams_initial)
+        hparams = self.hparams_record.without_secrets(super().hparams_initial)
+        return for_loggers(hparams, {} if data is None else data.hparams_initial)
 
     # Hidden from type checkers, so that editors keep showing Lightning's signature.
     if not TYPE_CHECKING:

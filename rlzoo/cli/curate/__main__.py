@@ -5,7 +5,6 @@ rlzoo curate data=numina_cot 'curate=[exact_duplicates,overlap]'
 """
 
 import sys
-import traceback
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,8 +13,9 @@ from omegaconf import DictConfig
 from rlzoo.config.composition import compose_config, quoted_homes
 from rlzoo.config.schema import check_values, node_types, raise_problems
 from rlzoo.config.source_nodes import is_mixture
-from rlzoo.errors import UserError, describe_raised
+from rlzoo.errors import UserError, describe_raised, print_stack_trace
 from rlzoo.logs.details import log_to_terminal
+from rlzoo.redaction import redact
 from rlzoo.run import INTERRUPTED, explain
 from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.garbage import large_imports
@@ -51,8 +51,8 @@ def main() -> None:
     except Exception as error:
         message = explain(error, cfg)
         if message is None or cfg.debug:
-            traceback.print_exc()
-        print(f"rlzoo: {message or describe_raised(error)}", file=sys.stderr)
+            print_stack_trace()
+        print(f"rlzoo: {redact(message or describe_raised(error))}", file=sys.stderr)
         sys.exit(2)
 
 

@@ -10,13 +10,14 @@ from rlzoo.cli.curate.pipeline import report, run_stages, summary_table
 from rlzoo.cli.curate.rules import PassRate
 from rlzoo.cli.curate.source_rows import SourceRows
 from rlzoo.cli.curate.stage import load_rows, readable
-from rlzoo.config.names import to_container
+from rlzoo.config.secrets import storable, with_references
 from rlzoo.data.columns import RECORDED
 from rlzoo.errors import UserError
 from rlzoo.logs.folder_lock import lock_folder
 from rlzoo.records.effects import Caller
 from rlzoo.records.record import Record, make_record
 from rlzoo.utils.own_files import file_digest, require_own, reserve, write_text
+from rlzoo.utils.plain_values import leaves
 
 log = logging.getLogger(__name__)
 
@@ -49,9 +50,12 @@ def curate(cfg: DictConfig) -> None:
         source_rows = SourceRows(source)
         excluded = source_rows.excluded_columns(cfg.columns)
         stages = {"readable": readable, **{n: instantiate(node) for n, node in cfg.curate.items()}}
-        for stage in stages.values():
+        for name, stage in stages.items():
             if isinstance(stage, PassRate):
                 stage.source_rows = source_rows
+                # The evaluation gets the references to secrets, so that it doesn't store them.
+                if evaluate := with_references(cfg)["curate"][name].get("evaluate"):
+                    stage.settings.update(leaves(evaluate))
         records = stage_records(cfg)
         # Column names that a curation stage must not give to a new column. They are read from the
         # original data's schema, because `rows` lacks the columns that hold long texts or lists.
@@ -74,5 +78,5 @@ def curate(cfg: DictConfig) -> None:
 def stage_records(cfg: DictConfig) -> dict[str, Record]:
     return {
         name: make_record({"curate": {name: node}}, Caller.STORED_RESULT, run_dir=cfg.run_dir)
-        for name, node in to_container(cfg.curate, resolve=True).items()
+        for name, node in storable(cfg)["curate"].items()
     }

@@ -30,9 +30,15 @@ from rlzoo.cli.study.evaluation import Evaluation, plan_evaluation
 from rlzoo.cli.study.metric import check_metric
 from rlzoo.cli.study.output import StudyOutput, check_folders
 from rlzoo.cli.study.overlap import compare_with_training_data
-from rlzoo.cli.study.settings import process_overrides, start_overrides, variant_devices
+from rlzoo.cli.study.settings import (
+    process_overrides,
+    repeated_settings,
+    start_overrides,
+    variant_devices,
+)
 from rlzoo.cli.study.variants import Job, Variant, read_study
 from rlzoo.config import texts
+from rlzoo.config.repeated import as_overrides
 from rlzoo.errors import UserError
 from rlzoo.evaluation.report.comparison.figure_options import FigureOptions
 from rlzoo.logs.machine import available_cores, machine_bytes
@@ -175,7 +181,9 @@ def run(
     if evaluation.is_done(run_dir):
         return 0
     processes = process_overrides(job.variant)
-    return start("rlzoo.cli.evaluate", *processes, "num_threads=1", *evaluation.arguments(run_dir))
+    repeated = as_overrides(repeated_settings(job.variant, job.seed))
+    arguments = evaluation.arguments(run_dir)
+    return start("rlzoo.cli.evaluate", *processes, *repeated, "num_threads=1", *arguments)
 
 
 def run_module(

@@ -1,7 +1,7 @@
 """Measures the drift of a finished run's policy: its entropy, and its KL to the initial policy."""
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -63,19 +63,19 @@ def has_drift(run_dir: Path) -> bool:
     return path.exists() and bool(is_of_latest_weights(json.loads(path.read_bytes()), run_dir))
 
 
-def read_drift(run_dir: Path) -> dict[str, Any]:
+def read_drift(run_dir: Path, repeated: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Returns a run's entropy and KL from `measure_drift`, cached in `drift.json`."""
     path = run_dir / DRIFT
     if not has_drift(run_dir):
         conditions = weight_conditions(run_dir / "policy") | training_conditions(run_dir / "policy")
-        write_json(path, measure_drift(run_dir) | conditions)
+        write_json(path, measure_drift(run_dir, repeated) | conditions)
     stored: dict[str, Any] = json.loads(path.read_text())
     return stored
 
 
 @torch.no_grad()
 @kernel_defaults()
-def measure_drift(run_dir: Path) -> dict[str, Any]:
+def measure_drift(run_dir: Path, repeated: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Measures a policy's entropy and its KL to the initial policy, in nats per token.
 
     The result has the final policy's values under `final`, and those of the earlier validated steps
@@ -89,9 +89,12 @@ def measure_drift(run_dir: Path) -> dict[str, Any]:
     can be negative. Steps without a rollout file have no values, and a supervised run has no such
     files at all. Neither has a run with `top_p` or `top_k` such values, since its files hold the
     log-probs of the truncated distribution.
+
+    Args:
+        repeated: see `StoredRun`.
     """
     transformers.utils.logging.disable_progress_bar()
-    run = StoredRun.of_directory(run_dir)
+    run = StoredRun.of_directory(run_dir).repeating(repeated or {})
     components = {key: run.component(key) for key in ("data", "environment")}
     config = OmegaConf.create({**run.settings, **components})
     if is_supervised(config):

@@ -17,6 +17,7 @@ from rlzoo.evaluation.scores import FIGURES, is_finished, read_figures
 from rlzoo.records.digests import short_digest
 from rlzoo.records.effects import Caller
 from rlzoo.records.record import make_record
+from rlzoo.redaction import without_passwords
 
 SET_BY_STUDY = ("model", "model.path", "run_dir", "compare", "rescore")
 KEEPS_RESPONSES = re.compile(r"(eval|(eval\.\w+\.)?k|trainer\.devices)=")
@@ -87,7 +88,7 @@ class Evaluation(NamedTuple):
         The responses are kept.
         """
         file = run_dir / self.folder / REQUEST
-        request = "\n".join([*self.overrides, ""])
+        request = without_passwords("\n".join([*self.overrides, ""]))
         if not file.exists() or file.read_text("utf-8") != request:
             file.with_name(FIGURES).unlink(missing_ok=True)
             file.parent.mkdir(parents=True, exist_ok=True)

@@ -8,6 +8,7 @@ from threading import Lock
 from rlzoo.cli.study.drift import has_drift, read_drift
 from rlzoo.cli.study.evaluation import Evaluation
 from rlzoo.cli.study.initial import has_initial_weights, share_initial_models
+from rlzoo.cli.study.settings import repeated_settings
 from rlzoo.cli.study.variants import Job, Study, Variant
 from rlzoo.evaluation.report import html
 from rlzoo.evaluation.report.comparison.figure import DPI, plot_comparison
@@ -133,7 +134,7 @@ class StudyOutput:
         with self.lock:
             if self.study.drift:
                 with report_may_fail(str(run_dir / DRIFT)):
-                    read_drift(run_dir)
+                    read_drift(run_dir, repeated_settings(job.variant, job.seed))
             self.results[job.key] = read_result(run_dir, job.variant.values)
             self.write()
             # Print warnings only while other runs are unfinished. After the last run, the final

@@ -12,6 +12,8 @@ from omegaconf.errors import OmegaConfBaseException
 from rlzoo.cli.study.variants import Variant
 from rlzoo.config.composition import compose_in_program
 from rlzoo.config.names import to_container
+from rlzoo.config.repeated import repeated_by_training
+from rlzoo.config.secrets import storable
 from rlzoo.config.texts import text
 from rlzoo.errors import UserError, first_line
 from rlzoo.launch.run_dir import locate_checkpoint
@@ -28,13 +30,15 @@ def variant_settings(variant: Variant, resolve: bool = True, seed: int = 0) -> d
     """Returns a variant's current settings, with the placeholder directory `RUN_DIR`.
 
     Args:
-        resolve: whether to resolve `${...}` interpolations; False keeps them as written.
+        resolve: whether to resolve `${...}` interpolations, except for secrets. False keeps them
+            as written.
 
     Raises:
         UserError: the variant's overrides are invalid.
     """
     try:
-        return to_container(compose_variant(variant, seed), resolve=resolve)
+        cfg = compose_variant(variant, seed)
+        return storable(cfg) if resolve else to_container(cfg, resolve=False)
     except OmegaConfBaseException as error:
         raise UserError(first_line(error)) from error
 
@@ -74,6 +78,12 @@ def variant_devices(variant: Variant) -> int:
     if not all(isinstance(number, int) for number in (devices, *(split or ()))):
         return 1
     return max(1, int(devices) + (split.num_gpus if split else 0))
+
+
+def repeated_settings(variant: Variant, seed: int) -> dict[str, Any]:
+    """Returns the settings that a study repeats when it opens one of its own runs."""
+    configs = valid_configs([variant])
+    return repeated_by_training(compose_variant(variant, seed)) if configs else {}
 
 
 def is_branch(settings: Mapping[str, Any]) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rlzoo.errors import UserError
+from rlzoo.redaction import without_passwords
 from rlzoo.utils import introspection
 from rlzoo.utils.plain_values import described, is_described, leaves
 
@@ -67,7 +68,7 @@ def plain_arguments(data: Any, cls: type, others: Mapping[str, Any]) -> dict[str
     """
     names = attribute_parameters(data, cls).keys() - others.keys()
     arguments = dict(others) | {name: getattr(data, name) for name in sorted(names)}
-    return {name: described(value) for name, value in arguments.items()}
+    return {name: without_passwords(described(value)) for name, value in arguments.items()}
 
 
 def check_not_described(arguments: Mapping[str, Any]) -> None:

@@ -54,7 +54,7 @@ class Resolved(NamedTuple):
 
     # The read-only settings, from which `rlzoo.config.assembly.parts` builds the components.
     settings: Settings
-    # The settings as plain values, which are saved in config.yaml and in checkpoints.
+    # The settings as plain values without secrets, which config.yaml and checkpoints store.
     config: dict[str, Any]
     # A copy of the settings that still has its `${...}` references to other settings.
     with_references: Settings
@@ -129,7 +129,8 @@ def resolve(
         resolve_lr(cfg, algo, model, forecast.inputs.shape.parameters)
     with_references = copy.deepcopy(cfg)
     freeze(cfg)
-    return Resolved(cfg, make_config(cfg, algo), with_references, forecast, size, algo, sampler)
+    config = make_config(with_references, algo)
+    return Resolved(cfg, config, with_references, forecast, size, algo, sampler)
 
 
 def resolve_data(

@@ -9,11 +9,12 @@ from rlzoo.algos.base.settings import (
     FIXED_ARGUMENTS,
     algorithm_arguments,
 )
-from rlzoo.config.names import to_container
+from rlzoo.config.secrets import storable
 from rlzoo.config.settings import Settings
 from rlzoo.config.signatures import class_path, is_listed
 from rlzoo.logs.run_settings import escaped
 from rlzoo.records.descriptions import plain_items
+from rlzoo.redaction import is_withheld, without_passwords
 from rlzoo.utils.introspection import (
     constructor_signature,
     constructors,
@@ -26,10 +27,17 @@ if TYPE_CHECKING:
 
 
 def make_config(cfg: Settings, algo: PolicyAlgorithm) -> dict[str, Any]:
-    """Returns the content of config.yaml: all settings, plus algorithm arguments they omit."""
-    config = to_container(cfg, resolve=True)
+    """Returns the content of config.yaml: all settings, plus algorithm arguments they omit.
+
+    It also tells the algorithm which of its arguments are secret.
+
+    Args:
+        cfg: the settings, with their `${...}` references.
+    """
+    config = storable(cfg)
     # With a user's Trainer, the algorithm is an object and the settings have no `algo` node.
     if "algo" in config:
+        algo.hparams_record.secrets = {x for x, y in config["algo"].items() if is_withheld(y)}
         add_unlisted_arguments(config, cfg.algo, algo)
     return config
 
@@ -45,7 +53,7 @@ def add_unlisted_arguments(config: dict[str, Any], node: Settings, algo: PolicyA
     `FIXED_ARGUMENTS`. That way, `config["algo"]` still builds the same algorithm. For the built-in
     algorithms of conf/algo, these arguments are left out.
     """
-    arguments = plain_items(algorithm_arguments(algo))
+    arguments = without_passwords(plain_items(algorithm_arguments(algo)))
     unlisted = {name: value for name, value in arguments.items() if name not in node}
     if node.get("optimizer") is not None:
         # Leave out `lr`, because `algo.lr` would override the optimizer's learning rate.
