@@ -42,7 +42,7 @@ from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text as text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
-from rlzoo.migration import migrate_settings
+from rlzoo.migration.settings import migrate_settings
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.records.effects import REWARDS
 from rlzoo.rewards.correctness_source import deciding_parts

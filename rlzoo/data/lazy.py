@@ -318,7 +318,7 @@ def check_changes(changes: Sequence[str], has_images: bool = False) -> None:
     """Raises a UserError if the data of a resumed run has changed, as listed in `changes`.
 
     Args:
-        has_images: whether the prompts have images, which an earlier version may have ignored.
+        has_images: whether the prompts have images, which the original run may have ignored.
     """
     if not changes:
         return

@@ -12,7 +12,6 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
 from rlzoo.callbacks.state import Run
-from rlzoo.config.assembly.resumed import FORMER_DEFAULT_SAMPLER
 from rlzoo.errors import UserError
 from rlzoo.export import write_card
 from rlzoo.logs.early_ends import main_fact
@@ -24,6 +23,8 @@ from rlzoo.logs.prompt_counts import describe_prompts
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import read_summary
+from rlzoo.migration.defaults import FORMER_DEFAULT_SAMPLER
+from rlzoo.migration.results import summarized_steps
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
 
@@ -154,8 +155,7 @@ def why_no_update(token_shares: dict[str, float]) -> str:
 def has_final_files(run_dir: Path, rollout_steps: int) -> bool:
     """Returns whether the summary and policy export for this rollout step are already written."""
     figures = read_summary(run_dir)
-    # Summaries of older versions have no `rollout_steps`, and are assumed to match.
-    steps = figures.get("rollout_steps", rollout_steps)
+    steps = summarized_steps(figures, rollout_steps)
     return bool(figures and steps == rollout_steps and figures.get("exported", True))
 
 
@@ -226,7 +226,6 @@ def restart_line(figures: dict[str, Any]) -> list[str]:
 def reward_line(figures: dict[str, Any], *accuracies: float) -> list[str]:
     """Reports the first and last validation reward, unless they just repeat the accuracy."""
     if "val_reward_last" not in figures:
-        # A run of an older version has not logged the validation reward.
         return []
     first = figures["val_reward_first"]
     last = figures["val_reward_last"]

@@ -87,7 +87,7 @@ class GroupSchedules(LRScheduler):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         first = dict(state_dict)
-        self.frozen_updates = first.pop(FROZEN_UPDATES, None) or {}
+        self.frozen_updates = first.pop(FROZEN_UPDATES, {})
         others = first.pop("other_groups", [first] * (len(self.schedules) - 1))
         for schedule, state in zip(self.schedules, [first, *others], strict=True):
             schedule.load_state_dict(copy.deepcopy(state))

@@ -17,7 +17,7 @@ from typing import Any
 import yaml
 
 from rlzoo.errors import UserError, one_line
-from rlzoo.migration import migrate_settings
+from rlzoo.migration.settings import migrate_settings
 from rlzoo.utils.plain_values import ESCAPED
 
 # These settings control how a process starts, such as from which checkpoint. They are not training

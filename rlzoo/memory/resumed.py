@@ -61,7 +61,7 @@ def has_run_before(forecast: Forecast, resumed: Mapping[str, Any]) -> bool:
 
 
 def recorded_choice(inputs: MemoryInputs, resumed: Mapping[str, Any]) -> MemoryChoice:
-    """Returns a checkpoint's memory settings. Before 0.10, only its other settings tell them."""
+    """Returns a checkpoint's memory choice, or else derives one from its other settings."""
     if memory := resumed.get("memory"):
         return MemoryChoice(**memory)
     tokens = value_at(resumed, "algo.tokens_per_microbatch")

@@ -4,38 +4,93 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
-from rlzoo.migration.settings import migrate_settings
+from rlzoo.migration.settings import class_name, migrate_settings, node_at, nodes_in
 
 Fields = dict[str, Any]
 
 # The first formats have the settings under this checkpoint key if the user ran their own Trainer.
 TRAINER_SETTINGS = "rlzoo_settings"
+# Those settings describe only these groups in the form of today's settings.
+TRAINER_GROUPS = ("model", "algo", "sampler", "engine", "trainer")
 # The prefix of the generated `_target_` path for an object that the user passed in from Python.
 LOCAL = "rlzoo.records.local."
+# These rewards compared answers exactly before they had the setting `rounded_references`.
+VERIFIERS = ("MathReward", "MajorityVote")
+# rlzoo's copy of this schedule of transformers replaced it as the default in 0.8.0.
+CONSTANT_SCHEDULE = "get_constant_schedule_with_warmup"
 NOT_COMPARABLE = "it is from rlzoo 0.4.0 or earlier, whose settings can't be compared"
 UNCHECKED_WEIGHTS = (
     "Its digest of the initial model can't be compared, so another model goes unnoticed."
 )
 
 
+def is_before(version: str | None, release: tuple[int, int]) -> bool:
+    """Returns whether a recorded version precedes a release. The first versions recorded none."""
+    return tuple(map(int, (version or "0.0").split(".")[:2])) < release
+
+
 def migrate_record(record: Fields) -> list[str]:
-    """Converts the fields of a `Record` in place; returns what `migrate_settings` does."""
-    changes = migrate_settings(record.get("settings") or {})
-    changes += migrate_settings(record.get("config") or {})
-    digests = record.get("digests", {})
+    """Converts the fields of a `Record` in place.
+
+    Returns:
+        A sentence for each behavior or check that the recorded run had, and that no longer exists.
+    """
+    settings = record.get("settings") or {}
+    changes = migrate_settings(settings) + migrate_settings(record.get("config") or {})
+    for node in nodes_in(settings):
+        if class_name(node) in VERIFIERS:
+            node.setdefault("rounded_references", False)
+    scheduler = node_at(settings, "algo.scheduler") or {}
+    is_constant = str(scheduler.get("_target_")).endswith(f".{CONSTANT_SCHEDULE}")
+    if is_constant and is_before(record.get("version"), (0, 8)):
+        scheduler["_target_"] = f"rlzoo.learning.optimization.{CONSTANT_SCHEDULE}"
+    return changes + migrate_digests(record.get("digests", {}))
+
+
+def migrate_digests(digests: Fields) -> list[str]:
+    changes = []
     for key, digest in [*digests.items()]:
         if isinstance(digest, list):
+            # rlzoo 0.5.0 and earlier hashed a part of each tensor, and saved no names.
             del digests[key]
             changes.append(UNCHECKED_WEIGHTS)
         elif key.endswith(".py"):
+            # From 0.9.0 to 0.11.0, another digest and a plus sign precede today's.
             digests[key] = digest.rpartition("+")[2]
     return changes
 
 
 def migrated_record(stored: Mapping[str, Any]) -> Fields:
+    """Returns a converted copy of the fields of a `Record`."""
     record = copy.deepcopy(dict(stored))
     migrate_record(record)
     return record
+
+
+def migrated_fingerprint(stored: Mapping[str, Any]) -> Fields:
+    """Returns a converted copy of the record that a study keeps beside a run.
+
+    Its `settings` are None if they are `NOT_COMPARABLE`, and `num_resumes` is None if unknown.
+    """
+    missing: Fields = {"settings": None, "digests": {}, "inputs": {}, "num_resumes": None}
+    return missing | migrated_record(stored)
+
+
+def migrated_stage(metadata: Mapping[str, Any], inputs: str | None = None) -> Fields:
+    """Returns a converted copy of the metadata that a stage of a curation saves with its result.
+
+    Its `record` is None if it is `NOT_COMPARABLE`.
+
+    Args:
+        inputs: the digest of the stage's inputs to assume if the metadata predates it.
+    """
+    record = migrated_record(metadata["record"]) if "record" in metadata else None
+    return {"inputs": inputs, **metadata, "record": record}
+
+
+def restorable_settings(settings: Fields, version: str) -> Fields:
+    """Returns the settings in a Trainer's record from which a resume may take values."""
+    return settings if version else {name: settings.get(name) or {} for name in TRAINER_GROUPS}
 
 
 def migrate_run_record(run: Fields, checkpoint: Mapping[str, Any]) -> list[str]:
@@ -49,7 +104,7 @@ def migrate_run_record(run: Fields, checkpoint: Mapping[str, Any]) -> list[str]:
         model = checkpoint["policy_origin"].get("model")
         run["record"] = record_of_trainer(checkpoint[TRAINER_SETTINGS], model)
     elif "settings" not in record and "Checkpoint" not in checkpoint["callbacks"]:
-        # A run with that callback has a config.yaml, which holds more settings.
+        # A run with `Checkpoint` keeps no record, so that its fuller config.yaml is read instead.
         run["record"] = record_of_hyperparameters(checkpoint)
     return changes + migrate_record(run["record"] or {})
 
@@ -79,6 +134,11 @@ def record_of_command(record: Mapping[str, Any]) -> Fields:
         "digests": {name: digest for name, digest in found.items() if digest},
         "config": config,
     }
+
+
+def record_of_config(config: Fields) -> Fields:
+    """Builds a record from a run's config.yaml, for a checkpoint that has none."""
+    return migrated_record(record_of_command({"config": config}))
 
 
 def built_algorithm(configured: Mapping[str, Any], built: Mapping[str, Any] | None) -> Fields:

@@ -36,11 +36,13 @@ FIRST_GVM = {
     "logprob": "sum",
     "cost": "responses",
 }
+# The `discount` of the sampler `Auto` before it was a setting.
 FIRST_DISCOUNT = 0.99
 # The settings of the callback that format 1 stores beside a sampler, and its number of pilots.
 PILOT_SETTINGS = ("pilots", "reuse", "logprob", "average", "norm_of")
 NUM_PILOTS = {"GVM": 8, "RateSampler": 4}
 RATE_SAMPLERS = ("GVM", "Neyman", "Knapsack", "VIP")
+# The `parser_version` that today's parser continues.
 LAST_PARSER = 4
 OTHER_PARSER = (
     "Its data files were read by an earlier parser, which was removed. The current one may read"
@@ -54,23 +56,33 @@ def migrate_settings(config: Node) -> list[str]:
     Returns:
         A sentence for each behavior of the stored run that these settings no longer select.
     """
-    changes = []
     for node in [*nodes_in(config)]:
         node.update({name: with_current_paths(value) for name, value in node.items()})
-        is_file = class_name(node) == "FilePrompts" and "file_format" in node
-        if "parser_version" in node or (is_file and "skip_totals" not in node):
-            changes += [OTHER_PARSER] if node.pop("parser_version", 1) != LAST_PARSER else []
+    parsers = {pop_parser_version(node) for node in [*nodes_in(config)]}
     wrap_math_reward(config)
     merge_sampler(config)
     move_keys(config)
-    if "top_k" in (datamodule := node_at(config, "datamodule") or {}):
-        datamodule.setdefault("stop", None)
-    sampler = config.get("sampler") or {}
+    add_missing_settings(config)
+    return [] if parsers <= {LAST_PARSER} else [OTHER_PARSER]
+
+
+def pop_parser_version(node: Node) -> Any:
+    """Removes `parser_version` from a node, and returns the parser that the node selected."""
+    is_file = class_name(node) == "FilePrompts" and "file_format" in node
+    # A node without `parser_version` is current if it has `skip_totals`, which came later.
+    implied = 1 if is_file and "skip_totals" not in node else LAST_PARSER
+    return node.pop("parser_version", implied)
+
+
+def add_missing_settings(config: Node) -> None:
+    """Adds the settings that a run predates, with the values that match what it did."""
+    sampler = node_at(config, "sampler") or {}
     if class_name(sampler) == "GVM" and "alpha" in sampler and "cost" not in sampler:
         config["sampler"] = FIRST_GVM | sampler
     if class_name(sampler) == "Auto":
         sampler.setdefault("discount", FIRST_DISCOUNT)
-    return [*dict.fromkeys(changes)]
+    if "top_k" in (datamodule := node_at(config, "datamodule") or {}):
+        datamodule.setdefault("stop", None)
 
 
 def nodes_in(value: Any) -> Iterator[Node]:
@@ -108,17 +120,19 @@ def parent_of(config: Node, key: str) -> tuple[Node | None, str]:
 
 
 def move_keys(config: Node) -> None:
-    for key in (*UNUSED, *RENAMED, *TRUNCATED):
+    for key in UNUSED:
         node, name = parent_of(config, key)
-        if node is None or name not in node:
-            continue
-        target, new = parent_of(config, RENAMED.get(key, "reward.truncated"))
-        if key in UNUSED:
-            del node[name]
-        elif target is not None:
-            value = node.pop(name)
-            if key in RENAMED or value:
-                target[new] = TRUNCATED.get(key, value)
+        (node or {}).pop(name, None)
+    for key, new_key in RENAMED.items():
+        node, name = parent_of(config, key)
+        target, new_name = parent_of(config, new_key)
+        if node and name in node and target is not None:
+            target[new_name] = node.pop(name)
+    reward = node_at(config, "reward")
+    for key, value in TRUNCATED.items():
+        node, name = parent_of(config, key)
+        if node and reward is not None and node.pop(name, False):
+            reward["truncated"] = value
 
 
 def wrap_math_reward(config: Node) -> None:

@@ -24,7 +24,7 @@ from torch.distributed.checkpoint.metadata import BytesStorageMetadata
 
 from rlzoo.errors import UnreadableCheckpoint, UserError, first_line
 from rlzoo.logs.run_folder import BEST, SAVED, numbered_files
-from rlzoo.migration import find_data_state, migrate_checkpoint
+from rlzoo.migration.checkpoints import find_data_state, migrate_checkpoint
 from rlzoo.models.lora.adapters import PolicyWeights
 from rlzoo.models.lora.frozen_weights import with_frozen_weights
 from rlzoo.models.serialization.loading import RefusedObject, libraries_load_safely, load_safely
@@ -133,7 +133,7 @@ def read_state(path: Path) -> dict[str, Any]:
 
     For a single-file checkpoint, the result also contains the weights.
 
-    The state of an older rlzoo version is upgraded to the current keys.
+    The state is converted to the current format.
 
     Raises:
         UserError: the checkpoint cannot be read; the message gives the cause.

@@ -39,7 +39,8 @@ from rlzoo.logs.limits import allocation_steps, check_epoch
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import Trainee
-from rlzoo.migration.checkpoints import add_data_position, migrate_data_state
+from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
+from rlzoo.migration.component_states import add_data_position
 from rlzoo.models.loading import check_length, check_prompts, limits_of
 from rlzoo.models.resumed_run import is_resuming
 from rlzoo.models.tokenizer import end_ids_of
@@ -436,6 +437,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
                 " first step of data.rollouts(policy) or trainer.fit(...)."
             )
         return {
+            SCHEMA_KEY: SCHEMA,
             "rollout_step": self.rollout_step,
             "steps_ahead": self.steps_ahead,
             "fingerprint": self.fingerprint(),

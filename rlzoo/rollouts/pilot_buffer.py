@@ -125,7 +125,7 @@ def subset(rollouts: Rollouts, mask: Tensor) -> Rollouts:
     """
     share = int(rollouts.lengths[mask].sum()) / max(1, int(rollouts.lengths.sum()))
     part = rollouts.at(mask.nonzero()[:, 0].tolist()).without_totals()
-    # Responses restored from old checkpoints have None in `pilot_counts`.
+    # `pilot_counts` is an optional field, so restored responses may have None in it.
     counts = [x for x in part.pilot_counts if x is not None]
     return replace(
         part,

@@ -9,7 +9,7 @@ from transformers import PreTrainedTokenizerBase
 
 from rlzoo.data.order import PromptOrder
 from rlzoo.errors import UserError
-from rlzoo.migration.checkpoints import order_state
+from rlzoo.migration.component_states import order_state
 from rlzoo.models.loading import check_prompts, limits_of
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.hook_results import checked_num_spare

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlzoo.migration.component_states import with_initial_values
 from rlzoo.samplers.base import Observation, Uniform
 from rlzoo.samplers.rates import AcceptRateEstimates
 from rlzoo.types import Prompt
@@ -149,7 +150,7 @@ class Auto(Uniform):
         return self.difficulty.state_dict() | state | {"sums": self.sums.tolist()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        state = Auto.state_dict(self) | state
+        state = with_initial_values(state, Auto.state_dict(self))
         self.difficulty.load_state_dict(state)
         self.memory.load_state_dict(state["memory"])
         self.probabilities = {**state["probabilities"]}

@@ -8,7 +8,7 @@ from lightning import Trainer
 
 from rlzoo.algos.base.protocols import TrainingLoop
 from rlzoo.errors import UserError
-from rlzoo.migration import migrate_checkpoint
+from rlzoo.migration.checkpoints import migrate_checkpoint
 from rlzoo.models.checkpoint_agreement import require_same_checkpoint
 from rlzoo.models.checkpoints import WEIGHTS_ALONE, check_deepspeed_tag, check_shards
 from rlzoo.models.serialization.loading import libraries_load_safely
@@ -53,6 +53,7 @@ def read_checkpoint(
     with libraries_load_safely(checkpoint_path, is_strict=bool(weights_only)):
         read(checkpoint_path, weights_only)
     checkpoint = trainer._checkpoint_connector._loaded_checkpoint
+    # A user's `CheckpointIO` may have read the checkpoint without `torch.load`.
     migrate_checkpoint(checkpoint)
     if trainer.state.fn == "fit" and WEIGHTS_ALONE in checkpoint:
         raise UserError(

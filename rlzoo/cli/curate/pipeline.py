@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from rlzoo.cli.curate.stage import Sifted, Stage, short
 from rlzoo.errors import UserError
-from rlzoo.migration import NOT_COMPARABLE, migrated_record
+from rlzoo.migration.records import NOT_COMPARABLE, migrated_stage
 from rlzoo.records.comparison import compare, summary, with_action
 from rlzoo.records.effects import REFUSE, WARN, Caller
 from rlzoo.records.record import Record
@@ -140,10 +140,9 @@ def is_result_of(path: Path, indices: NDArray[np.int64], inputs: str) -> bool:
     """Returns whether a stage has saved a result for these rows.
 
     Args:
-        inputs: a digest of the source and of the columns that earlier stages have added. Files of
-            rlzoo 0.8.0 and earlier have none.
+        inputs: a digest of the source and of the columns that earlier stages have added.
     """
-    if not path.exists() or read_metadata(path).get("inputs", inputs) != inputs:
+    if not path.exists() or migrated_stage(read_metadata(path), inputs)["inputs"] != inputs:
         return False
     stored = parquet.read_table(path, columns=[ROW])[ROW]
     return np.array_equal(stored.to_numpy(), indices)
@@ -180,9 +179,9 @@ def refused_changes(path: Path, name: str, now: Record) -> str:
 
     A changed constructor default, which no setting states, is only logged as a warning.
     """
-    if (stored := read_metadata(path).get("record")) is None:
+    if (stored := migrated_stage(read_metadata(path))["record"]) is None:
         return NOT_COMPARABLE
-    differences = compare(Record.from_dict(migrated_record(stored)), now)
+    differences = compare(Record.from_dict(stored), now)
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
         log.warning(f"{path} was created with different defaults: {summary(doubtful)}.")
     return summary(with_action(differences, Caller.STORED_RESULT, REFUSE))

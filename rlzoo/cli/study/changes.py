@@ -9,15 +9,16 @@ from typing import Any
 
 from rlzoo.cli.study.settings import RUN_DIR, is_branch, variant_settings
 from rlzoo.cli.study.variants import Job, Variant
-from rlzoo.config.assembly.resumed import SAMPLER_CLASS, is_changed_default
+from rlzoo.config.assembly.resumed import SAMPLER_CLASS
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError, first_line
 from rlzoo.evaluation.report.comparison.results import Labels, Result
 from rlzoo.launch.run_dir import locate_checkpoint
 from rlzoo.logs.run_settings import START_KEYS, read_settings, resume_files
-from rlzoo.logs.status import has_ended, read_json
+from rlzoo.logs.status import has_ended
 from rlzoo.logs.warning_files import LoggedWarning
-from rlzoo.migration import NOT_COMPARABLE, migrated_record
+from rlzoo.migration.defaults import is_changed_default
+from rlzoo.migration.records import NOT_COMPARABLE, migrated_fingerprint
 from rlzoo.models.weight_digests import weight_digests
 from rlzoo.records.comparison import Difference, compare, summary, with_action
 from rlzoo.records.digests import short_digest
@@ -28,9 +29,6 @@ from rlzoo.utils.atomic_files import write_json
 # The suffix of the file that records a run's settings, data and code. The file lies next to the run
 # directory.
 FINGERPRINT = ".fingerprint.json"
-# The suffix of the file in which `rlzoo study` 0.3.0 saved a run's overrides. That version saved
-# only the overrides, and wrote no `.fingerprint.json`.
-OVERRIDES = ".overrides"
 # `--changed rerun` moves outdated runs into this folder, beside the run directories.
 REPLACED = "replaced"
 # This key of a fingerprint counts the run's resumes, up to the last start by the study.
@@ -95,14 +93,12 @@ def changed_jobs(jobs: Sequence[Job], runs: Path) -> dict[Job, list[str]]:
     for job in jobs:
         run_dir = runs / job.name
         stored = read_fingerprint(run_dir)
-        if stored is None:
-            changes[job] = changed_overrides(job, run_dir)
-        elif has_ended(run_dir) or locate_checkpoint("last", run_dir).exists():
+        if stored and (has_ended(run_dir) or locate_checkpoint("last", run_dir).exists()):
             if job.variant not in current:
                 current[job.variant] = variant_record(job.variant)
             changes[job] = refused_changes(stored, current[job.variant], run_dir)
             changes[job] += departures(stored, run_dir)
-            if before := stored.get(INPUTS):
+            if before := stored[INPUTS]:
                 now = input_digests(job, current[job.variant], run_dir)
                 changes[job] += [f"{x} has changed" for x in now if before.get(x, now[x]) != now[x]]
     return {job: texts for job, texts in changes.items() if texts}
@@ -113,9 +109,9 @@ def refused_changes(stored: Mapping[str, Any], now: Record, run_dir: Path) -> li
 
     A changed constructor default, which neither the variant nor conf/ sets, is only printed.
     """
-    if "settings" not in stored:
+    if stored["settings"] is None:
         return [NOT_COMPARABLE]
-    before = Record.from_dict(migrated_record(stored))
+    before = Record.from_dict(stored)
     will_resume = not has_ended(run_dir) and locate_checkpoint("last", run_dir).exists()
     differences = [x for x in compare(before, now) if not will_resume or escapes_resume(x)]
     if doubtful := with_action(differences, Caller.STORED_RESULT, WARN):
@@ -135,11 +131,8 @@ def escapes_resume(difference: Difference) -> bool:
 
 def departures(stored: Mapping[str, Any], run_dir: Path) -> list[str]:
     """Describes how a run differs from its fingerprint, as after a resume outside the study."""
-    if NUM_RESUMES not in stored:
-        # Up to rlzoo 0.8.0, a study ignored the checkpoint that a variant named.
-        has_branched = "fork" in read_json(run_dir / "environment.json")
-        is_ignored = is_branch(stored.get("settings", stored)) and not has_branched
-        return ["it did not start from its ckpt_path"] if is_ignored else []
+    if stored[NUM_RESUMES] is None:
+        return []
     starts = [run_dir / "config.yaml", *resume_files(run_dir)][stored[NUM_RESUMES] :]
     if len(starts) < 2:
         return []
@@ -181,26 +174,12 @@ def read_fingerprint(run_dir: Path) -> dict[str, Any] | None:
     if not path.exists():
         return None
     try:
-        return dict(json.loads(path.read_bytes()))
+        return migrated_fingerprint(json.loads(path.read_bytes()))
     except (ValueError, TypeError) as error:
         raise UserError(
             f"{path} is corrupted ({first_line(error)}). Delete it to use the run without "
             "checking for changes."
         ) from error
-
-
-def changed_overrides(job: Job, run_dir: Path) -> list[str]:
-    """Describes how the overrides changed for a finished run without `.fingerprint.json`."""
-    file = Path(f"{run_dir}{OVERRIDES}")
-    if not has_ended(run_dir) or not file.exists():
-        return []
-    old = file.read_text().splitlines()
-    new = [*job.variant.overrides, f"seed={job.seed}"]
-    if sorted(old) == sorted(new):
-        return []
-    removed = " ".join(text for text in old if text not in new) or "fewer overrides"
-    added = " ".join(text for text in new if text not in old) or "fewer overrides"
-    return [f"{removed}, now {added}"]
 
 
 def describe_jobs(changes: Mapping[Job, Sequence[str]]) -> str:
@@ -253,7 +232,7 @@ def set_aside(jobs: Sequence[Job], runs: Path) -> Path:
     folders = (runs / REPLACED / str(number) for number in itertools.count(1))
     folder = next(folder for folder in folders if not folder.exists())
     folder.mkdir(parents=True)
-    for job, ending in itertools.product(jobs, ("", ".out", FINGERPRINT, OVERRIDES)):
+    for job, ending in itertools.product(jobs, ("", ".out", FINGERPRINT)):
         if (path := runs / f"{job.name}{ending}").exists():
             path.rename(folder / path.name)
     return folder

@@ -53,7 +53,7 @@ def read_start(run_dir: Path, evaluation: Evaluation) -> Start | None:
 def initial_digests(run_dir: Path) -> dict[Path, list[str]]:
     """Returns the digests that the local files of a run's initial weights had when it started.
 
-    Each has the first two parts of `file_digest`, which earlier rlzoo versions stored too. A
+    Each has the first two parts of `file_digest`, which ignore the names of tensors. A
     branch's checkpoint has only the last part, which `input_digests` stores under its `ckpt_path`.
     """
     source = find_initial_model(run_dir)

@@ -5,7 +5,6 @@ its result to `rlzoo.config.assembly.resolve`.
 """
 
 from collections.abc import Iterator, Mapping
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -15,29 +14,15 @@ from rlzoo.config.import_guard import resumed_settings
 from rlzoo.config.origins import Origin, is_set_by_user, origin_of
 from rlzoo.config.placeholders import written_values
 from rlzoo.config.settings import Settings, add_settings, set_setting
-from rlzoo.migration.settings import FIRST_GVM
+from rlzoo.migration.defaults import FORMER_DEFAULT_SAMPLER, is_changed_default
+from rlzoo.migration.records import restorable_settings
 from rlzoo.models.checkpoints import data_state, run_state
 from rlzoo.records.cross_version_prompts import began_in_other_version
 from rlzoo.records.record import Record
 from rlzoo.utils.plain_values import leaves, value_at
 
-# The first versions recorded only a part of a Trainer's settings. In these groups, a missing key is
-# not taken for a setting that the version lacked.
-GROUPS_OF_OLD_TRAINERS = ("model", "algo", "sampler", "engine", "trainer")
-# The settings whose default has changed in some version. List no setting that names code, a file
-# or an address, since a checkpoint may be somebody else's.
-CHANGED_DEFAULTS = (
-    *("sizes.max_responses", "sizes.val_every", "data*.min_val_prompts", "data*.skip_totals"),
-    *("data*.tools_column", "data*.template_arguments_column", "data*.image_column"),
-    *("data*.on_bad_row", "eval.*.on_bad_row"),
-    *("datamodule.end_of_turn", "datamodule.loss_keys", "environment.describe_format"),
-    *(f"algo.{name}" for name in ("tis_cap", "head_dtype", "old_logprobs", "max_logprob_gap")),
-    *(f"sampler.{name}" for name in (*FIRST_GVM, "discount")),
-)
 SAMPLER_CLASS = "sampler._target_"
 DEFAULT_SAMPLER = "rlzoo.samplers.Uniform"
-# A resume takes no other class from a checkpoint.
-FORMER_DEFAULT_SAMPLER = "rlzoo.samplers.Auto"
 
 
 def keep_recorded_settings(
@@ -58,14 +43,19 @@ def keep_recorded_settings(
     exact = cfg.get("resume", "exact") == "exact"
     resumed = recorded_settings(checkpoint, state, saved, exact)
     if began_in_other_version(state):
-        if has_changed_default_sampler(cfg, resumed):
-            add_settings(cfg.sampler, resumed["sampler"])
-        for key in changed_defaults(cfg, resumed):
-            set_setting(cfg, key, value_at(resumed, key))
-        if "algo" in cfg and is_lr_unset(cfg) and keys_reading_lr(cfg):
-            if isinstance(lr := recorded_lr(resumed), float):
-                add_settings(cfg, {"lr": lr})
+        keep_changed_defaults(cfg, resumed)
     return resumed
+
+
+def keep_changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Sets the sampler, the keys of `CHANGED_DEFAULTS` and a default `lr` to the recorded ones."""
+    if has_changed_default_sampler(cfg, resumed):
+        add_settings(cfg.sampler, resumed["sampler"])
+    for key in changed_defaults(cfg, resumed):
+        set_setting(cfg, key, value_at(resumed, key))
+    has_default_lr = "algo" in cfg and is_lr_unset(cfg) and keys_reading_lr(cfg)
+    if has_default_lr and isinstance(lr := recorded_lr(resumed), float):
+        add_settings(cfg, {"lr": lr})
 
 
 def changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> Iterator[str]:
@@ -74,10 +64,6 @@ def changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> Iterator[str]
         is_default = is_changed_default(key) and not is_set_by_user(cfg, key)
         if is_default and value_at(resumed, key, value) != value:
             yield key
-
-
-def is_changed_default(key: str) -> bool:
-    return any(fnmatchcase(key, pattern) for pattern in CHANGED_DEFAULTS)
 
 
 def has_changed_default_sampler(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
@@ -98,10 +84,9 @@ def recorded_settings(
     checkpoint: Path, state: dict[str, Any], saved: Record, exact: bool = True
 ) -> dict[str, Any]:
     """Returns a checkpoint's settings, with its `MemoryChoice` under the key "memory"."""
-    settings = resumed_settings(saved.config or saved.settings, checkpoint)
-    if not saved.config and not saved.version:
-        settings = {name: settings.get(name) or {} for name in GROUPS_OF_OLD_TRAINERS}
-    elif not saved.config and not has_data_settings(settings, data_state(state)):
+    stored = saved.config or restorable_settings(saved.settings, saved.version)
+    settings = resumed_settings(stored, checkpoint)
+    if not saved.config and not has_data_settings(settings, data_state(state)):
         settings.pop("data", None)
     memory = run_state(state)["memory"]
     if memory and not exact:

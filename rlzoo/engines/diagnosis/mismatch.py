@@ -307,7 +307,7 @@ class MismatchMonitor:
         if first:
             return limit
         # `self.first` is the first step's mean difference between trainer and engine log-probs. It
-        # can be None, since checkpoints of old rlzoo versions do not store it.
+        # is None if unknown.
         return max(limit, math.inf if self.first is None else LATER_FACTOR * self.first)
 
     def exceeds_limit(self, first: bool) -> bool:

@@ -39,7 +39,8 @@ from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.ledger import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
-from rlzoo.migration.checkpoints import migrate_data_state
+from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
+from rlzoo.migration.component_states import add_supervised_seed
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
@@ -502,6 +503,7 @@ class SFTDataModule(lightning.LightningDataModule):
 
     def state_dict(self) -> dict[str, Any]:
         return {
+            SCHEMA_KEY: SCHEMA,
             "rollout_step": self.rollout_step,
             "fingerprint": self.fingerprint(),
             "seed": self.seed,
@@ -509,13 +511,14 @@ class SFTDataModule(lightning.LightningDataModule):
 
     def load_state_dict(self, state: dict[str, Any], exact: bool = True) -> None:
         migrate_data_state(state)
+        add_supervised_seed(state, self.seed if self._is_seed_given else None)
         now = self.fingerprint()
         before = state["fingerprint"] or {}
         changed = [key for key in before if key in DIGESTS and before[key] != now[key]]
         changes = [f"the {DIGESTS[key]} differ" for key in changed]
         try:
             check_changes(unexplained_changes(changes, state))
-            self._restore_seed(state.get("seed"))
+            self._restore_seed(state["seed"])
         except UserError:
             # A validation continues nothing, so it accepts a checkpoint from other data.
             if self.trainer is None or self.trainer.state.fn != "validate":
@@ -523,17 +526,15 @@ class SFTDataModule(lightning.LightningDataModule):
             return
         self.rollout_step = state["rollout_step"]
 
-    def _restore_seed(self, saved: int | None) -> None:
+    def _restore_seed(self, saved: int) -> None:
         """Restores the seed of a resumed run, so that the order of examples stays the same.
-
-        Older versions saved no seed; their default was 0.
 
         Raises:
             UserError: the user has given a seed that differs from the saved one.
         """
         if not self._is_seed_given:
-            self._set_seed(saved or 0)
-        elif saved not in (None, self.seed):
+            self._set_seed(saved)
+        elif saved != self.seed:
             raise UserError(
                 f"SFTDataModule: seed={self.seed} would change the order of the examples in the"
                 f" resumed run. Pass seed={saved}, the seed that the run started with."

@@ -17,7 +17,7 @@ from lightning.fabric.utilities.data import AttributeDict
 from torch import Tensor, _weights_only_unpickler, serialization
 
 from rlzoo.errors import UnreadableCheckpoint, first_line
-from rlzoo.migration.checkpoints import migrate_best_weights
+from rlzoo.migration.checkpoints import migrate_checkpoint
 from rlzoo.models.serialization.nested import (
     ATTRIBUTE_DICTS,
     Converter,
@@ -121,6 +121,7 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
     """Makes `torch.load` in this thread use `load_safely` for the files of a checkpoint.
 
     Lightning, DeepSpeed and FSDP call `torch.load` in many places, and accept no other reader.
+    What they read is converted to the current format before they see it.
 
     Args:
         checkpoint: the path of a file or a folder, a URL or a stream.
@@ -143,7 +144,7 @@ def libraries_load_safely(checkpoint: Any, *, is_strict: bool) -> AbstractContex
             return original(f, *args, **options)
         state = read(original, f, *args, **options)
         if isinstance(state, dict):
-            migrate_best_weights(state)
+            migrate_checkpoint(state)
         return state
 
     return torch_load.replaced_by(load)

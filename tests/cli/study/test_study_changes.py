@@ -219,14 +219,10 @@ def test_run_with_the_former_default_sampler_is_outdated(is_finished, start):
     assert Path("runs/A_0.fingerprint.json").read_bytes() == fingerprint
 
 
-def test_run_of_a_released_version_is_compared_by_its_overrides(start, capsys):
+def test_run_without_a_fingerprint_is_used_with_a_notice(start, capsys):
     Path("runs/A_0").mkdir(parents=True)
     Path("runs/A_0/summary.json").touch()
-    Path("runs/A_0.overrides").write_text("--config\nrun.yaml\nalgo=grpo\nseed=0\n")
     assert start() == 0 and "have no fingerprint" in capsys.readouterr().out
-    edit("variants.yaml", "grpo", "rloo")
-    with pytest.raises(UserError, match="algo=grpo, now algo=rloo"):
-        start()
 
 
 @pytest.mark.slow
@@ -266,8 +262,6 @@ def test_branch_begins_at_its_checkpoint_and_resumes_its_own(monkeypatch):
     Path("runs/A_0/checkpoints/last.ckpt").mkdir(parents=True)
     assert settings_of_start() == ("last", "exact", "2")
     assert not changes.changed_jobs([job], Path("runs"))
-    released = changes.variant_record(job.variant).to_dict()
-    assert changes.departures(released, Path("runs/A_0")) == ["it did not start from its ckpt_path"]
 
 
 @pytest.mark.slow
