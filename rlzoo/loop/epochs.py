@@ -109,14 +109,26 @@ def restore_epochs(
 
 
 def correct_progress(trainer: Trainer) -> None:
-    """Stops Lightning from treating a resume between epochs as a mid-epoch resume.
+    """Makes a resume between two epochs begin a new epoch, where Lightning would not.
 
     Lightning may mistake such a resume for one in the middle of an epoch. Later checkpoints would
     then have wrong progress counters, and a resume from them would accumulate the microbatches of
     two updates.
+
+    With `max_steps`, it also keeps the batch count of the finished epoch. It would then train on
+    one more batch in that epoch, unless a validation is due, and drop the rest of its rollout step.
     """
     loop = trainer.fit_loop
-    # `vars` avoids a type error: Lightning's declared type for this tracker lacks `processed`.
-    total = vars(loop.epoch_progress.total)
+    # `vars` avoids a type error: Lightning's declared type for these trackers lacks `processed`.
+    total, current = vars(loop.epoch_progress.total), vars(loop.epoch_progress.current)
     if loop.restarted_mid_epoch and total["processed"] == total["ready"]:
         loop.reset_restart_stage()
+    if not trainer.is_last_batch or loop.epoch_loop.restarted_on_train_batch_end:
+        return
+    # Lightning itself finishes an epoch whose checkpoint it saved in the final validation.
+    if total["processed"] < total["started"] and trainer.enable_validation:
+        return
+    for counters in (total, current):
+        counters |= dict.fromkeys(counters, max(counters["started"], counters["processed"]))
+    loop.on_iteration_done()
+    loop.epoch_loop.on_iteration_done()
