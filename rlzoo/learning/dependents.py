@@ -21,6 +21,8 @@ WITHOUT_GRADIENT = {
 # These methods read only the dtype, device or shape of their argument.
 CONVERSIONS = {Tensor.to, Tensor.type_as, Tensor.expand_as, Tensor.view_as, Tensor.reshape_as}
 TO_PYTHON = {Tensor.numpy, Tensor.__array__, Tensor.tolist}
+# The names of the functions that multiply or divide their arguments, without underscores.
+PRODUCTS = {"mul", "multiply", "div", "divide", "rdiv", "matmul", "dot", "einsum"}
 
 
 class Dependents(TorchFunctionMode):
@@ -28,7 +30,8 @@ class Dependents(TorchFunctionMode):
 
     It changes no tensor. `source.requires_grad_()` would let autograd find them, but would break
     code that takes the source for a constant, such as `source.numpy()` or a running mean. Code
-    under `torch.compile` is not recorded.
+    under `torch.compile` is not recorded. Nor is a product with a trainable tensor, where the
+    source serves as a constant weight.
     """
 
     def __init__(self, source: Tensor) -> None:
@@ -60,6 +63,10 @@ class Dependents(TorchFunctionMode):
         """Returns whether to track the outputs of this torch call as depending on its inputs."""
         if torch.compiler.is_compiling():
             return False
+        if getattr(func, "__name__", "").strip("_") in PRODUCTS:
+            factors = [x for x in float_tensors(args) if x not in self]
+            if any(factor.requires_grad for factor in factors):
+                return False
         return torch.is_grad_enabled() and func not in WITHOUT_GRADIENT
 
 

@@ -74,6 +74,7 @@ class RolloutLoop(RolloutWiring):
         """
         algo = self.algo
         while True:
+            self.unoptimized.check()
             # At the start of an epoch, the sampler's own hook has already done this.
             self.stream.ensure_budgets()
             with self.step_metrics.recording(), self.checks.watching():

@@ -18,7 +18,7 @@ from rlzoo.learning.traits import updates_per_step
 from rlzoo.logs.ledger import IdleMeter
 from rlzoo.loop.checks.engine_checks import EngineChecks, NoLogprobCheck
 from rlzoo.loop.checks.hook_checks import has_validation_hooks
-from rlzoo.loop.checks.mistakes.hook_names import warn_of_own_temperature
+from rlzoo.loop.checks.mistakes.hook_names import check_own_temperature
 from rlzoo.loop.checks.parts import check_parts
 from rlzoo.loop.checks.requirement_checks import RequirementChecks
 from rlzoo.loop.checks.step_checks import StepChecks
@@ -74,7 +74,7 @@ class RolloutWiring(LoopCallback["RolloutData", "PolicyAlgorithm"]):
     def attach(self, trainer: Trainer) -> None:
         super().attach(trainer)
         algo = cast("PolicyAlgorithm", trainer.lightning_module)
-        warn_of_own_temperature(algo, vars(trainer)["datamodule"].temperature)
+        check_own_temperature(algo, vars(trainer)["datamodule"].temperature)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         earlier = getattr(self, "run", None)

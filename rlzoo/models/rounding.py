@@ -105,7 +105,7 @@ class Tolerance:
 
 
 def fail_check(message: str, error: type[Exception] = UserError) -> None:
-    """Raises an error for a failed numerical check, or only warns if `RLZOO_CHECKS=warn`.
+    """Raises an error for a failed check, or only warns if `RLZOO_CHECKS=warn`.
 
     It is for checks that have no fallback.
 

@@ -19,7 +19,6 @@ from torch import Tensor
 
 from rlzoo.algos import PolicyAlgorithm
 from rlzoo.errors import UserError
-from rlzoo.loop.checks.mistakes import logged_mistakes
 from rlzoo.loop.supervised import SFT
 from rlzoo.testing import (
     advisory_laws,
@@ -191,7 +190,7 @@ def train_and_probe(
         findings.broken[law] = [" ".join(filter(None, sentences))]
         return None
     finally:
-        for mistake, message in logged_mistakes(algo).items():
+        for mistake, message in algo.warn_once.mistakes().items():
             findings.add(mistake.law, message)
     return run
 
@@ -231,8 +230,8 @@ def run_probes(
     for law, check in checks:
         if law in findings.skip:
             continue
-        # Discard the warnings that a check in `ADVISORY` triggers. Those checks must never make
-        # `check_algorithm` fail, and a logged warning of type `Mistake` would do so.
+        # Discard the mistakes that a check in `ADVISORY` triggers. Those checks must never make
+        # `check_algorithm` fail, and a reported `Mistake` would do so.
         undo_warnings = mock.patch.dict(algo.warn_once.kinds) if law in ADVISORY else nullcontext()
         with findings.judging(law), undo_warnings:
             check()

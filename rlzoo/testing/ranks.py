@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import torch
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 
-from rlzoo.loop.checks.mistakes import logged_mistakes
 from rlzoo.strategies import FSDP, ddp
 from rlzoo.strategies.deepspeed import DeepSpeed
 from rlzoo.testing.findings import BrokenLaw, Undecided, describe_error
@@ -153,5 +152,5 @@ def train_rank(subject: Subject, strategy: str, folder: Path) -> Outcome:
         outcome = Outcome(loop.final_weights, [])
     except Exception as error:  # The class under test may raise any exception.
         outcome = Outcome({}, [describe_error(error)])
-    warnings = [text for mistake, text in logged_mistakes(algo).items() if mistake.law == "ranks"]
-    return outcome._replace(problems=[*warnings, *outcome.problems])
+    mistakes = [text for x, text in algo.warn_once.mistakes().items() if x.law == "ranks"]
+    return outcome._replace(problems=[*mistakes, *outcome.problems])

@@ -89,7 +89,9 @@ class Subject:
     def build(self) -> PolicyAlgorithm:
         seed_everything(0, verbose=False)
         arguments = state.copy_values(self.arguments)
-        return self.cls(arguments.pop("policy", "tiny"), **arguments)
+        algo = self.cls(arguments.pop("policy", "tiny"), **arguments)
+        algo.warn_once.stops_at_mistakes = False
+        return algo
 
     def build_data(self, algo: PolicyAlgorithm) -> RolloutDataModule:
         added = max(0, algo.smallest_group - min(GROUP_SIZES))

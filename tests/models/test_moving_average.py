@@ -10,7 +10,6 @@ from lightning.pytorch.plugins import MixedPrecision
 
 from rlzoo import GRPO, RolloutDataModule
 from rlzoo.errors import UserError
-from rlzoo.loop.checks.mistakes import logged_mistakes
 from rlzoo.models.frozen import FrozenModels, full_weight, lasting_weights
 from rlzoo.testing.ranks import STRATEGIES
 from tests.conftest import make_tiny_model
@@ -93,7 +92,7 @@ def no_reward(completions, **columns):
 
 def average_and_resume(rank, port, strategy, model, checkpoint):
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), LOCAL_RANK=str(rank))
-    os.environ.update(WORLD_SIZE="2", DS_ACCELERATOR="cpu")
+    os.environ.update(WORLD_SIZE="2", DS_ACCELERATOR="cpu", RLZOO_CHECKS="warn")
     expected = None
     for epochs, ckpt_path in ((2, None), (3, checkpoint)):
         seed_everything(0)
@@ -120,7 +119,7 @@ def average_and_resume(rank, port, strategy, model, checkpoint):
     assert algo.rollout_step == 2 and not expected.equal(expected.bfloat16().float())
     if rank == 0:
         assert algo.frozen.averages["ref"][KEY].equal(expected)
-        assert [*logged_mistakes(algo)] == [("parameters", "forgotten")]
+        assert [*algo.warn_once.mistakes()] == [("parameters", "forgotten")]
 
 
 @pytest.mark.slow

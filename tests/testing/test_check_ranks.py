@@ -65,7 +65,7 @@ def test_further_models_work_with_every_strategy(strategies):
 @pytest.mark.parametrize(
     "cls, hook", [(mistakes.RankDependent, "select"), (mistakes.RankNoise, "compute_advantages")]
 )
-def test_run_warns_of_ranks_that_differ(cls, hook):
+def test_ranks_that_differ_are_found(cls, hook):
     with pytest.raises(
         AssertionError, match=f"{hook} returned different results on different ranks"
     ):

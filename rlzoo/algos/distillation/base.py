@@ -1,6 +1,5 @@
 """The base class of the distillation algorithms, with the loss on next-token distributions."""
 
-import logging
 from typing import Annotated, Any, Literal
 
 import torch
@@ -17,12 +16,11 @@ from rlzoo.algos.distillation.divergence import (
 from rlzoo.algos.distillation.teacher_passes import TeacherInput, teacher_states
 from rlzoo.learning.losses import LossOutput, token_level, zero_without_advantage
 from rlzoo.models.logprobs import response_hidden, response_scores, scatter
+from rlzoo.models.rounding import fail_check
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch, Rollouts
 from rlzoo.utils.introspection import checks_arguments
 from rlzoo.utils.values import AtLeast1
-
-log = logging.getLogger(__name__)
 
 
 @checks_arguments
@@ -80,7 +78,7 @@ class Distillation(PolicyAlgorithm):
         self.top_k_of = top_k_of
         is_replaced = type(self).token_divergence is not Distillation.token_divergence
         if is_replaced and divergence == "sampled":
-            log.warning(
+            fail_check(
                 f"{type(self).__name__}.token_divergence has no effect with"
                 " algo.divergence=sampled. Set algo.divergence=reverse, forward or mixed."
             )

@@ -11,6 +11,7 @@ from rlzoo import GRPO, RolloutDataModule
 from rlzoo.algos.base.correction import resolve_auto_cap
 from rlzoo.algos.base.needs import ignores
 from rlzoo.config.composition import compose_config
+from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
 from rlzoo.loop.supervised.sft import SFT
 from rlzoo.models.checkpoints import run_state
@@ -106,6 +107,14 @@ def test_loss_that_leaves_the_weights_out_is_named(name, caplog):
     resolve_auto_cap(algo, "bfloat16", prefetches=False)
     zoo.gradient(algo, recorded_rollouts((2,), longest=4))
     assert ("ignored the importance weights" in caplog.text) == is_left_out
+
+
+@pytest.mark.slow
+def test_loss_that_leaves_out_the_weights_of_a_given_cap_is_refused():
+    algo = zoo.build("grpo", tis_cap=2.0)
+    algo.total_loss = LOSSES["total"][1]
+    with pytest.raises(UserError, match="ignored the importance weights"):
+        zoo.gradient(algo, recorded_rollouts((2,), longest=4))
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from rlzoo.algos.base.needs import Needs, declared_needs
 from rlzoo.algos.distillation import OPD
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.signatures import signature_of
+from rlzoo.errors import UserError
 from rlzoo.learning.losses import LossOutput
 from rlzoo.utils.values import fits
 from tests.helpers.recorded import judged, recorded_rollouts
@@ -191,6 +192,8 @@ CONSTANT_TERMS = {
     "number": lambda entropy, logprobs: float(entropy.numpy().max()) * logprobs,
     "shape": lambda entropy, logprobs: torch.ones_like(entropy) + entropy.new_zeros(1),
     "no_grad": without_gradient,
+    "weight": lambda entropy, logprobs: (1 + entropy) * logprobs.exp(),
+    "divisor": lambda entropy, logprobs: logprobs / (1 + entropy),
 }
 
 
@@ -201,11 +204,13 @@ class OwnTerm(GRPO):
         return LossOutput((batch.weights * term).sum(), metrics)
 
 
-def entropy_warnings(algo, caplog):
-    """Of two rollout steps."""
-    for _ in range(2):
+def is_entropy_refused(algo):
+    try:
         gradient(algo, judged(recorded_rollouts((2,)), [1.0, 0.0]))
-    return [message for message in caplog.messages if "entropy_gradient = True" in message]
+    except UserError as error:
+        assert "entropy_gradient = True" in str(error)
+        return True
+    return False
 
 
 def with_term(term, **options):
@@ -217,29 +222,29 @@ def with_term(term, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*TRAINED_TERMS, *CONSTANT_TERMS])
-def test_loss_term_in_an_entropy_without_gradient_is_named(name, caplog):
-    messages = entropy_warnings(with_term((TRAINED_TERMS | CONSTANT_TERMS)[name]), caplog)
-    assert ["OwnTerm" in x for x in messages] == ([True] if name in TRAINED_TERMS else [])
+def test_loss_term_in_an_entropy_without_gradient_is_refused(name):
+    algo = with_term((TRAINED_TERMS | CONSTANT_TERMS)[name])
+    assert is_entropy_refused(algo) == (name in TRAINED_TERMS)
 
 
 @pytest.mark.slow
-def test_entropy_with_gradient_is_not_named(caplog):
-    assert not entropy_warnings(with_term(TRAINED_TERMS["bonus"], entropy_coef=0.1), caplog)
+def test_entropy_with_gradient_is_not_refused():
+    assert not is_entropy_refused(with_term(TRAINED_TERMS["bonus"], entropy_coef=0.1))
 
 
 @pytest.mark.slow
-def test_entropy_coef_raised_from_zero_is_named(caplog):
+def test_entropy_coef_raised_from_zero_is_refused():
     algo = build("grpo", max_logprob_gap=1e9)
-    assert not entropy_warnings(algo, caplog)
+    assert not is_entropy_refused(algo)
     algo.entropy_coef = 0.1
-    assert len(entropy_warnings(algo, caplog)) == 1
+    assert is_entropy_refused(algo)
 
 
 @pytest.mark.slow
 @pytest.mark.sweep("grpo", "ppo")
 @pytest.mark.parametrize("name", NAMES)
-def test_no_algorithm_trains_on_a_constant_entropy(name, caplog):
-    assert not entropy_warnings(build(name, max_logprob_gap=1e9), caplog)
+def test_no_algorithm_trains_on_a_constant_entropy(name):
+    assert not is_entropy_refused(build(name, max_logprob_gap=1e9))
 
 
 @pytest.mark.slow
@@ -261,7 +266,8 @@ def test_declared_entropy_gradient_trains_as_the_entropy_bonus_does(name, option
         return LossOutput(loss_sum + OwnBonus.auxiliary_loss(self, scores, batch).loss_sum, metrics)
 
     monkeypatch.setattr(kind, "total_loss", with_bonus)
-    assert not torch.allclose(gradient_with(), expected, atol=1e-5)
+    with pytest.raises(UserError, match="entropy_gradient = True"):
+        gradient_with()
     monkeypatch.setattr(kind, "entropy_gradient", True)
     torch.testing.assert_close(gradient_with(), expected)
 

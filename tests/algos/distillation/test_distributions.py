@@ -201,13 +201,13 @@ def test_own_divergence_gets_the_other_models():
     )
 
 
-def test_mistakes_of_an_own_divergence_are_named(caplog):
+def test_mistakes_of_an_own_divergence_are_named():
     class Mean(OPD):
         def token_divergence(self, student, teacher):
             return (student - teacher).mean()
 
-    Mean("tiny")
-    assert "Mean.token_divergence has no effect with algo.divergence=sampled" in caplog.text
+    with pytest.raises(UserError, match="Mean.token_divergence has no effect with algo.divergence"):
+        Mean("tiny")
     algo = build("opd", divergence="reverse")
     algo.__class__ = Mean
     with pytest.raises(UserError, match="one value per position"):

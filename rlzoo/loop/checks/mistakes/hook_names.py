@@ -2,14 +2,15 @@
 
 import inspect
 import re
+from collections.abc import Iterable
 from difflib import get_close_matches
 
 from lightning import Callback, LightningModule
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
+from rlzoo.algos.base.run_warnings import Mistake
 from rlzoo.utils.overriding import added_classes
-from rlzoo.utils.used_names import names_used_by
+from rlzoo.utils.used_names import names_in_user_code, names_used_by
 
 MICROBATCH_HOOKS = ("score_batch", "policy_scores", "total_loss", "policy_loss", "auxiliary_loss")
 HOOKS = (
@@ -44,27 +45,28 @@ SAMPLER_HOOKS = ("choose", "allocate", "observe", "keep", "weigh")
 MIN_SIMILARITY = 0.87
 
 
-def warn_of_own_temperature(algo: PolicyAlgorithm, temperature: float) -> None:
-    """Warns if a subclass sets `self.temperature`, which rlzoo is about to overwrite.
+def check_own_temperature(algo: PolicyAlgorithm, temperature: float) -> None:
+    """Reports a subclass that sets `self.temperature`, which rlzoo is about to overwrite.
 
     It is called before the data module's sampling temperature replaces the default of 1.
     """
     is_replaced = "temperature" in algo.from_data and algo.temperature not in (1.0, temperature)
-    # Do not warn for an algorithm that is already built: its temperature was set by an earlier fit,
-    # not by the user.
+    # The temperature of an algorithm that is already built was set by an earlier fit.
     if is_replaced and not algo.is_built:
-        warn_of_mistake(
-            algo,
+        algo.warn_once.report_mistake(
             Mistake("hooks", "temperature"),
             f"{type(algo).__name__} sets self.temperature={algo.temperature}, which rlzoo"
             f" overwrites with the sampling temperature, {temperature}. Rename the attribute.",
         )
 
 
-def warn_of_misnamed_hooks(algo: PolicyAlgorithm) -> None:
-    for name, hook in misnamed_hooks(algo).items():
-        message = f"{type(algo).__name__}.{name} {describe_misnamed(hook)}"
-        warn_of_mistake(algo, Mistake("hooks", name), message)
+def check_hook_names(algo: PolicyAlgorithm, callbacks: Iterable[Callback]) -> None:
+    for name, hook in misnamed_hooks(algo, callbacks).items():
+        algo.warn_once.report_mistake(
+            Mistake("hooks", name),
+            f"{type(algo).__name__}.{name} {describe_misnamed(hook)} If the method is not meant"
+            " to be a hook, rename it.",
+        )
 
 
 def describe_misnamed(hook: str) -> str:
@@ -81,19 +83,22 @@ def describe_misnamed(hook: str) -> str:
     )
 
 
-def misnamed_hooks(algo: PolicyAlgorithm) -> dict[str, str]:
+def misnamed_hooks(algo: PolicyAlgorithm, callbacks: Iterable[Callback] = ()) -> dict[str, str]:
     """Maps each method that looks like a misnamed hook to the hook that was probably meant.
 
     Such a method has a name similar to a hook's, or the name of a callback's or sampler's hook. It
-    counts as a helper, and is left out, if the classes call it or also define the real hook.
+    counts as a helper, and is left out, if the classes or a user's callback call it, or if the
+    classes also define the real hook.
     """
+    owners = [cls for callback in callbacks for cls in added_classes(callback)]
+    used_by_callbacks = {name for cls in owners for name in names_in_user_code(cls)}
     classes = added_classes(algo)
     misnamed = {}
     for cls in classes:
         bases = (*cls.__mro__[1:], *PolicyAlgorithm.__mro__)
         for name, member in vars(cls).items():
             is_new = not any(name in vars(base) for base in bases)
-            if not inspect.isfunction(member) or not is_new:
+            if not inspect.isfunction(member) or not is_new or name in used_by_callbacks:
                 continue
             is_of_others = name in CALLBACK_HOOKS or name in SAMPLER_HOOKS
             hook = name if is_of_others else similar_hook(name)

@@ -1,8 +1,4 @@
-"""Converts the results of an algorithm's hooks, and checks their shapes and that ranks agree.
-
-A result that cannot be trained on raises an error. A result that can be, but is probably not what
-was intended, logs a warning.
-"""
+"""Converts the results of an algorithm's hooks, and checks their shapes and that ranks agree."""
 
 from __future__ import annotations
 
@@ -14,10 +10,10 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.algos.base.run_warnings import Mistake
 from rlzoo.errors import UserError
 from rlzoo.learning.advantages import as_credit
 from rlzoo.learning.selection import Selection
-from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
 from rlzoo.types import Credit, Rollouts
 from rlzoo.types.conversion import (
     as_integers,
@@ -56,9 +52,8 @@ def checked_selection(algo: PolicyAlgorithm, result: Any, count: int) -> Selecti
         mask = as_numbers(result, source).cpu().flatten()
         if mask[count:].any() or mask.isnan().any():
             raise UserError(message)
-        # Programs for released versions may rely on any number other than 0 counting as True.
         if len(mask) != count or (mask != mask.bool()).any():
-            warn_of_mistake(algo, Mistake("hooks", "select"), message)
+            algo.warn_once.report_mistake(Mistake("hooks", "select"), message)
         return mask.bool()
     items = [*result]
     if all(map(is_index_list, items)):
@@ -157,16 +152,16 @@ def check_token_values(algo: PolicyAlgorithm, rollouts: Rollouts, credit: Credit
 
 
 def compare_selections(algo: PolicyAlgorithm, groups: Sequence[Sequence[int]]) -> None:
-    """Warns if `select` chose different responses on different ranks. All ranks must call it."""
+    """Checks that `select` chose the same responses on all ranks. All ranks must call it."""
     if world()[1] == 1 or not overrides(algo, "select"):
         return
     first, *others = all_gather([[int(i) for i in group] for group in groups])
     if any(other != first for other in others):
-        warn_of_ranks(algo, "select")
+        report_differing_ranks(algo, "select")
 
 
 def compare_advantages(algo: PolicyAlgorithm, credit: Credit) -> None:
-    """Warns if the ranks have computed different advantages. All ranks must call it."""
+    """Checks that the ranks have computed the same advantages. All ranks must call it."""
     if world()[1] == 1:
         return
     advantages = credit.advantages
@@ -175,7 +170,7 @@ def compare_advantages(algo: PolicyAlgorithm, credit: Credit) -> None:
     first, *others = (torch.tensor(x, dtype=torch.float32) for x in all_gather(sums))
     tolerance = RANK_TOLERANCE * float(first.nan_to_num().abs().max()) + 1e-6
     if any((other - first).abs().gt(tolerance).any() for other in others):
-        warn_of_ranks(algo, "compute_advantages")
+        report_differing_ranks(algo, "compute_advantages")
 
 
 def weighted_sum(values: Tensor) -> float:
@@ -184,9 +179,8 @@ def weighted_sum(values: Tensor) -> float:
     return float((flat * torch.arange(len(flat)).cos()).sum())
 
 
-def warn_of_ranks(algo: PolicyAlgorithm, hook: str) -> None:
-    warn_of_mistake(
-        algo,
+def report_differing_ranks(algo: PolicyAlgorithm, hook: str) -> None:
+    algo.warn_once.report_mistake(
         Mistake("ranks", hook),
         f"{type(algo).__name__}.{hook} returned different results on different ranks. This makes"
         " the update incorrect, because each rank trains on its slice of a result that all ranks"

@@ -1,4 +1,4 @@
-"""Warns if a hook edits weights, since ZeRO overwrites them from its float32 copy."""
+"""Finds hooks that edit weights in vain, since ZeRO overwrites them from its float32 copy."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
-from rlzoo.loop.checks.mistakes import Mistake, warn_of_mistake
+from rlzoo.algos.base.run_warnings import Mistake
 from rlzoo.utils.ranks import all_gather
 
 # To detect edits, about this many evenly spaced weights are sampled from each ZeRO partition.
@@ -46,8 +46,7 @@ class EditWatch:
         is_edited = not sample(self.updates.model_shards).equal(self.weights)
         is_lost = is_edited and sample(self.updates.shards).equal(self.copies)
         if any(all_gather(is_lost)):
-            warn_of_mistake(
-                self.algo,
+            self.algo.warn_once.report_mistake(
                 Mistake("ranks", "weights"),
                 "A hook changed trainable weights, but ZeRO keeps its own copy and will overwrite"
                 " the change in the next optimizer step. Use strategy=fsdp or ddp, or change the"
