@@ -306,6 +306,9 @@ def derived_columns(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> d
         "verdict": pyarrow.array(verdict_names(rollouts), pyarrow.string()),
         "length": pyarrow.array(rollouts.lengths.tolist(), pyarrow.int64()),
     }
+    logged = [texts or {} for texts in rollouts.logged_texts]
+    for name in sorted({name for texts in logged for name in texts}):
+        columns[f"extra/{name}"] = pyarrow.array([x.get(name) for x in logged], pyarrow.string())
     if rollouts.selected is not None and rollouts.advantages is None:
         columns[REUSED] = pyarrow.array(rollouts.selected.tolist(), pyarrow.bool_())
     if any(episode is not None for episode in rollouts.episodes):

@@ -93,6 +93,8 @@ Columns of rollout files:
       response; 0 if the response does not train, and otherwise NaN if the loss uses no advantages
     length: the number of tokens that the policy generated
     truncated: whether the response reached the length limit
+    stopped_in_thought: with stop strings, whether one of them ended the response inside a thought
+    extra/NAME: text that a reward function passed to `log_extra`
     prompt_ids response_ids: token ids
     sampler_logprobs: the engine's log-prob of each generated token
     logprob_gap: >-

@@ -146,6 +146,8 @@ sections:
       meaning: fraction of responses that reached the length limit
       curves:
         truncated: {panel: No training signal, label: truncated responses, position: 3}
+    - names: [stopped_in_thought]
+      meaning: with stop strings, the fraction of responses that one of them ended inside a thought
     - names: [length/mean, length/max]
       meaning: length in tokens
       curves:

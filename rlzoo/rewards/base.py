@@ -48,6 +48,9 @@ class Scores(NamedTuple):
     # Additional named scores, such as those of each reward function. Each is unweighted and [N]
     # float32. NaN means that a score does not apply.
     parts: Mapping[str, Tensor] = {}
+    # [N] named texts that are stored with each response in the rollout files, such as those that a
+    # TRL function passes to `log_extra`. An empty sequence means None for all.
+    logged_texts: Sequence[Mapping[str, str] | None] = ()
 
 
 class Reward(Protocol):

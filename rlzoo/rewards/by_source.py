@@ -166,12 +166,15 @@ class RewardBySource(WeightedReward):
             scores = self.rewards[source].total(subtable)
             rewards[rows] = scores.rewards
             table.verdicts[rows] = scores.verdicts
-            for i, answer in zip(rows, scores.answers, strict=True):
+            for i, answer, texts in zip(rows, scores.answers, scores.logged_texts, strict=True):
                 table.answers[i] = answer
+                table.logged_texts[i] = texts
             for name, values in subtable.values.items():
                 table.column(self.label(source, name))[rows] = values
         self.collect_problems(table)
-        return Scores(rewards, table.verdicts, table.answers, dict(table.values))
+        return Scores(
+            rewards, table.verdicts, table.answers, dict(table.values), table.logged_texts
+        )
 
     def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
         rewards = super().weighted_sum(columns, count)

@@ -222,7 +222,7 @@ def check_scores(returned: Any, prompts: Sequence[Prompt], name: str) -> Scores:
             f" unverifiable) and answers are optional. It returned {returned!r:.100}:"
             f" {one_line(error)}."
         ) from None
-    return Scores(rewards, verdicts, answers, parts)
+    return Scores(rewards, verdicts, answers, parts, scores.logged_texts)
 
 
 @dataclass(eq=False)
@@ -237,6 +237,8 @@ class ScoreTable:
         count = len(self.prompts)
         self.texts = [""] * count
         self.truncated = [False] * count
+        # Whether a stop string ended each response inside a thought.
+        self.stopped_in_thought = [False] * count
         # The token ids of each response, or an empty tensor if they are unknown.
         self.token_ids = [torch.zeros(0, dtype=torch.float32)] * count
         # The next three lists are filled only for episodes, such as those with tools or a user's
@@ -259,6 +261,7 @@ class ScoreTable:
         # score, or if a failed episode was left out of its group.
         self.excluded = torch.zeros(count, dtype=torch.bool)
         self.answers: list[str | None] = [None] * count
+        self.logged_texts: list[Mapping[str, str] | None] = [None] * count
         # Maps each reward function's name to its scores, [N] float32. NaN means that there is no
         # score. Further entries hold a function's extra metrics, flags for its failures, and the
         # reward from the user's agent program.
@@ -304,8 +307,8 @@ class ScoreTable:
     def keep(self, indices: Sequence[int]) -> None:
         """Keeps only the responses at `indices`. The others must not have been scored."""
         rows = torch.tensor(indices, dtype=torch.long)
-        texts = ("texts", "messages", "transcripts", "answers")
-        failures = ("failed_episodes", "failed_parts")
+        texts = ("texts", "messages", "transcripts", "answers", "logged_texts")
+        failures = ("failed_episodes", "failed_parts", "stopped_in_thought")
         for name in ("prompts", "truncated", "token_ids", "environments", *failures, *texts):
             column = getattr(self, name)
             setattr(self, name, [column[i] for i in indices])

@@ -6,12 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from torch import Tensor
-
 from rlzoo.errors import UserError
-from rlzoo.rewards.base import Verdict
 from rlzoo.rewards.by_source import RewardBySource
-from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.correctness_source import is_guess
 from rlzoo.rewards.declaration import declared, is_verifier
 from rlzoo.rewards.inference import announce_choice
@@ -23,11 +19,12 @@ from rlzoo.rewards.smoke_checks import (
     GROUP_SIZES,
     made_up_table,
     only_ranks,
-    set_text,
+    score_texts,
     try_groups,
     try_part,
 )
 from rlzoo.rewards.weighted import WeightedReward
+from rlzoo.rewards.whole_text import check_whole_text
 from rlzoo.types import Prompt
 from rlzoo.types.sources import naming_source
 from rlzoo.utils.overriding import effective_class
@@ -207,6 +204,8 @@ def check_parts(
     for name, part in reward.parts.items():
         if not prompts or part.declaration.limits_itself:
             continue
+        if not has_tools and part.declaration.convention == "verl" and not reward.whole_text:
+            check_whole_text(reward, name, prompts[0], group_sizes[0])
         if name in reward.grouped:
             try_groups(reward, name, prompts, group_sizes, has_tools)
             if only_ranks(reward, name, prompts[0], group_sizes[0], has_tools):
@@ -215,8 +214,6 @@ def check_parts(
             try_part(reward, name, table)
         if not has_tools and prompts[0].opens_think:
             check_opening_tag(reward, name, prompts[0], group_sizes[0])
-        if not has_tools and part.declaration.convention == "verl" and not reward.whole_text:
-            check_whole_text(reward, name, prompts[0], group_sizes[0])
     try_lazy_policies(reward, table.prompts, group_sizes[0], instances)
     for instance in instances:
         environment.release(instance)
@@ -245,46 +242,6 @@ def check_get_reward(reward: WeightedReward, instances: Sequence[Any], environme
             f"The reward does not include {method}. To add the environment's reward, list it with"
             ' the other rewards: reward=["environment", ...] in Python, or'
             " 'reward=[environment,...]'. To use only that reward, set reward=environment."
-        )
-
-
-def score_texts(
-    reward: WeightedReward, name: str, prompt: Prompt, texts: Sequence[str], group_size: int
-) -> Tensor:
-    """Scores made-up responses with one reward function, and returns [len(texts)] scores.
-
-    The part is told that all of them are correct.
-    """
-    num_added = -len(texts) % group_size if name in reward.grouped else 0
-    table = ScoreTable([prompt] * (len(texts) + num_added))
-    for i, text in enumerate([*texts, *[texts[0]] * num_added]):
-        set_text(table, i, text)
-    table.verdicts[:] = int(Verdict.RIGHT)
-    reward.score_part(table, range(len(table.texts)), name, lambda done: None)
-    return table.column(name)[: len(texts)]
-
-
-def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_size: int) -> None:
-    """Warns if a verl function gives correct answers the same low score as an empty response.
-
-    The reference answer is tried in the usual formats. Such a function may expect the prompt before
-    the response.
-    """
-    formats = (
-        "",
-        r"\boxed{{{}}}",
-        "#### {}",
-        "Answer: {}",
-        "<think>So.</think><answer>{}</answer>",
-    )
-    texts = [text.format(prompt.answer) for text in formats]
-    scores = score_texts(reward, name, prompt, texts, group_size)
-    if (scores == scores[0]).all() and scores[0] < 1:
-        log.warning(
-            f"The reward {reward.parts[name].name} returns {scores[0]:g} for an empty response and"
-            f" for synthetic responses such as {texts[1]!r:.60}. If it looks for the end of the"
-            " prompt, such as `Assistant:`, as reward functions for older verl forks do, set"
-            " reward.whole_text=true."
         )
 
 

@@ -99,16 +99,35 @@ def logged_name(name: str, parts: Collection[str] = ()) -> str:
     return f"logged_{name.replace('.', '_')}" if is_reserved else name
 
 
-def logged_column(name: str, values: Any, count: int, warn_once: WarnOnce) -> dict[str, Tensor]:
-    """Returns logged values as a named [count] column. If they do not fit, it warns instead."""
-    try:
-        return {logged_name(name): to_numbers(values).flatten().expand(count)}
-    except (TypeError, ValueError, RuntimeError):
-        warn_once(
-            f"The reward logs {name!r}, but it is not stored. Logged values must be numbers, one"
-            " per response."
-        )
-        return {}
+class LoggedValues:
+    """Collects the numbers and texts that a reward function logs for `count` responses."""
+
+    def __init__(self, count: int, warn_once: WarnOnce) -> None:
+        self.count = count
+        self.warn_once = warn_once
+        self.numbers: dict[str, Tensor] = {}
+        self.texts: list[dict[str, str]] = [{} for _ in range(count)]
+
+    def add(self, column: str, values: Any) -> None:
+        """Stores a value for each response, or a number for all. Otherwise it logs a warning."""
+        with suppress(TypeError, ValueError, RuntimeError):
+            self.numbers[logged_name(column)] = to_numbers(values).flatten().expand(self.count)
+            return
+        values = values.tolist() if hasattr(values, "tolist") else values
+        if not isinstance(values, list | tuple) or len(values) != self.count:
+            self.warn_once(
+                f"The reward logs {column!r}, but it is not stored. Log a list with one value per"
+                " response."
+            )
+            return
+        for texts, value in zip(self.texts, values, strict=True):
+            if value is not None:
+                # A Parquet file cannot hold a lone surrogate.
+                texts[column] = str(value).encode(errors="replace").decode()
+
+    def scores(self, rewards: Any) -> Scores:
+        verdicts: Any = None
+        return Scores(rewards, verdicts, parts=self.numbers, logged_texts=self.texts)
 
 
 @dataclass
@@ -171,13 +190,10 @@ def call_trl(
     Args:
         sparse_columns: columns that the function gets even if none of these rows has them.
     """
-    logged: dict[str, Tensor] = {}
-
-    def log_extra(column: str, values: Sequence[Any]) -> None:
-        logged.update(logged_column(column, values, len(texts), warn_once))
+    logged = LoggedValues(len(texts), warn_once)
 
     def log_metric(name: str, value: float) -> None:
-        log_extra(name, [value])
+        logged.add(name, [value])
 
     rows = [*map(columns_of, prompts)]
     is_for_swift = declaration.guess.is_for_swift
@@ -189,7 +205,7 @@ def call_trl(
     names = dict.fromkeys(name for row in (*rows, sparse_columns) for name in row)
     keywords: dict[str, Any] = {name: [row.get(name) for row in rows] for name in names} | {
         "trainer_state": trainer_state,
-        "log_extra": log_extra,
+        "log_extra": logged.add,
         "log_metric": log_metric,
     }
     keywords |= named_images(function, prompts)
@@ -202,7 +218,6 @@ def call_trl(
     if takes_swift_arguments:
         # A trajectory of ms-swift is a list of samples, and an episode is a single sample.
         keywords["trajectory_inputs"] = {row["request_id"]: [row] for row in rows}
-    verdicts: Any = None
 
     def call(as_chats: bool | None) -> Any:
         arguments = keywords | conversations(prompts, texts, messages, as_chats)
@@ -216,7 +231,7 @@ def call_trl(
         may_be_single = is_singular or ALL_RESPONSES.isdisjoint(declaration.keywords)
         return call_all(function, [arguments], USE_PER_RESPONSE if may_be_single else "")[0]
 
-    return Scores(form.call(call), verdicts, parts=logged)
+    return logged.scores(form.call(call))
 
 
 def call_per_response(
@@ -512,11 +527,10 @@ def call_openrlhf(
     }
     (returned,) = call_all(function, [columns | named_group_ids(function, group_ids)])
     result = returned if isinstance(returned, Mapping) else {"rewards": returned}
-    verdicts: Any = None
-    logged: dict[str, Tensor] = {}
+    logged = LoggedValues(len(texts), warn_once)
     for name, values in (result.get("extra_logs") or {}).items():
-        logged |= logged_column(name, values, len(texts), warn_once)
-    return Scores(result["rewards"], verdicts, parts=logged)
+        logged.add(name, values)
+    return logged.scores(result["rewards"])
 
 
 def named_group_ids(function: Callable[..., Any], group_ids: Sequence[int]) -> dict[str, Any]:

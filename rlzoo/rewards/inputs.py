@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from rlzoo.rewards.math.extraction import BEGIN, END, begins_thoughts
 from rlzoo.types import Prompt
 from rlzoo.types.images import vision
 
@@ -53,6 +54,15 @@ def without_stop(text: str, stop_strings: Sequence[str]) -> str:
     string = text[start:end].strip()
     closes = CLOSING.match(string) or (string in PAIRED and text.count(string, 0, start) % 2)
     return text[: end if closes else start]
+
+
+def is_stopped_in_thought(prompt: Prompt, text: str, stop_strings: Sequence[str]) -> bool:
+    """Returns whether a stop string has ended a response while a thought was still open."""
+    if not any(string in text for string in stop_strings):
+        return False
+    text = with_opening_tag(prompt, text)
+    start = max((end.end() for end in END.finditer(text)), default=0)
+    return any(map(begins_thoughts, BEGIN.finditer(text[start:])))
 
 
 def group_indices(prompts: Sequence[Prompt], indices: Iterable[int]) -> list[list[int]]:

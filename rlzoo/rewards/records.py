@@ -32,6 +32,7 @@ def to_records(table: ScoreTable) -> list[ScoreRecord]:
             is_judged=prompt.source not in table.sources_without_verdicts,
             answer=table.answers[i],
             is_excluded=excluded[i],
+            logged_texts=table.logged_texts[i],
         )
         for i, prompt in enumerate(table.prompts)
     ]
@@ -54,6 +55,7 @@ def load_scores(table: ScoreTable, records: Sequence[ScoreRecord], parts: Sequen
     table.deciders = torch.tensor([x.decider for x in records], dtype=torch.float32)
     table.excluded = torch.tensor([x.is_excluded for x in records], dtype=torch.bool)
     table.answers = [x.answer for x in records]
+    table.logged_texts = [x.logged_texts for x in records]
     pairs = zip(table.prompts, records, strict=True)
     table.sources_without_verdicts = {prompt.source for prompt, x in pairs if not x.is_judged}
     table.has_verdicts = not table.sources_without_verdicts

@@ -59,6 +59,31 @@ def set_text(table: ScoreTable, i: int, text: str) -> None:
         table.messages[i] = [{"role": "assistant", "content": text}]
 
 
+def score_texts(
+    reward: WeightedReward,
+    name: str,
+    prompt: Prompt,
+    texts: Sequence[str],
+    group_size: int,
+    prefix: str = "",
+) -> Tensor:
+    """Scores made-up responses with one reward function, and returns [len(texts)] scores.
+
+    The part is told that all of them are correct.
+
+    Args:
+        prefix: the text that a verl function gets before each response.
+    """
+    num_added = -len(texts) % group_size if name in reward.grouped else 0
+    table = ScoreTable([prompt] * (len(texts) + num_added))
+    for i, text in enumerate([*texts, *[texts[0]] * num_added]):
+        set_text(table, i, text)
+        table.transcripts[i] = prefix + text if prefix else None
+    table.verdicts[:] = int(Verdict.RIGHT)
+    reward.score_part(table, range(len(table.texts)), name, lambda done: None)
+    return table.column(name)[: len(texts)]
+
+
 def scores_all(reward: WeightedReward, name: str, table: ScoreTable) -> bool:
     """Scores the responses with one reward function; returns True if it failed on none."""
     reward.score(table, range(len(table.prompts)), [name])

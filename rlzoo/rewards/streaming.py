@@ -14,7 +14,7 @@ from rlzoo.rewards.agent_outcomes import AgentOutcome
 from rlzoo.rewards.base import Scores
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.concurrency import as_same_work
-from rlzoo.rewards.inputs import without_stop
+from rlzoo.rewards.inputs import is_stopped_in_thought, prompt_of_answer, without_stop
 from rlzoo.rewards.main_thread import CHECK_SECONDS, run_handed_calls
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
@@ -162,6 +162,10 @@ class StreamingScorer:
     def _write_texts(self, index: int, text: str, conversation: Conversation | None) -> None:
         """Stores a response's text and messages in `self.table` for the reward functions."""
         table = self.table
+        turns = conversation[0] if conversation else None
+        prompt = prompt_of_answer(table.prompts[index], turns)
+        last = (turns[-1]["content"] or "") if turns else text
+        table.stopped_in_thought[index] = is_stopped_in_thought(prompt, last, self.stop_strings)
         if conversation is None:
             table.texts[index] = without_stop(text, self.stop_strings)
             return

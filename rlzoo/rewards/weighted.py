@@ -345,10 +345,13 @@ class WeightedReward:
         """
         if not self.whole_text:
             return table.transcripts[i]
-        prompt = table.prompts[i]
-        has_tokens = self.tokenizer is not None and prompt.token_ids
-        text = self.tokenizer.decode(prompt.token_ids) if has_tokens else prompt.question
-        return f"{text}{table.transcripts[i] or table.texts[i]}"
+        return self.prompt_text(table.prompts[i]) + (table.transcripts[i] or table.texts[i])
+
+    def prompt_text(self, prompt: Prompt, **options: bool) -> str:
+        """Returns the text that the policy reads. `options` are those of `tokenizer.decode`."""
+        if self.tokenizer is None or not prompt.token_ids:
+            return prompt.question
+        return str(self.tokenizer.decode(prompt.token_ids, **options))
 
     def write(self, table: ScoreTable, indices: Sequence[int], name: str, scores: Scores) -> None:
         """Writes one reward function's scores for the responses at `indices` into the table.
@@ -360,6 +363,10 @@ class WeightedReward:
         table.column(name)[rows] = scores.rewards.float()
         for inner, values in scores.parts.items():
             table.column(f"{name}/{inner}" if name else inner)[rows] = values.float()
+        for i, texts in zip(indices, scores.logged_texts, strict=False):
+            if texts:
+                named = {f"{name}/{key}" if name else key: text for key, text in texts.items()}
+                table.logged_texts[i] = {**(table.logged_texts[i] or {}), **named}
         if self.parts[name].declaration.excludes:
             table.excluded[rows] |= scores.rewards.isnan()
         if name not in self.deciding:
@@ -450,7 +457,7 @@ class WeightedReward:
             parts = {}
         elif is_by_agent:
             parts = {name: x for name, x in parts.items() if name not in (AGENT, *self.parts)}
-        return Scores(rewards, table.verdicts, table.answers, parts)
+        return Scores(rewards, table.verdicts, table.answers, parts, table.logged_texts)
 
     def weighted_sum(self, columns: Mapping[str, Tensor], count: int) -> Tensor:
         """Returns each response's reward, [N]: the weighted sum of the scores in `columns`."""

@@ -192,6 +192,7 @@ def write_scores(
         rows = [members[j].row for j in positions]
         records = [*piece.score_records]
         answers = [*piece.answers]
+        logged_texts = [*piece.logged_texts]
         failed_rows = []
         for j, row in zip(positions, rows, strict=True):
             record = members[j].record._replace(has_failed_episode=members[j].has_failed_episode)
@@ -199,8 +200,10 @@ def write_scores(
                 failed_rows.append(row)
             records[row] = record._replace(group_size=sizes[j], failed_parts=result.failed_parts[j])
             answers[row] = scores.answers[j]
+            logged_texts[row] = scores.logged_texts[j]
         piece.score_records = records
         piece.answers = answers
+        piece.logged_texts = logged_texts
         piece.rewards[rows] = scores.rewards[positions]
         piece.verdicts[rows] = scores.verdicts[positions]
         piece.rewards[failed_rows] = 0.0

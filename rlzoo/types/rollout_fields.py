@@ -201,6 +201,15 @@ class RolloutFields:
     routes: Annotated[Sequence[Tensor | None], TensorPerResponse()] = ()
     prompt_routes: Annotated[Sequence[Tensor | None], TensorPerResponse()] = ()
 
+    # [N] the named texts that reward functions have logged for each response, if any.
+    logged_texts: Annotated[
+        Sequence[Mapping[str, str] | None], ObjectPerResponse(dict, key=None, column=None)
+    ] = field(default=(), kw_only=True)
+    # [N] True on responses that a stop string ended inside a thought. None without stop strings.
+    stopped_in_thought: Annotated[Tensor | None, PerResponse("bool", key=None)] = field(
+        default=None, kw_only=True
+    )
+
     def __post_init__(self) -> None:
         for name, declared in FIELDS.items():
             if not isinstance(declared, ObjectPerResponse):

@@ -38,3 +38,5 @@ class ScoreRecord(NamedTuple):
     group_size: int = 0
     # The group-level reward functions that failed on the response when its group was last scored.
     failed_parts: Sequence[str] = ()
+    # The named texts that the reward functions have logged for the response, if any.
+    logged_texts: Mapping[str, str] | None = None

@@ -334,8 +334,8 @@ def test_functions_of_older_verl_read_the_whole_text(caplog):
     assert score(after_the_prompt, prompts).rewards.tolist() == [-3, -3]
     check_parts(as_reward(compute_score), prompts)
     assert "whole_text" not in caplog.text
-    check_parts(as_reward(after_the_prompt), prompts)
-    assert "set reward.whole_text=true" in caplog.text
+    with pytest.raises(UserError, match=r"Set reward\.whole_text=true"):
+        check_parts(as_reward(after_the_prompt), prompts)
     path = f"{__name__}.after_the_prompt"
     cfg = compose_config([f"reward={path}", "reward.whole_text=true"], "train")
     for chosen in (cfg.reward, as_reward(path)):

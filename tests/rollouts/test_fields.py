@@ -107,6 +107,8 @@ def made_up(declared, default, sizes, rng):
         case TuplePerResponse():
             turns = [made_up_turns(size, rng) for size in sizes]
             return [None, *turns[1:]] if turns else []
+        case ObjectPerResponse() if declared.type_ is dict:
+            return [{"a": str(rng.random())} if i else None for i in range(len(sizes))]
         case ObjectPerResponse():
             objects = [declared.type_(rng.randrange(99)) for _ in sizes]
             return [None, *objects[1:]] if objects else []
