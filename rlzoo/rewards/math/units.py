@@ -1,4 +1,4 @@
-r"""Removes the unit after a number, as in `5 km/h` and `15 apples`.
+r"""Removes the unit after a number, as in `5 km/h` and `14 loaves of bread`.
 
 The letters in `\pi r^2 h` and `3+4t` are kept as variables. `variables.py` decides on the h in
 `2\pi h`.
@@ -15,7 +15,7 @@ _PREFIXES = ("", *"Y Z E P T G M k h da d c m n p f u μ".split())
 _SI = "m g s A K mol N J W V Pa Hz C F H T L l Wb lm lx Bq Gy Sv eV Ω bar cal Wh".split()
 _EVERYDAY = (
     "h hr hrs min mins sec secs in ft yd mi lb lbs oz gal pt mph kph kmh kmph rpm cc cu sq ha atm"
-    " kwh deg rad kB KB MB GB TB st nd rd th per"
+    " kwh deg rad kB KB MB GB TB st nd rd th per tsp pcs yds yrs"
 ).split()
 # "pm" is excluded: "3 pm" is a time of day.
 UNITS = frozenset([prefix + unit for prefix in _PREFIXES for unit in _SI] + _EVERYDAY) - {"pm"}
@@ -49,6 +49,16 @@ _WORDS = frozenset(
     "act acts ads amp amps ant ants any apt apts art arts bad baud bay bud buy cab cub cud dab day"
     " dub wad wavy wax way yaw".split()
 )
+# Short words that link the words of a phrase, as in "loaves of bread".
+_LINKS = frozenset("a an as at by in my of on up".split())
+# With one of these words, a phrase is a bound or a calculation: "5 at most", "3 out of four".
+_ARITHMETIC = frozenset(
+    "least most divided multiplied increased decreased reduced power root base pi phi rho chi zero"
+    " one two three four five six seven eight nine ten out quarters tenths hundredths hundreds"
+    " thousands millions billions".split()
+)
+# Matches the letters that belong to a word in "T-shirts" and "children's books".
+_AFFIX = re.compile(r"\b[A-Za-z]-(?=[a-z]{4})|(?<=[a-z]{3})'s\b")
 
 # Matches a number in any notation, optionally after "x = ". The match ends at the first letter that
 # is not part of a LaTeX command.
@@ -164,6 +174,8 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
         return attached and ((len(text) == 1 and text in UNITS) or bool(_METRES.fullmatch(text)))
     if len(words[0]) >= 3 and not any(_may_be_product(word) for word in words):
         return not lower & _FUNCTIONS  # ordinary words, such as "apples" or "years old"
+    if _is_phrase(unwrapped):
+        return True
     if not all(word in UNITS or (len(word) > 3 and not _is_product(word)) for word in words):
         return False
     # The letters in `m g` may be variables. Those in `N \cdot m`, m/s and m s^{-2} are units.
@@ -171,6 +183,27 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
     return bool(attached or has_negative_power) or not any(
         a in words and _may_be_product(a) and b in words for a, b in pairwise(tokens)
     )
+
+
+def _is_phrase(text: str) -> bool:
+    """Returns whether a text has a clear word and no variable, as `kg of rice` and `TVs` do."""
+    text = _AFFIX.sub("", text).strip()
+    words = [word for word, _ in _TOKENS.findall(text) if word]
+    if not (_ARITHMETIC | _FUNCTIONS - UNITS).isdisjoint(word.lower() for word in words):
+        return False
+    is_label = text.startswith("(") and text.endswith(")")
+    has_clear_word = False
+    for word, following in pairwise([*words, ""]):
+        if (word in _LINKS and following) or (word in UNITS and following == "of"):
+            continue
+        is_abbreviation = re.fullmatch(r"[A-Z]{2,}s", word) is not None
+        if len(word) == 1 or (_is_product(word.lower()) and not is_abbreviation):
+            return False
+        if is_label or is_abbreviation or not _may_be_product(word):
+            has_clear_word = True
+        elif len(word) == 2 and word.islower():
+            return False  # Two letters, as in "2 kx metres", are more likely a product than a word.
+    return has_clear_word
 
 
 def _may_be_product(word: str) -> bool:
