@@ -108,12 +108,30 @@ def test_own_alarm_ends_a_huge_power(run, grade):
     ids=["synchronous", "one_step", "asynchronous"],
 )
 def test_run_continues_after_a_huge_power(tmp_path, settings):
-    def compare(completions, **_):
-        return [only_in_main_thread(HUGE if i == 1 else "2^3") for i in range(len(completions))]
+    def compare(completions, log_extra, **_):
+        powers = [HUGE if i == 1 else "2^3" for i in range(len(completions))]
+        log_extra("power", powers)
+        return [*map(only_in_main_thread, powers)]
 
     compare.by_response = True
     rollouts = toy_runs.train(tmp_path, 2, reward=compare, **settings).rollouts
-    assert len(rollouts) == 16 and set(rollouts["reward"]) == {0, 1}
+    assert len(rollouts) == 16
+    scored = zip(rollouts["extra/power"], rollouts["reward"], strict=True)
+    assert set(scored) == {(HUGE, 0), ("2^3", 1)}
+
+
+@pytest.mark.slow
+def test_math_verify_gives_up_on_a_huge_power():
+    from math_verify import parse, verify
+
+    def accuracy(completions):
+        """Like TRL's `accuracy_reward`, it has time limits only in the main thread."""
+        seconds = 1 if threading.current_thread() is threading.main_thread() else None
+        answers = [parse(text, parsing_timeout=seconds and 60) for text in completions]
+        return [float(verify(answers[0], x, timeout_seconds=seconds)) for x in answers]
+
+    texts = [r"\boxed{8}", r"\boxed{3^{3^{100}}}", r"\boxed{8}"]
+    assert in_scoring_thread(partial(score, single(accuracy, seconds=60), texts)) == [1, 0, 1]
 
 
 def test_reward_without_alarm_stays_in_the_background():
@@ -223,9 +241,11 @@ def test_torch_modes_of_the_trainer_do_not_reach_the_reward():
         assert score(single(has_modes), ["a"]) == [1]
 
 
-FROZEN_TOOL = '''
+FROZEN = '''
 from rlzoo.environments.tools import ToolRunner
 from rlzoo.rewards import watchdog
+from rlzoo.rewards.calling import Part
+from rlzoo.rewards.threads import in_background
 
 def calculate(exponent: int) -> int:
     """Computes a power of 7.
@@ -235,21 +255,32 @@ def calculate(exponent: int) -> int:
     """
     return 7**exponent
 
+def compare(prompts, texts, truncated):
+    return [calculate(777777777) == 8]
+
 watchdog.MIN_GRACE_SECONDS = 0
-ToolRunner(tools=[calculate], seconds=0.2).call(calculate, {"exponent": 777777777}, 0)
 '''
+FROZEN_CALLS = {
+    "tool calculate": (
+        'ToolRunner(tools=[calculate], seconds=0.2).call(calculate, {"exponent": 777777777}, 0)'
+    ),
+    "reward __main__.compare": (
+        'in_background(lambda: Part(compare, seconds=0.2).call([[]] * 3, {}), "step").result()'
+    ),
+}
 
 
 @pytest.mark.slow
-def test_watchdog_ends_a_frozen_run_and_names_the_tool(tmp_path):
+@pytest.mark.parametrize("name", FROZEN_CALLS)
+def test_watchdog_ends_a_frozen_run_and_names_the_function(tmp_path, name):
     script = tmp_path / "frozen.py"
-    script.write_text(FROZEN_TOOL)
+    script.write_text(FROZEN + FROZEN_CALLS[name])
     program = Program(str(script), [], tmp_path / "output")
     try:
         assert program.wait(120) == -signal.SIGKILL
     finally:
         program.send_signal(signal.SIGKILL)
-    assert "The tool calculate did not return within 0.2 s" in (tmp_path / "output").read_text()
+    assert f"The {name} did not return within 0.2 s" in (tmp_path / "output").read_text()
 
 
 WATCHED = """

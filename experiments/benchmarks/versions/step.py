@@ -7,6 +7,9 @@ A step generates 8 responses of up to 32 tokens with transformers, and updates a
 GRPO. Both versions train at the same time, on one shared core and with seed 0. Their first step is
 not timed. The last line is JSON, with this version's time over the other's: the median over the
 pairs of steps, with the least and the largest.
+
+The reward is a cheap custom function. With `--model tiny --repeats 100`, a step is short enough to
+show the overhead of calling it.
 """
 
 import argparse
@@ -45,5 +48,5 @@ def main(argv: Sequence[str]) -> None:
     measure = partial(step_seconds, model=options.model, repeats=options.repeats)
     with one_core(), ThreadPoolExecutor(2) as pool:
         this, other = pool.map(measure, (ROOT, options.checkout.absolute()))
-    print(f"A step takes {median(this):.1f} s, in the other version {median(other):.1f} s.")
+    print(f"A step takes {median(this):.3g} s, in the other version {median(other):.3g} s.")
     print(json.dumps(figures("processor_seconds", ratio(this, other))))
