@@ -19,7 +19,7 @@ PAGE = "docs/engines.md"
 def test_examples_run_with_their_settings(tmp_path):
     settings = (*SETTINGS, *TRAINING_ONLY)
     follow_page(PAGE, tmp_path, replace=shorter_limits(PAGE), run_settings=settings)
-    assert rlzoo.load(tmp_path / "outputs/stop").config.datamodule.stop[0] == "</answer>"
+    assert rlzoo.load(tmp_path / "outputs/stop").config.datamodule.stop[0] == "\nQuestion:"
     metrics = rlzoo.load(tmp_path / "outputs/transformers").metrics
     assert metrics["logprob_gap/mean"].iloc[-1] < 1e-4
 
