@@ -72,9 +72,9 @@ def check_whole_text(reward: WeightedReward, name: str, prompt: Prompt, group_si
         )
     if is_better(with_prompt) or (is_constant and -torch.inf < alone[0] < 1):
         log.warning(
-            f"The reward {function} gives correct and wrong synthetic responses the same score, such"
-            f" as {alone[1]:g} for {texts[1]!r:.60}. If it looks for the end of the prompt, such as"
-            " `Assistant:`, as reward functions for older verl forks do, set"
+            f"The reward {function} gives correct and wrong synthetic responses the same score,"
+            f" such as {alone[1]:g} for {texts[1]!r:.60}. If it looks for the end of the prompt,"
+            " such as `Assistant:`, as reward functions for older verl forks do, set"
             " reward.whole_text=true."
         )
 

@@ -107,10 +107,9 @@ def made_up(declared, default, sizes, rng):
         case TuplePerResponse():
             turns = [made_up_turns(size, rng) for size in sizes]
             return [None, *turns[1:]] if turns else []
-        case ObjectPerResponse() if declared.type_ is dict:
-            return [{"a": str(rng.random())} if i else None for i in range(len(sizes))]
         case ObjectPerResponse():
-            objects = [declared.type_(rng.randrange(99)) for _ in sizes]
+            make = (lambda n: {"a": str(n)}) if declared.type_ is dict else declared.type_
+            objects = [make(rng.randrange(99)) for _ in sizes]
             return [None, *objects[1:]] if objects else []
         case StepSet():
             return frozenset({str(rng.random())})
