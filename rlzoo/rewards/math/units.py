@@ -160,10 +160,9 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
     tokens = [word or sign for word, sign in _TOKENS.findall(unwrapped)]
     words = [token for token in tokens if token[0].isalpha() and token not in _PRODUCT_SIGNS]
     lower = {word.lower() for word in words}
-    if not words or lower & _QUALIFIERS or (several and lower & _COMPARISONS):
+    # Without a unit after it, μ is a variable and not the prefix micro.
+    if not words or "μ" in words or lower & _QUALIFIERS or (several and lower & _COMPARISONS):
         return False
-    if "μ" in words:
-        return False  # Without a unit after it, this is a variable and not the prefix micro.
     if not all(t in words or t in _PRODUCT_SIGNS or t in "/*()[].'-~" for t in tokens):
         return False
     outside = re.sub(r"\\(?:cdot|times|Omega|mu)(?![a-z])", "", WRAPPED.sub("", text))
