@@ -174,8 +174,11 @@ def test_released_run_opens_even_if_untrusted(name):
     ],
 )
 def test_untrusted_run_keeps_isolation_and_keys(node, tmp_path):
-    assert is_accepted({"reward": node}, tmp_path)
-    assert not is_accepted({"reward": node}, tmp_path, untrusted=True)
+    repeated = {f"reward.{name}": value for name, value in node.items() if name != "_target_"}
+    assert not is_accepted({"reward": node}, tmp_path)
+    assert StoredRun({"reward": node}, tmp_path, repeated=repeated).component("reward") == node
+    with pytest.raises(UserError, match="untrusted=true"):
+        StoredRun({"reward": node}, tmp_path, True, repeated).component("reward")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,6 @@ from transformers import AutoConfig
 import rlzoo
 import rlzoo.api.ask
 import rlzoo.export.__main__
-from rlzoo.api.trained_run import TrainedRun
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
 from rlzoo.models.policy import load_policy
@@ -78,14 +77,14 @@ def test_code_of_a_reward_model_is_not_run(stranger, tmp_path, prompts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trust", [False, True])
-def test_model_of_a_run_follows_its_trust_remote_code(trust, stranger, tmp_path, prompts, caplog):
+@pytest.mark.parametrize("trust", [None, False, True])
+def test_only_the_user_lets_a_runs_model_run_code(trust, stranger, tmp_path, prompts):
     stranger.rename(tmp_path / "policy")
-    (tmp_path / "config.yaml").write_text(json.dumps({"model": {"trust_remote_code": trust}}))
+    (tmp_path / "config.yaml").write_text(json.dumps({"model": {"trust_remote_code": True}}))
+    run = rlzoo.load(tmp_path, trust_remote_code=trust)
     with nullcontext() if trust else pytest.raises(UserError, match="trust_remote_code"):
-        assert TrainedRun(tmp_path).model.config.model_type == "theirs"
-    assert not prompts and (tmp_path / "mark").exists() == trust
-    assert ("untrusted=true" in caplog.text) == trust
+        assert run.model.config.model_type == "theirs"
+    assert not prompts and (tmp_path / "mark").exists() == bool(trust)
 
 
 @pytest.mark.parametrize("command", ["ask", "export"])

@@ -71,9 +71,9 @@ def test_own_paths_and_sizes_are_stored_resolved():
 
 
 def test_reference_survives_the_conversion_of_its_value():
-    arguments = {"pin": "${oc.decode:${oc.env:SIZE}}", "keys": ["${key}"]}
+    arguments = {"pin": "${oc.decode:${oc.env:SIZE}.0}", "keys": ["${key}"]}
     cfg = OmegaConf.create({"reward": OWN | arguments, "key": REFERENCE})
-    check_values(cfg, [("reward.pin", float), ("reward.keys", list[str])], {})
+    check_values(cfg, [("reward.pin", int), ("reward.keys", list[str])], {})
     assert not OmegaConf.is_interpolation(cfg.reward, "pin")
     assert storable(cfg)["reward"] == OWN | arguments | {"keys": [REFERENCE]}
 
