@@ -44,6 +44,7 @@ NUM_PILOTS = {"GVM": 8, "RateSampler": 4}
 RATE_SAMPLERS = ("GVM", "Neyman", "Knapsack", "VIP")
 # The `parser_version` that today's parser continues.
 LAST_PARSER = 4
+JUDGE_KEY = "api_key_variable"
 OTHER_PARSER = (
     "Its data files were read by an earlier parser, which was removed. The current one may read"
     " some rows differently."
@@ -62,6 +63,7 @@ def migrate_settings(config: Node) -> list[str]:
     wrap_math_reward(config)
     merge_sampler(config)
     move_keys(config)
+    unset_default_judge_key(config)
     add_missing_settings(config)
     return [] if parsers <= {LAST_PARSER} else [OTHER_PARSER]
 
@@ -72,6 +74,19 @@ def pop_parser_version(node: Node) -> Any:
     # A node without `parser_version` is current if it has `skip_totals`, which came later.
     implied = 1 if is_file and "skip_totals" not in node else LAST_PARSER
     return node.pop("parser_version", implied)
+
+
+def unset_default_judge_key(config: Node) -> None:
+    """Unsets a judge's `api_key_variable: OPENAI_API_KEY`, the default up to rlzoo 0.11.0."""
+    model = node_at(config, "model")
+    # Later runs have `model.ignore_adapter`, and name the variable only if their user did.
+    if model is None or "ignore_adapter" in model:
+        return
+    for parent in nodes_in(config):
+        for name, node in parent.items():
+            is_judge = class_name(node).endswith("Judge") or name == "judge"
+            if is_judge and isinstance(node, dict) and node.get(JUDGE_KEY) == "OPENAI_API_KEY":
+                node[JUDGE_KEY] = None
 
 
 def add_missing_settings(config: Node) -> None:
