@@ -160,7 +160,6 @@ def warn_of_unused_keys(keys: Sequence[Sequence[str]], table: str) -> None:
 # Only this many characters at each end of a text are searched for garbled text, such as broken
 # LaTeX.
 NUM_SEARCHED = 2**14
-SPECIAL_TOKENS = r"<\|\w+\|>|<｜.+?｜>|\[/?INST\]|<(?:start|end)_of_turn>|<think>\s*\Z"
 IMAGE_MARKS = r"<image ?\w*>|<\|?vision_start|!\[[^\]]*\]\("
 # Maps a regex for garbled text to the warning about that text. Each warning is prefixed with a
 # count, such as "12 of the first 200 rows".
@@ -176,10 +175,6 @@ DAMAGE = {
     "Ã[\x80-\xbf\u0152-\u2122]|â€|Â[\xa0-\xbf]": (
         "have UTF-8 text that was decoded as Latin-1. Convert it with "
         "text.encode('cp1252').decode()"
-    ),
-    SPECIAL_TOKENS: (
-        "already contain chat template tokens, which the template will add again. Set "
-        "data/template=raw to use the text as is, or remove the tokens"
     ),
     IMAGE_MARKS: "refer to an image that is missing from the data. Set data.image_column, or "
     "remove these rows",
@@ -198,9 +193,7 @@ def warn_of_damage(rows: Sequence[Row], columns: Columns, name: str) -> None:
     names = (*columns.question, *columns.options, *filter(None, [columns.answer]))
     row_texts = [[*map(ends_of, texts([get_cell(row, name) for name in names]))] for row in rows]
     for pattern, description in DAMAGE.items():
-        if (columns.is_raw and pattern == SPECIAL_TOKENS) or (
-            columns.image and pattern == IMAGE_MARKS
-        ):
+        if columns.image and pattern == IMAGE_MARKS:
             continue
         search = re.compile(f".{{0,20}}(?:{pattern}).{{0,20}}", re.DOTALL).search
         examples = [next(filter(None, map(search, cells)), None) for cells in row_texts]

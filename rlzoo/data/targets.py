@@ -19,6 +19,7 @@ from transformers import PreTrainedTokenizerBase
 from rlzoo.data.chat_templates import PLAIN_TEXT, tokenize, tokenize_plain, tokenizer_name
 from rlzoo.data.long_rows import LeadingTokens, leading_tokens
 from rlzoo.data.messages import LOSS_KEYS, MARKER, Message, without_spaces
+from rlzoo.data.rendered_prompts import rendered_text
 from rlzoo.data.templates import ANY_LENGTH, PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.models.loading import limits_of
@@ -174,6 +175,8 @@ class TargetEncoder:
         question exactly as reinforcement learning will.
         """
         content = chat[-1]["content"]
+        if opening == rendered_text(prompt, self.tokenizer, self.options):
+            return self.append_answer(prompt, chat, opening, content)
         is_chat = prompt.completion or (prompt.turns and not prompt.is_text)
         try:
             text = self.render(prompt, chat)
@@ -196,8 +199,11 @@ class TargetEncoder:
             f"{self.name} {problem}. These solutions are appended to the prompt unchanged for "
             "training."
         )
-        marked = with_marker(chat if is_chat else chat[-2:], -1)
-        ending = self.render(prompt, marked).rpartition(MARKER)[2]
+        return self.append_answer(prompt, chat if is_chat else chat[-2:], opening, content)
+
+    def append_answer(self, prompt: Prompt, chat: list[Message], opening: str, content: str) -> str:
+        """Appends an answer to a rendered prompt, and ends it as the template ends `chat`."""
+        ending = self.render(prompt, with_marker(chat, -1)).rpartition(MARKER)[2]
         return opening + continue_prompt(opening, content) + ending
 
     def find_turn(self, prompt: Prompt, chat: list[Message], text: str) -> int:

@@ -50,6 +50,7 @@ from rlzoo.data.messages import (
     text_arguments,
     with_functions,
 )
+from rlzoo.data.rendered_prompts import is_user_message, rendered_text, report_rendered
 from rlzoo.data.thoughts import ThoughtFormat, measure_thoughts
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
@@ -101,7 +102,8 @@ class PromptTemplate:
     """Builds a system turn and a user turn, and renders them with the tokenizer's chat template.
 
     If the tokenizer has no chat template, as with base models, the prompt is plain text. A prompt
-    that is already a chat (`Prompt.turns`) gets no system text, prefix or suffix.
+    that is already a chat (`Prompt.turns`) gets no system text, prefix or suffix. A question that
+    is already in the chat template's format is used unchanged.
 
     Args:
         system: text of the system turn; None leaves it out (a chat template may add its own).
@@ -113,7 +115,7 @@ class PromptTemplate:
             tokenizer has several templates, `chat_template` selects one by name.
         chats_alone: whether to accept only chats, so that a plain-text question is an error.
         apply_chat_template: whether to use the tokenizer's chat template; False: the prompt is
-            plain text, and a chat is an error.
+            plain text, and a chat is an error unless it is a single user message.
         date: the date, as YYYY-MM-DD, for a chat template that asks for today's date; None uses
             2024-07-26. The actual date would change the prompts of a run that is resumed on another
             day.
@@ -394,7 +396,7 @@ class PromptTemplate:
                 f"Prompt {prompt.id!r} is not a chat, but data.template.chats_alone=true. Set "
                 "data.question_column to a column with chats, or choose a different data/template."
             )
-        if prompt.turns and not self.apply_chat_template:
+        if prompt.turns and not self.apply_chat_template and not is_user_message(prompt.turns):
             raise UserError(
                 f"Prompt {prompt.id!r} is a chat, which needs a chat template. Choose a different "
                 "data/template, such as plain."
@@ -421,6 +423,15 @@ class PromptTemplate:
         Raises:
             UserError: the chat template fails, or leaves out a part of the messages or of the row.
         """
+        rendered = rendered_text(prompt, tokenizer, options)
+        if rendered is not None and messages == self.messages(prompt):
+            if self.tool_schemas or self.tool_instructions or prompt.observation:
+                raise UserError(
+                    f"Prompt {prompt.id!r} is already rendered with the chat template, so the "
+                    "environment can't add its tools or text. Pass the bare questions, or set "
+                    "environment.describe=false if the prompts describe the tools."
+                )
+            return rendered
         options = self.options_for(prompt, tokenizer, options)
         options |= {"add_generation_prompt": add_generation_prompt, "tokenize": False}
         image_prompt = self.image_prompt(prompt, tokenizer, options)
@@ -533,6 +544,7 @@ class PromptTemplate:
         text = self.render(prompts[0], tokenizer, options)
         if not self.apply_chat_template:
             return
+        report_rendered(prompts[:NUM_PROBED], tokenizer, options)
         closed = self.render(prompts[0], tokenizer, options, add_generation_prompt=False)
         name = tokenizer_name(tokenizer)
         eos = tokenizer.eos_token

@@ -109,19 +109,21 @@ def test_first_word_after_bos_is_that_of_the_tokenizer() -> None:
 
 
 def test_raw_template_refuses_a_chat(tokenizer: PreTrainedTokenizerBase) -> None:
-    chat = Prompt("a", "1+1?", "2", turns=({"role": "user", "content": "1+1?"},))
+    chat = Prompt("a", "1+1?", "2", turns=({"role": "user", "content": "1+1?"},) * 2)
     with pytest.raises(UserError, match="'a' is a chat.*data/template"):
         PromptTemplate(apply_chat_template=False).encode([chat], tokenizer, 500)
 
 
-@pytest.mark.parametrize("text", [START, "<｜User｜>1+1?<｜Assistant｜>", "Q: 1+1?\nA: <think>\n"])
+@pytest.mark.parametrize(
+    "text", ["[INST] 1+1? [/INST]", "<｜User｜>1+1?<｜Assistant｜>", "Q: 1+1?\nA: <think>\n"]
+)
 def test_warning_about_special_tokens_names_raw(
-    tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture
+    tokenizer: PreTrainedTokenizerBase, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    source = raw_prompts(tmp_path, [{"prompt": text, "answer": "2"}])
-    source.load("train")
+    prompts = [Prompt("a", text.strip(), "2")]
+    PromptTemplate(apply_chat_template=False).encode(prompts, tokenizer, 500)
     assert "chat template tokens" not in caplog.text  # nothing adds them again
-    FilePrompts(str(tmp_path / "data.jsonl"), val_fraction=0, test_fraction=0).load("train")
+    PromptTemplate().encode(prompts, tokenizer, 500)
     assert "data/template=raw" in caplog.text
 
 

@@ -18,10 +18,6 @@ DAMAGED = [  # a row as it stands in the file, and what is said
     (r'{"problem": "Find \u001b[31mx\u001b[0m.", "answer": 1}', "control characters"),
     (r'{"problem": "Is 1 &lt; 2?", "answer": 1}', "HTML entities"),
     (r'{"problem": "What is 2 Ã— 3?", "answer": 6}', "UTF-8 text that was decoded as Latin-1"),
-    (
-        r'{"problem": "<|im_start|>user\n1 + 1?<|im_end|>", "answer": 2}',
-        "chat template tokens",
-    ),
     (r'{"problem": "<image>Find x.", "answer": 2}', "refer to an image"),
 ]
 
