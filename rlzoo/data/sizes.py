@@ -1,5 +1,6 @@
 """Fits the default batch sizes and length limits to the data and the model."""
 
+import math
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -7,6 +8,7 @@ from rlzoo.data.lazy import LazyPrompts
 from rlzoo.data.log import without_data_log
 from rlzoo.data.long_rows import naming_row
 from rlzoo.data.templates import PromptSource
+from rlzoo.errors import UserError
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -96,7 +98,26 @@ def fit_sizes(
         sizes = fit_steps(
             sizes, automatic, responses_per_prompt, data.prompts, steps_per_allocation
         )
+        if "prompts_per_epoch" in automatic:
+            check_step_fits(sizes, responses_per_prompt, data.prompts)
     return sizes
+
+
+def check_step_fits(sizes: Sizes, group: int, num_prompts: int) -> None:
+    """Raises a UserError if the data has too few prompts to fill a whole number of steps."""
+    step = sizes.responses_per_step
+    needed = step // math.gcd(step, group)
+    if needed <= num_prompts:
+        return
+    # A power of two divides evenly among the usual numbers of updates and GPUs.
+    prompts = 2 ** int(math.log2(sizes.prompts_per_epoch))
+    other_fix = f" or responses_per_prompt={step // prompts}" if step % prompts == 0 else ""
+    raise UserError(
+        f"datamodule.responses_per_step={step} with responses_per_prompt={group} needs {needed} "
+        f"training prompts, but the data has only {num_prompts}. Duplicate rows count once, and "
+        f"validation prompts don't count. Set responses_per_step={prompts * group}{other_fix}, or "
+        "add data."
+    )
 
 
 def fit_lengths(

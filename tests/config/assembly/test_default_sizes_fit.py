@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -53,6 +54,25 @@ def test_default_sizes_fit_and_those_that_fit_stay(automatic, sampler):
         assert is_accepted(*fitted[:2], group, sampler), (sizes, count, group)
         if sizes.prompts_per_epoch <= count and is_accepted(*sizes[:2], group, sampler):
             assert fitted == sizes
+
+
+def test_step_larger_than_the_data_names_sizes_that_work():
+    def fit(count, responses_per_step, responses_per_prompt):
+        sizes = Sizes(64, responses_per_step, 8, 8)
+        return fit_sizes(
+            sizes, ["prompts_per_epoch"], responses_per_prompt, None, DataSize(count), 1
+        )
+
+    for count, group in itertools.product([1, 3, 24, 100], [4, 6, 8]):
+        given = {STEP: 1024, "responses_per_prompt": group}
+        with pytest.raises(UserError, match=f"the data has only {count}\\.") as error:
+            fit(count, **given)
+        fixes = re.findall(r"(\w+)=(\d+)", str(error.value).partition("Set ")[2])
+        assert len(fixes) == 2
+        for name, value in fixes:
+            settings = given | {name: int(value)}
+            fitted = fit(count, **settings)
+            assert is_accepted(*fitted[:2], settings["responses_per_prompt"], Uniform())
 
 
 @pytest.mark.quick("auto")
