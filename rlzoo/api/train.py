@@ -23,8 +23,6 @@ from rlzoo.config.choices import (
     algorithm_choice,
     choose_reward,
     data_choice,
-    is_rows,
-    mixed_sources,
     model_choice,
     reward_choice,
     sampler_choice,
@@ -46,8 +44,8 @@ from rlzoo.config.python_overrides import configured_by, split_settings
 from rlzoo.config.repeated import TRUST, repeated_by_training
 from rlzoo.config.schema import check_run_paths, check_settings
 from rlzoo.config.signatures import signature_of
-from rlzoo.config.sources import expand_sources
-from rlzoo.data.saved_rows import save_rows
+from rlzoo.config.sources import add_data
+from rlzoo.config.split_rows import take_split_rows
 from rlzoo.errors import UserError, refuse_remote_run_dir
 from rlzoo.launch.inputs import check_folder, check_start, resumed_run
 from rlzoo.launch.run_dir import unchanged_if_refused
@@ -157,7 +155,7 @@ def train(
                 overrides = (*recipe_devices(overrides, settings), *overrides)
             chosen |= callback_choices(callbacks, overrides, settings)
             overrides, arguments = split_object_arguments(overrides, chosen)
-            settings = arguments | settings
+            settings, split_rows = take_split_rows(arguments | settings)
             with configured_by(overrides, chosen | settings) as cfg:
                 if data is None and not any(text.startswith("data=") for text in overrides):
                     check_questions(cfg)
@@ -167,7 +165,7 @@ def train(
                 check_folder(cfg)
                 with unchanged_if_refused(Path(cfg.run_dir)):
                     with resumed_run(cfg):
-                        add_inputs(cfg, model, tokenizer, data)
+                        add_inputs(cfg, model, tokenizer, data, split_rows)
                         stays_on_cpu = asks_for_cpu(cfg, settings)
                     check_start(cfg)
                     if not stays_on_cpu:
@@ -367,10 +365,15 @@ def check_questions(cfg: DictConfig) -> None:
         )
 
 
-def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
+def add_inputs(
+    cfg: DictConfig, model: Any, tokenizer: Any, data: Any, split_rows: Mapping[str, Any]
+) -> None:
     """Saves an in-memory model, tokenizer and data in the run directory.
 
     Their paths are written to `cfg`.
+
+    Args:
+        split_rows: the validation and test rows, by the name of their setting.
     """
     folder = Path(str(cfg.run_dir)) / INPUTS
     if not isinstance(model, str | os.PathLike | None):
@@ -384,12 +387,7 @@ def add_inputs(cfg: DictConfig, model: Any, tokenizer: Any, data: Any) -> None:
                 " directory."
             )
         cfg.tokenizer = str(save_tokenizer(tokenizer, folder))
-    if is_rows(data):
-        # With an RL environment, identical data rows count as separate prompts, since the
-        # environment's `reset` can vary the episode.
-        may_repeat = cfg.data.get("environment") is not None
-        cfg.data.path = str(save_rows(data, folder, may_repeat))
-    expand_sources(cfg, mixed_sources(data), folder)
+    add_data(cfg, data, split_rows, folder)
 
 
 def save_tokenizer(tokenizer: PreTrainedTokenizerBase, folder: Path) -> Path:

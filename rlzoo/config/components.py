@@ -15,9 +15,7 @@ from rlzoo.config.choices import (
     check_agent_alone,
     choose_reward,
     data_choice,
-    is_rows,
     is_source,
-    mixed_sources,
     reward_choice,
     sampler_choice,
     tool_choice,
@@ -27,8 +25,8 @@ from rlzoo.config.names import full_name
 from rlzoo.config.python_overrides import set_values, split_settings
 from rlzoo.config.schema import check_groups
 from rlzoo.config.source_nodes import reward_keys
-from rlzoo.config.sources import expand_sources
-from rlzoo.data.saved_rows import save_rows
+from rlzoo.config.sources import add_data
+from rlzoo.config.split_rows import take_split_rows
 from rlzoo.errors import UserError
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
@@ -220,17 +218,14 @@ def component_config(
             `trainer.devices`.
         folder: where to save the rows that the user passed as data.
     """
-    cfg = compose(choices.settings(settings) | dict(settings), "components")
+    settings, split_rows = take_split_rows(settings)
+    cfg = compose(choices.settings(settings) | settings, "components")
     OmegaConf.set_struct(cfg, False)
     cfg.update(context)
     for group in choices.built():
         cfg[group] = None
-    if cfg.data is not None and is_rows(choices.data):
-        # If `environment.target` names an environment, identical data rows count as separate
-        # prompts. The environment's `reset` can turn each row into a different prompt.
-        may_repeat = cfg.data.get("environment") is not None
-        cfg.data.path = str(save_rows(choices.data, folder, may_repeat))
-    expand_sources(cfg, mixed_sources(choices.data), folder)
+    if cfg.data is not None:
+        add_data(cfg, choices.data, split_rows, folder)
     groups = [group for group in GROUPS if cfg.get(group) is not None]
     check_groups(cfg, [*groups, *reward_keys(cfg)])
     if cfg.data is not None:

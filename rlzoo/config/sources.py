@@ -14,13 +14,21 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from rlzoo.config.choices import data_choice, is_data_name, is_rows, is_source, reward_choice
+from rlzoo.config.choices import (
+    data_choice,
+    is_data_name,
+    is_rows,
+    is_source,
+    mixed_sources,
+    reward_choice,
+)
 from rlzoo.config.composition import compose_in_program, setting_groups
 from rlzoo.config.names import all_keys, full_name, to_container
 from rlzoo.config.origins import record_keys, user_settings
-from rlzoo.config.python_overrides import set_values, split_settings
+from rlzoo.config.python_overrides import set_value, set_values, split_settings
 from rlzoo.config.source_nodes import is_mixture
 from rlzoo.config.source_overrides import CHOICES
+from rlzoo.config.split_rows import SPLIT_PATHS, save_split_rows, take_split_rows
 from rlzoo.errors import UserError
 from rlzoo.records import local
 from rlzoo.records.effects import REWARDS
@@ -39,8 +47,6 @@ SOURCE = "rlzoo.types.sources.Source"
 # In `data.shared`, this value marks a setting as not shared: each data set of the mixture keeps its
 # own value. The other settings in `data.shared` apply to all data sets.
 UNSET = "own"
-# These keys of `data.shared` take a list with one value for each data set of the mixture.
-ONE_EACH = ("val_path", "test_path")
 # The config of a mixture's data set has exactly these keys once `expand_sources` has processed it.
 NODE_KEYS = {"_target_", "name", "weight", "data"}
 # A data set of a mixture inherits these template and reward keys from the run, even if it has its
@@ -68,6 +74,30 @@ class Inherited(NamedTuple):
     # All of the run's keys, except those of the data and the reward.
     run_keys: list[str]
     has_environment: bool
+
+
+def add_data(cfg: DictConfig, data: Any, split_rows: Mapping[str, Any], folder: Path) -> None:
+    """Saves the rows that a program passes in `folder`, and adds their paths and sources to `cfg`.
+
+    Args:
+        split_rows: the validation and test rows, by the name of their setting.
+    """
+    # Imported lazily: this module loads pyarrow.
+    from rlzoo.data.saved_rows import save_rows
+
+    # With an environment, identical rows count as separate prompts, since its `reset` can vary the
+    # episode.
+    may_repeat = OmegaConf.select(cfg, "environment.target") is not None
+    if is_rows(data):
+        cfg.data.path = str(save_rows(data, folder, may_repeat))
+    for name, path in save_split_rows(split_rows, folder, may_repeat).items():
+        if (key := full_name(cfg, name)) is None:
+            raise UserError(
+                f"The chosen data has no setting {name}. It applies to files, Hub datasets and "
+                "rows. In a dataset mixture, pass it to each Source."
+            )
+        set_value(cfg, key, path, name)
+    expand_sources(cfg, mixed_sources(data), folder)
 
 
 def expand_sources(
@@ -179,7 +209,8 @@ def shared_values(shared: Mapping[str, Any], position: int, count: int) -> dict[
     `count` is the number of data sets.
     """
     values = dict(shared)
-    for name in values.keys() & ONE_EACH:
+    # These settings are lists, with one value for each data set.
+    for name in values.keys() & SPLIT_PATHS:
         if not isinstance(values[name], list) or len(values[name]) != count:
             raise UserError(
                 f"{name}={values[name]} must list one path for each of the {count} sources, with "
@@ -225,6 +256,8 @@ def compose_source(
     """
     choices, settings = split_choices(source)
     may_repeat = inherited.has_environment and not skips_bad_rows(settings, shared)
+    settings, split_rows = take_split_rows(settings)
+    settings |= save_split_rows(split_rows, folder / key, may_repeat)
     overrides, values = split_settings(choice_settings(key, choices, settings, folder, may_repeat))
     composed = to_container(compose_in_program(overrides, "components"), resolve=False)
     data = composed["data"]

@@ -38,7 +38,7 @@ MAX_REPEATED = 16
 ARROW_CELL = ROW._replace(depth=30)
 
 
-def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
+def save_rows(rows: Any, folder: Path, may_repeat: bool = False, is_held_out: bool = False) -> Path:
     """Writes rows to a Parquet file whose name depends on their content.
 
     Identical rows count as one prompt, as in any data file. The exception is data with a few rows
@@ -49,6 +49,8 @@ def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
     Args:
         may_repeat: whether identical rows are separate prompts. An added column `episode` then
             numbers them.
+        is_held_out: whether the rows are for validation or testing, where the exception doesn't
+            apply.
     """
     table = to_table(rows)
     numbers = pyarrow.array(range(len(table)))
@@ -56,7 +58,7 @@ def save_rows(rows: Any, folder: Path, may_repeat: bool = False) -> Path:
         if len({*map(str, table.to_pylist())}) < len(table):
             name = REPEAT if "episode" in table.column_names else "episode"
             table = table.append_column(name, numbers)
-    elif is_repeated(table):
+    elif not is_held_out and is_repeated(table):
         log.warning(
             "data= repeats a few rows, so each repeat is treated as a separate prompt. Validation "
             "questions will overlap with the training data."

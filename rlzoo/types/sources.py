@@ -154,7 +154,7 @@ def check_not_splits(names: Iterable[Any]) -> None:
         raise UserError(
             f"data= has the splits {', '.join(splits)}, but a dict is treated as a dataset mixture,"
             " so all of them would be used for training. Pass the training split as data=, and the"
-            " files for the other splits as val_path= and test_path=."
+            " other splits as val_path= and test_path=."
         )
 
 

@@ -148,7 +148,7 @@ Asynchronous training:
   - {verl: algorithm.rollout_correction.bypass_mode, to: algo.old_logprobs, values: {"true": engine, "false": trainer}}
 Data and rewards:
   - {trl: train_dataset dataset_name, verl: data.train_files, to: data=file data.path=VALUE, python: 'RolloutDataModule(data)'}
-  - {trl: eval_dataset, verl: data.val_files, to: data.val_path=VALUE, note: "with `data=file`"}
+  - {trl: eval_dataset, verl: data.val_files, to: data.val_path=VALUE, note: "with `data=file`; in Python, it also accepts a `Dataset`"}
   - {trl: datasets, to: data, note: "a dataset mixture, in which `fraction` is `weight`: `data=[{path: A, weight: 0.7}, {path: B, weight: 0.3}]`"}
   - {trl: dataset_config, to: data.subset=VALUE, note: "with `data=file`"}
   - {trl: dataset_train_split, to: data.split=VALUE, note: "with `data=file`"}

@@ -15,7 +15,7 @@ from tests.models.loaded_models import load_in_4_bits, logits, tiny, with_traine
 
 def model_settings(model, run_dir, lora=None):
     cfg = OmegaConf.create({"run_dir": str(run_dir), "model": {"lora": lora}, "data": {}})
-    add_inputs(cfg, model, None, None)
+    add_inputs(cfg, model, None, None, {})
     return cfg.model
 
 
