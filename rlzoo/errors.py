@@ -116,6 +116,11 @@ def refuse_remote_run_dir(run_dir: object) -> None:
         )
 
 
+def shorten(text: str, max_chars: int = 80) -> str:
+    """Cuts a text to at most `max_chars` characters, and marks the cut with dots."""
+    return text if len(text) <= max_chars else f"{text[: max_chars - 3]}..."
+
+
 def first_line(error: BaseException) -> str:
     lines = redact(str(error)).splitlines()
     return next((line.strip() for line in lines if line.strip()), repr(error))

@@ -3,6 +3,7 @@
 import logging
 import re
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from rlzoo.data.files import cache_file
@@ -52,7 +53,11 @@ class BadRows(NamedTuple):
         message = f"{table}: skipped {self.describe_count()} as invalid."
         if len(self.problems) > MAX_NAMED:
             text = "".join(f"{problem}\n" for problem in self.problems)
-            path = cache_file(text, ".txt", lambda file: file.write_text(text, "utf-8"))
+
+            def write(file: Path) -> None:
+                file.write_text(text, "utf-8")
+
+            path = cache_file(text, ".txt", write)
             log.warning(f"{message} They are listed in {path}. First: {self.first}.")
         else:
             log.warning(f"{message} {'; '.join(self.problems)}.")

@@ -31,7 +31,20 @@ IMAGE_TYPE = re.compile(r"""["']type["']\s*:\s*["'](?:input_)?image""")
 
 def read_messages(chat: Sequence[Any]) -> Turns:
     """Normalizes a chat of any layout that `standard_chat` and `read_message` know."""
+    if is_plain_chat(chat):
+        return tuple(map(dict, chat))
     return tuple(map(read_message, standard_chat(chat)))
+
+
+def is_plain_chat(cell: Any) -> bool:
+    """Returns whether a cell is a list of messages that have only a standard role and a text."""
+    return isinstance(cell, list) and all(map(is_plain_message, cell))
+
+
+def is_plain_message(turn: Any) -> bool:
+    if not isinstance(turn, dict) or len(turn) != 2:
+        return False
+    return turn.get("role") in KNOWN_ROLES and isinstance(turn.get("content"), str)
 
 
 def read_message(turn: Any) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache, partial
 from itertools import pairwise
@@ -417,7 +418,17 @@ def read_tolerance(value: Any) -> str:
     raise InvalidRow(f"is {value!r}, not a non-negative number")
 
 
-@lru_cache(2**16, typed=True)
 def parse_answer_cell(value: Any, answer_format: str) -> str:
+    """Parses an answer that is a text or a number, and raises a TypeError for any other."""
+    if isinstance(value, Decimal):
+        # The cache would confuse 2.5 and 2.50, which are equal.
+        return answer_parser(answer_format)(value)
+    if not isinstance(value, str | bytes | int | float):
+        raise TypeError("The answer needs the full row reader.")
+    return parse_repeated_answer(value, answer_format)
+
+
+@lru_cache(2**16, typed=True)
+def parse_repeated_answer(value: str | bytes | float, answer_format: str) -> str:
     """Parses an answer once for all rows that have it."""
     return answer_parser(answer_format)(value)

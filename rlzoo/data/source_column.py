@@ -3,7 +3,6 @@
 import logging
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -13,9 +12,8 @@ from rlzoo.data.cell_text import is_filled
 from rlzoo.data.columns import AUTO, missing_column
 from rlzoo.data.detection import rows_with
 from rlzoo.data.files import cached_arrays
-from rlzoo.data.formats import JSON, json_columns
 from rlzoo.data.lazy import Array, SourceIndex
-from rlzoo.data.tables import Table, first_rows, has_column, parse
+from rlzoo.data.tables import Table, first_rows, has_column, read_cells
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
 from rlzoo.types.sources import SOURCE_COLUMN, checked_weights
@@ -116,7 +114,7 @@ def scan_column(table: Table, column: str) -> dict[str, Array]:
     for batch in table.batches:
         # Release the memory-mapped pages of the row batch that was already read.
         table.free_memory()
-        cells = [*map(source_name, read_cells(batch, column))]
+        cells = [*map(source_name, read_cells(batch, [column])[0])]
         names = {cell: " ".join(cell.split()) for cell in dict.fromkeys(cells)}
         by_cell = {cell: numbers.setdefault(name, len(numbers)) for cell, name in names.items()}
         if len(numbers) > MAX_SOURCES:
@@ -130,15 +128,3 @@ def source_name(cell: Any) -> str:
     if isinstance(cell, bytes):
         cell = cell.decode(errors="replace")
     return str(cell) if is_filled(cell) else UNKNOWN
-
-
-def read_cells(batch: pyarrow.RecordBatch, column: str) -> list[Any]:
-    """Returns the cells of one column, and avoids parsing whole rows where possible."""
-    rows = batch
-    if JSON in batch.schema.names and "." not in column:
-        # If a line is invalid or a cell is not a string, fall back to parsing whole rows.
-        with suppress(pyarrow.ArrowInvalid):
-            rows = json_columns(batch, [column])
-    if column in rows.schema.names and len(rows) == len(batch):
-        return list(rows[column].to_pylist())
-    return [get_cell(row, column) if isinstance(row, dict) else None for row in parse(batch)]

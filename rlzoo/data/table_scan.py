@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from fractions import Fraction
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
@@ -17,12 +17,9 @@ from tqdm import tqdm
 
 from rlzoo.data.bad_rows import MAX_NAMED, BadRows, OnBadRow
 from rlzoo.data.cell_text import to_text
-from rlzoo.data.chats import (
-    read_question,
-)
+from rlzoo.data.chats import REQUEST_CHAT, Turns, is_chat, is_plain_chat, read_question
 from rlzoo.data.columns import quoted, unused_columns
 from rlzoo.data.files import LARGE, cached_arrays
-from rlzoo.data.formats import JSON, json_columns
 from rlzoo.data.image_columns import image_columns
 from rlzoo.data.inspection import unused_keys, warn_of_unused_keys
 from rlzoo.data.lazy import (
@@ -40,9 +37,9 @@ from rlzoo.data.tables import (
     LongRow,
     RawRow,
     Table,
-    is_converted,
     is_within_limits,
     parse,
+    read_cells,
 )
 from rlzoo.errors import UserError
 from rlzoo.rewards.math.spelling import number, with_units
@@ -50,7 +47,7 @@ from rlzoo.rewards.math.values import tight
 from rlzoo.types import Prompt, get_cell
 from rlzoo.types.images import vision
 from rlzoo.types.prompts import row_key, text_hash, text_key
-from rlzoo.utils.input_limits import TEXT
+from rlzoo.utils.input_limits import TEXT, find_excess
 
 log = logging.getLogger(__name__)
 
@@ -345,49 +342,61 @@ def index_columns(
     The batch's reference answers are added to `kinds`.
 
     Returns:
-        None if this shortcut does not apply: a row is invalid, or has more than a plain question
-        and an answer.
+        None if this shortcut does not apply: a row is invalid, or has more than an answer and a
+        question that is a text or a plain chat.
     """
-    columns, *others = reader.layout.variants
-    question = columns.chat
-    answer = columns.answer
-    more = (others, columns.id, columns.tolerance, columns.options, columns.system, columns.is_raw)
-    needs_row = reader.needs_row or reader.is_supervised or REPEAT in batch.schema.names
-    has_arguments = columns.tools or columns.template_arguments or columns.image
-    if answer is None or any(more) or has_arguments or needs_row or len(columns.question) != 1:
+    if not has_only_questions_and_answers(reader) or REPEAT in batch.schema.names:
         return None
-    if reader.has_declared_lists or not is_within_limits(batch):
+    if not is_within_limits(batch):
+        return None
+    columns = reader.layout.variants[0]
+    cells, answer_cells = read_cells(batch, (columns.chat, columns.answer or ""))
+    if has_long_cell(cells) or has_long_cell(answer_cells):
         return None
     try:
-        rows = json_columns(batch, (question, answer)) if JSON in batch.schema.names else batch
-        if len(rows) != len(batch) or any(is_converted(rows.field(x)) for x in (question, answer)):
-            return None
-        if any(map(may_be_too_long, (rows[question], rows[answer]))):
-            return None
-        answers = rows[answer].to_pylist()
-        parsed = {value: parse_answer_cell(value, columns.answer_format) for value in set(answers)}
-        answer_hashes = {value: text_hash(text) for value, text in parsed.items()}
-        cells = rows[question].to_pylist()
-        questions = [cell.strip() if type(cell) is str else to_text(cell) for cell in cells]
-        # A question may be a chat that is serialized as a string, which needs the full row reader.
-        if any(text[0] == "[" and read_question(text)[0] for text in questions):
-            return None
-        texts = [*map(str.encode, questions)]
+        answers = [parse_answer_cell(cell, columns.answer_format) for cell in answer_cells]
+        questions = [*map(read_plain_question, cells)]
+        texts = [text.encode() for _, text in questions]
     except (LookupError, TypeError, ValueError):
-        # This also catches InvalidRow and ArrowInvalid, which are ValueErrors.
+        # This also catches InvalidRow, which is a ValueError.
         return None
-    kinds.add(parsed.values())
+    answer_hashes = {answer: text_hash(answer) for answer in answers}
+    kinds.add(answer_hashes)
     keys = np.array([*map(row_key, texts)], np.uint64)
-    hashes = np.array([answer_hashes[value] for value in answers], np.uint64)
-    text_keys = np.array([*map(text_key, questions)], np.uint64)
+    hashes = np.array([answer_hashes[answer] for answer in answers], np.uint64)
+    text_keys = np.array([question_key(turns, text) for turns, text in questions], np.uint64)
     return PromptIndex(keys, keys, hashes, np.array([*map(len, texts)]), text_keys)
 
 
-def may_be_too_long(cells: pyarrow.Array) -> bool:
-    """Returns whether any cell of a column may exceed the size limit for text."""
-    if cells.nbytes <= TEXT.size:
+def question_key(turns: Turns | None, text: str) -> int:
+    """Returns `Prompt.text_key`, which leaves out the system message of a chat."""
+    is_dialog = turns is not None and len(turns) > 1
+    return Prompt("", text, "", turns=turns).text_key if is_dialog else text_key(text)
+
+
+def has_only_questions_and_answers(reader: RowReader) -> bool:
+    """Returns whether one question column and one answer column determine a prompt's hashes."""
+    columns, *others = reader.layout.variants
+    if others or reader.needs_row or reader.is_supervised or reader.has_declared_lists:
         return False
-    return any(len(cell) > TEXT.size for cell in cells.to_pylist() if isinstance(cell, str | bytes))
+    if columns.answer is None or len(columns.question) != 1 or columns.chat == REQUEST_CHAT:
+        return False
+    more = (columns.id, columns.tolerance, columns.options, columns.system, columns.is_raw)
+    return not any((*more, columns.tools, columns.template_arguments, columns.image))
+
+
+def has_long_cell(cells: list[Any]) -> bool:
+    """Returns whether any cell exceeds the limits for a text. Checking all at once is faster."""
+    return bool(find_excess(cells, TEXT)) and any(find_excess(cell, TEXT) for cell in cells)
+
+
+def read_plain_question(cell: Any) -> tuple[Turns | None, str]:
+    """Like `read_question`, but raises a TypeError for a chat that may have images or calls."""
+    if isinstance(cell, str) and not cell.lstrip().startswith("["):
+        return None, to_text(cell)
+    if is_chat(cell) and not is_plain_chat(cell):
+        raise TypeError("The chat needs the full row reader.")
+    return read_question(cell)
 
 
 def describe_repeat(table: Table, reader: RowReader, row: int, original: int) -> str:

@@ -7,6 +7,7 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from functools import partial
 from itertools import islice
@@ -20,7 +21,15 @@ import pyarrow.compute
 from numpy.typing import NDArray
 
 from rlzoo.data.files import cache_file, find_files, path_text
-from rlzoo.data.formats import JSON, UNIT, Content, detect_content, json_buffer, read_batches
+from rlzoo.data.formats import (
+    JSON,
+    UNIT,
+    Content,
+    detect_content,
+    json_buffer,
+    json_columns,
+    read_batches,
+)
 from rlzoo.data.totals import without_totals
 from rlzoo.errors import FULL, UserError, convert_text, first_line
 from rlzoo.types import get_cell
@@ -162,18 +171,20 @@ def dict_rows(table: Table, indices: Sequence[int]) -> list[Row]:
 
 
 def shorten_cells(row: Row) -> Row:
-    return {name: shorten(cell) if find_excess(cell, TEXT) else cell for name, cell in row.items()}
+    return {
+        name: shorten_cell(cell) if find_excess(cell, TEXT) else cell for name, cell in row.items()
+    }
 
 
-def shorten(cell: Any) -> Any:
+def shorten_cell(cell: Any) -> Any:
     """Cuts the middle out of long strings and lists in a cell, and keeps its structure."""
     if isinstance(cell, dict):
-        return {name: shorten(value) for name, value in islice(cell.items(), NUM_SAMPLED)}
+        return {name: shorten_cell(value) for name, value in islice(cell.items(), NUM_SAMPLED)}
     if not isinstance(cell, str | bytes | list):
         return cell
     count = SAMPLE_VALUES if isinstance(cell, list) else SAMPLE_CHARS
     ends = cell[:count] + cell[max(count, len(cell) - count) :]  # type: ignore[operator]
-    return [*map(shorten, ends)] if isinstance(ends, list) else ends
+    return [*map(shorten_cell, ends)] if isinstance(ends, list) else ends
 
 
 def first_rows(table: Table) -> list[Row]:
@@ -188,6 +199,30 @@ def parse(batch: pyarrow.RecordBatch) -> list[RawRow]:
     converted = [*filter(is_converted, batch.schema)]
     is_large = batch.get_total_buffer_size() > ROW.size
     return [restore_row(row, converted, is_large) for row in batch.to_pylist()]
+
+
+def read_cells(batch: pyarrow.RecordBatch, names: Sequence[str]) -> list[list[Any]]:
+    """Returns the cells of each named column, and avoids parsing whole rows where possible.
+
+    Dots in a name lead into nested cells. An invalid or empty row has None in every column.
+    """
+    columns = batch
+    if JSON in batch.schema.names and not any("." in name for name in names):
+        # If a line is invalid or a cell is not a string, fall back to parsing whole rows.
+        with suppress(pyarrow.ArrowInvalid):
+            columns = json_columns(batch, names)
+    plain = {field.name for field in columns.schema if not is_converted(field)}
+    roots = [name if name in columns.schema.names else name.partition(".")[0] for name in names]
+    if len(columns) == len(batch) and plain.issuperset(roots):
+        return [*map(partial(column_cells, columns), roots, names)]
+    rows = [row if isinstance(row, dict) else {} for row in parse(batch)]
+    return [[get_cell(row, name) for row in rows] for name in names]
+
+
+def column_cells(columns: pyarrow.RecordBatch, root: str, name: str) -> list[Any]:
+    """Returns the cells of `name`, which is the column `root` or a path into it."""
+    cells: list[Any] = columns[root].to_pylist()
+    return cells if name == root else [get_cell({root: cell}, name) for cell in cells]
 
 
 def restore_row(row: Row, converted: Sequence[pyarrow.Field], may_be_large: bool) -> RawRow:

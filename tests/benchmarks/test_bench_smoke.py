@@ -410,6 +410,12 @@ def test_same_settings(capsys):
 
 
 @pytest.mark.heavy
+def test_open_data(capsys):
+    ratios = figures("open_data", capsys, str(warm.ROOT), "--rows", "256")
+    assert {"plain.csv", "verl.parquet"} < ratios.keys() and min(ratios.values()) > 0
+
+
+@pytest.mark.heavy
 def test_host_work(capsys):
     command.main(["host_work", str(warm.ROOT), "--responses", "64", "--tokens", "800"])
     name, *figures = capsys.readouterr().out.splitlines()[-1].split()

@@ -186,6 +186,41 @@ def test_scan_of_columns_has_the_hashes_of_the_prompts(
         assert all((a == b).all() for a, b in zip(index, expected, strict=True))
 
 
+def scan_chats(path: Path, chats: list[Any], answers: list[Any]) -> tuple[Any, Any]:
+    """Returns the hashes of rows in verl's layout, from their columns and from their prompts."""
+    lines = [
+        {"prompt": chat, "reward_model": {"style": "rule", "ground_truth": answer}}
+        for chat, answer in zip(chats, answers, strict=True)
+    ]
+    if path.suffix == ".parquet":
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(lines), path)
+    else:
+        path.write_text("\n".join(map(json.dumps, lines)))
+    table, reader = source(str(path)).open_split("train")
+    index = table_scan.index_columns(reader, table_scan.AnswerKinds(), table.batches[0])
+    return index, index_prompts([reader.prompt(row) for row in table.rows(slice(None))])
+
+
+@pytest.mark.parametrize("name", ["a.parquet", "a.jsonl"])
+@pytest.mark.parametrize("answers", [["1", "2e1", " 3", "1"], [2, 2.0, 2.5, 3]], ids=["text", "2"])
+def test_scan_of_chat_columns_has_the_hashes_of_the_prompts(
+    tmp_path: Path, name: str, answers: list[Any]
+) -> None:
+    dialogs = ["user", "system user", "system user assistant user", "user assistant tool"]
+    chats = [[{"role": x, "content": f" É  {x}\n"} for x in roles.split()] for roles in dialogs]
+    index, expected = scan_chats(tmp_path / name, chats, answers)
+    assert all((a == b).all() for a, b in zip(index, expected, strict=True))
+
+
+@pytest.mark.parametrize("name", ["a.parquet", "a.jsonl"])
+@pytest.mark.parametrize(
+    "fields", [{"name": "Ann"}, {"role": "Human"}, {"content": [{"type": "text", "text": "1?"}]}]
+)
+def test_other_chats_are_scanned_row_by_row(tmp_path: Path, name: str, fields: Any) -> None:
+    chat = [{"role": "user", "content": "1?"} | fields]
+    assert scan_chats(tmp_path / name, [chat], ["1"])[0] is None
+
+
 def test_equal_answers_to_a_question_are_read_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,9 +15,9 @@ from datasets import Dataset
 from rlzoo.data.lazy import hash_prompts
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.rows import RowReader
-from rlzoo.data.tables import InvalidRow, LongRow, Row, Table, shorten
+from rlzoo.data.tables import InvalidRow, LongRow, Row, Table, shorten_cell
 from rlzoo.data.templates import PromptSource
-from rlzoo.errors import UserError
+from rlzoo.errors import UserError, shorten
 from rlzoo.logs.progress import ProgressBars
 from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import atomic_write
@@ -91,8 +91,7 @@ def optional_cells(rows: Dataset, name: str) -> Iterator[Any]:
 
 def short(text: str, max_chars: int = 80) -> str:
     """Returns a text on one line, cut to at most `max_chars` characters."""
-    line = " ".join(text.split())
-    return line if len(line) <= max_chars else f"{line[: max_chars - 3]}..."
+    return shorten(" ".join(text.split()), max_chars)
 
 
 def load_rows(source: PromptSource, path: Path) -> Dataset:
@@ -193,7 +192,10 @@ def read_table(table: Table, reader: RowReader) -> Iterator[Row]:
                     yield to_row(reader.prompt(row), used)
             except InvalidRow as problem:
                 is_long = isinstance(problem, LongRow)
-                yield {"question": str(shorten(row) if is_long else row), "fault": str(problem)}
+                yield {
+                    "question": str(shorten_cell(row) if is_long else row),
+                    "fault": str(problem),
+                }
 
 
 def to_row(prompt: Prompt, used: Collection[str] = ()) -> Row:
