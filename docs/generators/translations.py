@@ -1,9 +1,11 @@
 """The page of the settings of TRL and verl."""
 
-from rlzoo.config.other_libraries import tables
-from rlzoo.utils.other_libraries import settings
+from typing import Any
 
-from .markdown import contents, document
+from rlzoo.config.other_libraries import equivalents
+from rlzoo.utils.other_libraries import KEY, settings
+
+from .markdown import code, contents, document, table
 
 INTRODUCTION = """\
 The names are those of `GRPOConfig` in TRL 1.20, and of verl 0.9.1 without `actor_rollout_ref.`. If
@@ -11,6 +13,15 @@ you pass one of them to `rlzoo run`, the error gives the translation for your va
 [Coming from TRL or verl](../coming_from.md) has a whole run, and the defaults that differ."""
 
 
+def cells(row: dict[str, Any]) -> list[str]:
+    """The names of a setting in each library, and a note with the values that differ."""
+    names = row.get("trl", "").split(), row.get("verl", "").split(), KEY.findall(row.get("to", ""))
+    note = "; ".join(filter(None, (equivalents(row), row.get("note"))))
+    return [*(code(*column) for column in names), note]
+
+
 def page() -> str:
-    parts = [INTRODUCTION, contents(settings()), "\n".join(tables()).rstrip()]
+    parts = [INTRODUCTION, contents(settings())]
+    for heading, rows in settings().items():
+        parts += [f"## {heading}", table(["TRL", "verl", "rlzoo", "note"], map(cells, rows))]
     return document("Settings of TRL and verl", "`rlzoo/utils/other_libraries.yaml`", parts)

@@ -10,7 +10,7 @@ from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import YOURS
 from rlzoo.config.assembly.memory import val_response_tokens
 from rlzoo.logs.limits import MAX_STEPS, AddedResponses
-from rlzoo.logs.progress import format_count
+from rlzoo.logs.progress import format_count, format_duration
 
 # The run time estimate assumes that the duration of these phases does not depend on the size of a
 # rollout step.
@@ -100,12 +100,6 @@ def work_seconds(cfg: DictConfig, trial: TrialResult, work: Work) -> float:
     return trial.start_seconds + steps + pilots + validation
 
 
-def duration(hours: float) -> str:
-    if hours < 1 / 60:
-        return f"{3600 * hours:.1f} seconds"
-    return f"{hours:,.1f} hours" if hours >= 1 else f"{60 * hours:.1f} minutes"
-
-
 def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[str]:
     """Yields report lines with the run's estimated duration and what the estimate omits."""
     work = run_work(cfg, trial)
@@ -123,7 +117,8 @@ def time_lines(cfg: DictConfig, trial: TrialResult, hours: float) -> Iterator[st
     is_estimate = sampled != 1 or ended_by.startswith(("limits.max_seconds", "limits.max_tokens"))
     subject = "The run" if ended_by else "The run has no stopping condition. An epoch"
     length = f"about {steps}" if is_estimate else steps
-    yield f"{subject} has {length} and takes about {duration(hours)} on this machine."
+    duration = format_duration(3600 * hours, decimals=1)
+    yield f"{subject} has {length} and takes about {duration} on this machine."
     yield from lower_bound_notes(cfg, trial, ended_by)
     if cfg.pipeline != "none":
         yield (

@@ -1,11 +1,8 @@
-"""Translates the settings of TRL and verl to their rlzoo equivalents.
-
-`python -m rlzoo.config.other_libraries` prints them as tables.
-"""
+"""Translates the settings of TRL and verl to their rlzoo equivalents."""
 
 import difflib
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from functools import cache
 from typing import Any
 
@@ -111,21 +108,3 @@ def equivalents(row: dict[str, Any]) -> str:
     """Lists the values of a setting that rlzoo names differently from TRL or verl."""
     pairs = row.get("values", {}).items()
     return ", ".join(f"`{here}` for `{there}`" for there, here in pairs if str(here) != there)
-
-
-def tables() -> Iterator[str]:
-    """Yields the lines of the tables in docs/reference/translations.md, one table per heading."""
-    for heading, rows in settings().items():
-        yield from (f"## {heading}", "", "| TRL | verl | rlzoo | note |", "|---|---|---|---|")
-        for row in rows:
-            trl = row.get("trl", "").split()
-            verl = row.get("verl", "").split()
-            keys = KEY.findall(row.get("to", ""))
-            cells = [", ".join(f"`{name}`" for name in column) for column in (trl, verl, keys)]
-            note = "; ".join(filter(None, (equivalents(row), row.get("note"))))
-            yield f"| {' | '.join([*cells, note])} |"
-        yield ""
-
-
-if __name__ == "__main__":
-    print("\n".join(tables()).rstrip())

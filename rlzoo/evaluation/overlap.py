@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rlzoo.data.lazy import Array
 from rlzoo.data.question_keys import is_trained_on, keys_of_rollouts, read_keys
+from rlzoo.errors import shorten
 from rlzoo.logs.warning_files import LoggedWarning
 from rlzoo.rewards.incentives.files import step_files
 from rlzoo.types import Prompt
@@ -33,9 +34,7 @@ def overlap_warning(
     if not shared.any():
         return None
     first = questions[int(shared.argmax())]
-    example = " ".join(first.question.split())
-    if len(example) > EXAMPLE_LENGTH:
-        example = f"{example[:EXAMPLE_LENGTH]}..."
+    example = shorten(" ".join(first.question.split()), EXAMPLE_LENGTH)
     message = (
         f"eval.{suite}: {'at least ' * is_lower_bound}{shared.sum():,} of {len(questions):,}"
         f" questions are also training prompts (such as {example!r}), so the suite overestimates"

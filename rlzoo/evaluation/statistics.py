@@ -306,16 +306,6 @@ def format_mean(values: Sequence[float], decimals: int = 1) -> str:
     return text if math.isnan(low) else f"{text} ± {high - mean:.{decimals}f}"
 
 
-def format_ratio(ratios: Sequence[float]) -> str:
-    """Formats the geometric mean of ratios with its `seed_interval`: "1.50 (1.20–1.88)"."""
-    logs = np.log(ratios)
-    low, high = np.exp(seed_interval(logs))
-    text = f"{math.exp(logs.mean()):.2f}"
-    if math.isnan(low):
-        return f"{text}, {'one seed' if len(ratios) == 1 else 'equal in all seeds'}"
-    return f"{text} ({low:.2f}–{high:.2f})"
-
-
 def majority(num_correct: int, wrong: Sequence[int]) -> float:
     """Scores a majority vote: 1 if the most frequent answer is correct, else 0.
 

@@ -61,13 +61,13 @@ TABLE = {
 }
 
 
-def format_duration(seconds: float) -> str:
-    """Formats seconds as "40 s", "12 min" or "3.5 h"."""
+def format_duration(seconds: float, decimals: int = 0) -> str:
+    """Formats seconds as "40 s", "12 min" or "3.5 h". Hours always have one decimal."""
     if seconds < 100:
-        return f"{seconds:.0f} s"
+        return f"{seconds:.{decimals}f} s"
     if seconds < 6000:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h"
+        return f"{seconds / 60:.{decimals}f} min"
+    return f"{seconds / 3600:,.1f} h"
 
 
 def format_count(count: int, noun: str) -> str:

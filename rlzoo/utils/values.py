@@ -22,6 +22,7 @@ from pydantic import ConfigDict, StringConstraints, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 from pydantic_core import SchemaError
 
+from rlzoo.errors import shorten
 from rlzoo.utils.plain_values import DESCRIPTION, described, plain_value
 
 
@@ -342,8 +343,7 @@ def value_text(value: object) -> str:
     """
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
-    text = repr(value)
-    return text if len(text) <= 80 else f"{text[:77]}..."
+    return shorten(repr(value))
 
 
 QUOTES = (

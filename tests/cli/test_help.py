@@ -46,7 +46,6 @@ HELPS = [
     *(f"{program} --help" for program in (*PROGRAMS, *BENCHMARKS)),
     "rlzoo.run algo=rlzoo.algos.GRPO reward=[math,format] -h",
     "rlzoo run model=hf algo=? lr=? kl_coef=?",
-    "rlzoo.config.other_libraries --help",
 ]
 BAD_FLAGS = [f"{program} --no-such-flag" for program in (*PROGRAMS, BENCHMARKS[0])]
 

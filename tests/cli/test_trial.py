@@ -12,12 +12,13 @@ import rlzoo.cli.trial
 from rlzoo.cli.trial_callback import load_template
 from rlzoo.cli.trial_result import TrialResult
 from rlzoo.cli.trial_signal import Signal
-from rlzoo.cli.trial_time import duration, run_hours, run_work, time_lines
+from rlzoo.cli.trial_time import run_hours, run_work, time_lines
 from rlzoo.config.schema import check_settings
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.evaluation.report.diagnosis import diagnose
 from rlzoo.evaluation.report.runs import read_run
 from rlzoo.launch.run_dir import check_run_dir
+from rlzoo.logs.progress import format_duration
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.samplers import Auto, Uniform
 from rlzoo.utils.conf_folder import option_names
@@ -317,7 +318,7 @@ def test_time_of_episodes_without_tokens():
 
 
 def test_short_run_does_not_take_zero_minutes():
-    assert [*map(duration, (1e-4, 0.5, 2))] == ["0.4 seconds", "30.0 minutes", "2.0 hours"]
+    assert [format_duration(x, 1) for x in (0.36, 1800, 7200)] == ["0.4 s", "30.0 min", "2.0 h"]
 
 
 @pytest.mark.slow

@@ -19,7 +19,6 @@ from rlzoo.evaluation.statistics import (
     estimate,
     estimate_reward,
     format_mean,
-    format_ratio,
     holm,
     interval_name,
     majority,
@@ -157,7 +156,6 @@ def test_two_seeds_stand_for_themselves_and_more_have_an_interval():
     assert format_mean([44.5, 53.9]) == "49.2 (44.5–53.9)" and format_mean([2.0]) == "2.0"
     assert format_mean([1.0, 2.0, 3.0]) == "2.0 ± 2.5"
     assert seed_interval([1.0, 2.0, 3.0]) == pytest.approx((2 - 2.484, 2 + 2.484), abs=1e-3)
-    assert format_ratio([1.0, 4.0]) == "2.00 (1.00–4.00)"
     assert interval_name([1, 1]) == "" and interval_name([2]) == "range of two seeds"
     assert interval_name([2, 5]) == "95% interval over seeds, range of two seeds"
 

@@ -9,7 +9,7 @@ from rlzoo.evaluation.report.comparison.curves import Curve, mean_band, mean_cur
 from rlzoo.evaluation.report.diagnosis import has_fallen, intervals_overlap
 from rlzoo.evaluation.report.incentives import validation_conflict
 from rlzoo.evaluation.report.runs import Run
-from rlzoo.evaluation.statistics import format_mean, format_ratio
+from rlzoo.evaluation.statistics import format_mean
 from rlzoo.rewards.incentives.analysis import Point, describe_trend
 
 
@@ -21,7 +21,6 @@ def test_seed_with_only_its_first_validation_has_a_mean():
 
 def test_equal_seeds_have_no_interval():
     assert format_mean([0.3, 0.1 + 0.2, 0.3]) == "0.3"
-    assert format_ratio([2.0] * 3) == "2.00, equal in all seeds"
     fast, slow = (Curve(np.arange(3.0), np.array([0.0, x, 50]), 50) for x in (50, 25))
     assert np.isnan(ratio_interval([(fast, slow)] * 3)).all()
     assert mean_band([fast, slow, slow])[:, 0].tolist() == [0, 0]

@@ -19,7 +19,7 @@ import tempfile
 from pathlib import Path
 
 DEFAULT = ("sampler=uniform", "limits.max_responses=5120")
-HOURS = {"hours": 1.0, "minutes": 1 / 60, "seconds": 1 / 3600}
+HOURS = {"h": 1.0, "min": 1 / 60, "s": 1 / 3600}
 
 
 def run(*arguments: str) -> str:
@@ -35,7 +35,7 @@ def main(argv: list[str]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         run_dir = f"run_dir={folder}"
         output = run(*overrides, run_dir, "trial=true")
-        match = re.search(r"takes about ([\d.,]+) (hours|minutes|seconds)", output)
+        match = re.search(r"takes about ([\d.,]+) (h|min|s) ", output)
         assert match, "the trial names no duration"
         forecast = float(match[1].replace(",", "")) * HOURS[match[2]]
         run(*overrides, run_dir)

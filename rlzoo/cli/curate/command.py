@@ -67,7 +67,7 @@ def curate(cfg: DictConfig) -> None:
         data = cfg.data.get("path", cfg.data._target_)
         head = {"data": data, "remaining rows": f"{len(remaining):,}"}
         write_text(run_dir, REPORT, report(rows, results, head))
-    print("\n".join(summary_table(results)))
+    print(summary_table(results))
     print(
         f"\n{len(remaining):,} of {len(rows):,} rows remain in {run_dir / ROWS}. To train on "
         f"them, set data=file data.path={run_dir / ROWS}. The reasons for each removal are "

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from rlzoo.cli.curate.stage import Sifted, Stage, short
 from rlzoo.errors import UserError
+from rlzoo.evaluation.tables import markdown_table
 from rlzoo.migration.records import NOT_COMPARABLE, migrated_stage
 from rlzoo.records.comparison import compare, summary, with_action
 from rlzoo.records.effects import REFUSE, WARN, Caller
@@ -221,14 +222,14 @@ def add_column(
     return concatenate_datasets([rows, Dataset(pyarrow.table({name: column}))], axis=1)
 
 
-def summary_table(results: Sequence[StageResult]) -> list[str]:
-    """Returns the lines of a Markdown table with the number of rows before and after each stage."""
-    lines = ["| stage | rows | removed | left | seconds |", "|---|---|---|---|---|"]
+def summary_table(results: Sequence[StageResult]) -> str:
+    """Returns a Markdown table with the number of rows before and after each stage."""
+    lines = [["stage", "rows", "removed", "left", "seconds"]]
     for name, table, seconds in results:
         rows = len(table)
         removed = len(table) - table[WHY].null_count
-        lines.append(f"| {name} | {rows:,} | {removed:,} | {rows - removed:,} | {seconds:.1f} |")
-    return lines
+        lines.append([name, f"{rows:,}", f"{removed:,}", f"{rows - removed:,}", f"{seconds:.1f}"])
+    return markdown_table(lines)
 
 
 def report(rows: Dataset, results: Sequence[StageResult], head: Mapping[str, object]) -> str:
@@ -239,15 +240,13 @@ def report(rows: Dataset, results: Sequence[StageResult], head: Mapping[str, obj
         head: the facts to list above the table, by name.
     """
     lines = ["# Curation", "", *(f"- {name}: {value}" for name, value in head.items()), ""]
-    lines += summary_table(results)
+    lines.append(summary_table(results))
     for result in results:
         reasons = [f"- {count:,} {reason}" for reason, count in result.reasons.most_common()]
         lines += ["", f"## {result.name}", "", *(reasons or ["Removed nothing."])]
         if reasons:
-            lines += ["", "| removed, for example | why |", "|---|---|"]
-            for example in removed_examples(rows, result):
-                question, why = (short(text, 160).replace("|", "\\|") for text in example)
-                lines.append(f"| {question} | {why} |")
+            examples = [[short(x, 160) for x in pair] for pair in removed_examples(rows, result)]
+            lines += ["", markdown_table([["removed, for example", "why"], *examples], 2)]
     return "\n".join(lines) + "\n"
 
 

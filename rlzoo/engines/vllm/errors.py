@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from rlzoo.errors import UserError, one_line
+from rlzoo.errors import UserError, one_line, shorten
 
 # Error texts are cut to this many characters, since some list all parameters of a model.
 MAX_CAUSE = 600
@@ -44,8 +44,7 @@ def describe_cause(error: BaseException) -> str:
     """
     frames = traceback.extract_tb(error.__traceback__)
     text = one_line(error) or (frames[-1].line if frames else "") or "no message"
-    if len(text) > MAX_CAUSE:
-        text = f"{text[:MAX_CAUSE]}..."
+    text = shorten(text, MAX_CAUSE)
     place = f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""
     cause = "" if error.__cause__ is None else f", from {describe_cause(error.__cause__)}"
     return f"{type(error).__name__}: {text}{place}{cause}"

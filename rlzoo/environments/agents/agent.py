@@ -27,7 +27,6 @@ from rlzoo.environments.agents.outcomes import (
     InvalidResult,
     NotAwaited,
     is_policys_number,
-    shorten,
 )
 from rlzoo.environments.agents.rendering import Renderer
 from rlzoo.environments.agents.threads import in_thread
@@ -35,7 +34,7 @@ from rlzoo.environments.failures import check_failures
 from rlzoo.environments.priority import episode_priorities
 from rlzoo.environments.record import EpisodeRecord
 from rlzoo.environments.turn_ends import episode_stop_ids
-from rlzoo.errors import UserError
+from rlzoo.errors import UserError, shorten
 from rlzoo.rewards.inputs import copy_containers
 from rlzoo.rewards.threads import replaced_functions
 from rlzoo.types import Episode, Prompt

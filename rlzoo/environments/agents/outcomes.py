@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rlzoo.environments.chat import encodable
 from rlzoo.environments.record import EpisodeRecord
-from rlzoo.errors import one_line
+from rlzoo.errors import one_line, shorten
 from rlzoo.rewards.agent_outcomes import AgentOutcome
 from rlzoo.rewards.inputs import OPENS_THINK
 from rlzoo.utils.outages import causes, is_outage
@@ -24,7 +24,7 @@ LIBRARY_FOLDERS = (
 )
 # The description of an exception group lists at most this many of its exceptions.
 MAX_MEMBERS = 3
-MAX_MESSAGE = 300  # An exception's message is cut to about this many characters.
+MAX_MESSAGE = 300  # An exception's message is cut to this many characters.
 MAX_REWARD = 3.4e38  # about the largest number that float32 can hold
 # A TimeoutError from these modules means that a wait for other code has timed out.
 DEADLINE_MODULES = ("asyncio.", "concurrent.futures.")
@@ -250,10 +250,3 @@ def describe_exception(error: BaseException) -> str:
     own = [frame for frame in frames if is_users_file(frame.filename)]
     place = f" ({own[-1].filename.rpartition('/')[2]}, line {own[-1].lineno})" if own else ""
     return f"{type(error).__name__}: {shorten(one_line(error), MAX_MESSAGE)}{place}"
-
-
-def shorten(text: str, length: int) -> str:
-    """Cuts a text to about `length` characters, between words if possible."""
-    if len(text) <= length:
-        return text
-    return f"{text[:length].rpartition(' ')[0] or text[:length]} ..."

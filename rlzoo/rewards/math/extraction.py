@@ -79,8 +79,6 @@ _BEGIN = f"(?i:{'|'.join(begin for begin, _ in _TAGS)})"
 _END = f"(?i:{'|'.join(end for _, end in _TAGS)})"
 BEGIN = re.compile(_BEGIN)
 END = re.compile(_END)
-# Matches the thinking with its tags, even if it is never closed. It needs the flag DOTALL.
-THOUGHTS = rf"{_BEGIN}.*?(?:{_END}|\Z)"
 ENDS_ON_LINE = re.compile(f"(?i:\n{_TAGS[0][1]}\n|{'|'.join(end for _, end in _TAGS[1:])})")
 # Matches markers around an answer, such as <|begin_of_solution|>, <|END_RESPONSE|> and <response>,
 # but not <answer>.

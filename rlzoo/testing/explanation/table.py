@@ -7,6 +7,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from rlzoo.errors import shorten
 from rlzoo.testing.explanation.examples import CRITIC_VALUE, ENTROPY, LENGTH, PROBABILITY
 from rlzoo.testing.explanation.measurements import Block, Curves, Values, are_close
 
@@ -102,9 +103,7 @@ def format_block(block: Block, other: Block, other_title: str) -> str:
     if block.columns:
         columns = "".join(f"{x:{CELL_WIDTH}g}" for x in block.columns)
         lines.append(f"{block.axis}:".rjust(LABEL_WIDTH) + columns)
-    other_label = f"    vs. {other_title}"
-    if len(other_label) > LABEL_WIDTH:
-        other_label = other_label[: LABEL_WIDTH - 3] + "..."
+    other_label = shorten(f"    vs. {other_title}", LABEL_WIDTH)
     differing = differing_rows(block, other)
     for label, values in block.rows.items():
         mark = "*" if label in differing else " "

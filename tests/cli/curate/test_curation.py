@@ -100,7 +100,7 @@ def test_an_invalid_result_of_a_stage_is_an_error(tmp_path, returned):
 def test_the_report_counts_reasons_and_gives_examples(tmp_path):
     _, results = run_stages(ROWS, STAGES, tmp_path)
     page = report(ROWS, results, {"data": "mine.jsonl"})
-    assert "| even | 40 | 20 | 20 |" in page
+    assert "| even | 40 | 20 | 20 |" in " ".join(page.split())
     assert "- 20 odd\n" in page and "| odd: q" in page
     assert "## measured\n\nRemoved nothing." in page
 
