@@ -13,6 +13,7 @@ from lightning import Trainer
 
 from rlzoo.callbacks.checkpoint_files import link_or_copy, list_files
 from rlzoo.callbacks.model_checkpoint import lightnings_checkpoints
+from rlzoo.errors import UserError
 from rlzoo.logs.run_folder import BEST, SAVED, checkpoint_files, is_checkpoint_name, numbered_files
 from rlzoo.models.checkpoint_agreement import gather_until_equal
 from rlzoo.models.checkpoints import JOIN_SHARDS, data_state, read_state
@@ -138,8 +139,8 @@ def warn_of_separate_ranks(run_dir: Path, ranks: list[int]) -> None:
     )
 
 
-def warn_of_shared_names(trainer: Trainer, folder: Path) -> None:
-    """Warns if a ModelCheckpoint would write a file with the same path as one of rlzoo's."""
+def refuse_shared_names(trainer: Trainer, folder: Path) -> None:
+    """Raises a UserError if a ModelCheckpoint would overwrite one of rlzoo's files."""
     for callback in lightnings_checkpoints(trainer.checkpoint_callbacks):
         if Path(callback.dirpath or "").resolve() != folder.resolve():
             continue
@@ -147,7 +148,7 @@ def warn_of_shared_names(trainer: Trainer, folder: Path) -> None:
         for pattern in patterns:
             name = Path(callback.format_checkpoint_name({}, pattern)).name
             if is_checkpoint_name(name):
-                log.warning(
-                    f"ModelCheckpoint and rlzoo's Checkpoint both write {folder / name}and will"
+                raise UserError(
+                    f"ModelCheckpoint and rlzoo's Checkpoint both write {folder / name}, and would"
                     " overwrite each other's files. Give ModelCheckpoint a different dirpath."
                 )

@@ -1,6 +1,5 @@
 """Training on easy prompts first (docs/tasks.md)."""
 
-import logging
 import re
 from collections.abc import Sequence
 from typing import Any
@@ -16,11 +15,8 @@ from rlzoo.learning.requirements import learns_from
 from rlzoo.rewards.base import Verdict
 from rlzoo.types import Rollouts
 from rlzoo.types.prompts import get_cell
-from rlzoo.utils.cluster import is_first
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import ShareAbove0, Text
-
-log = logging.getLogger(__name__)
 
 # Matches a number in the name of a difficulty level, such as "level 2". A hyphen counts as a minus
 # sign only at the start of the name.
@@ -37,8 +33,8 @@ class Curriculum(Callback):
         threshold: the next level is added when one rollout step reaches this accuracy on the
             prompts of the highest level so far.
         column: the column of the data that holds each prompt's level.
-        order: the levels from easy to hard. None sorts them; texts are sorted by the numbers in
-            them.
+        order: the levels from easy to hard. None sorts them by their numbers, and raises an error
+            if they are words.
 
     Attributes:
         highest: index of the highest level that is trained on.
@@ -86,19 +82,21 @@ class Curriculum(Callback):
         data.restrict(self.select)
 
     def sort_levels(self, levels: Sequence[Any]) -> list[Any]:
-        """Sorts the levels from easy to hard, and warns if it falls back on alphabetical order."""
+        """Sorts the levels from easy to hard."""
         if self.order is not None:
             return sort_by_order(levels, self.order)
         if not any(isinstance(level, str) for level in levels):
             return sorted(levels)
-        ordered = sorted(levels, key=natural_key)
-        if len({NUMBER.sub("", str(level)) for level in levels}) > 1 and is_first():
-            log.warning(
-                f"The curriculum adds the levels of the column {self.column} in alphabetical order:"
-                f" {', '.join(map(str, ordered)):.200}. To change this, list them from easy to hard"
-                " in its `order` argument."
+        return sorted(levels, key=natural_key)
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # A resumed run keeps the order that it began with.
+        if self.order is None and trainer.ckpt_path is None and not are_numbered(self.levels):
+            raise UserError(
+                f"The curriculum cannot tell the order of the levels in the column {self.column}:"
+                f" {', '.join(map(str, self.levels)):.200}. List them from easy to hard in"
+                " callbacks.curriculum.order, or in Curriculum(order=...)."
             )
-        return ordered
 
     def select(self, indices: Array) -> Array:
         """Filters prompt indices, keeping the prompts whose difficulty level is unlocked."""
@@ -149,6 +147,16 @@ def natural_key(level: object) -> list[str | float]:
     """Returns a natural sort key for a level's name: "level 2" sorts before "level 10"."""
     pieces = NUMBER.split(str(level))
     return [float(piece) if i % 2 else piece for i, piece in enumerate(pieces)]
+
+
+def are_numbered(levels: Sequence[Any]) -> bool:
+    """Returns whether the numbers in the levels' names give their order.
+
+    One level may lack a number, like "Level ?" in the MATH dataset.
+    """
+    keys = [natural_key(level) for level in levels]
+    prefixes = [key[0] for key in keys if len(key) > 1]
+    return len({*prefixes}) <= 1 and len(levels) - len(prefixes) <= 1
 
 
 def sort_by_order(levels: Sequence[Any], order: Sequence[Any]) -> list[Any]:

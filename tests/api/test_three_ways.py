@@ -11,13 +11,17 @@ from safetensors.torch import load_file
 
 import rlzoo
 from rlzoo import GSPO, PPO, RolloutDataModule
+from rlzoo.callbacks import Checkpoint, Validation
 from rlzoo.config.algorithm_nodes import class_files
 from rlzoo.config.composition import algorithm_file, compose_config, compose_node
+from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.launch import training
 from rlzoo.loop.connection import connect
+from rlzoo.loop.supervised import SFTDataModule
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.api.plain_trainers import plain_trainer
+from tests.conftest import make_tiny_model
 from tests.helpers import warm
 
 CLASSES = {x: get_class(path) for path, x in class_files().items() if x not in ("clipped", "sft")}
@@ -84,7 +88,7 @@ def built_by(monkeypatch, tmp_path):
 
     def build(way, algo, **settings):
         run_dir = tmp_path / f"run{len(algorithms)}"
-        settings = DATA | {"sampler": "uniform"} | settings
+        settings = DATA | settings
         count = len(algorithms)
         if way == "command":
             name = algo if isinstance(algo, str) else f"{algo.__module__}.{algo.__name__}"
@@ -138,7 +142,7 @@ def test_class_subclass_and_name_make_equal_updates(name, module_of, tmp_path):
     if name == "opd":
         needed = {"teacher": str(other_teacher(tmp_path))}
     module = subclasses(module_of, CLASSES[name])
-    settings = DATA | needed | {"sampler": "uniform", "max_responses": 32, "logger": "csv"}
+    settings = DATA | needed | {"max_responses": 32, "logger": "csv"}
     with warm.process_kept():
         algo = CLASSES[name]("tiny", seed=0, **needed)
         trainer = plain_trainer(tmp_path, max_epochs=1, gradient_clip_val=1.0, limit_val_batches=0)
@@ -155,6 +159,25 @@ def test_class_subclass_and_name_make_equal_updates(name, module_of, tmp_path):
     for way in ways:
         weights = load_file(tmp_path / way / "policy/model.safetensors")
         assert all(torch.equal(x, expected[key]) for key, x in weights.items()), way
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("declares_defaults", [True, False])
+def test_objects_have_the_model_defaults_of_the_command_line(declares_defaults, tmp_path):
+    model = "tiny"
+    if not declares_defaults:
+        model = str(tmp_path / "model")
+        make_tiny_model().save_pretrained(model)
+        load_tokenizer("tiny").save_pretrained(model)
+    group = "tiny" if declares_defaults else "hf"
+    cfg = compose_config([f"model={group}", f"model.path={model}"], "train")
+    checkpoint = Checkpoint(tmp_path)
+    checkpoint.setup(plain_trainer(tmp_path), GSPO(model), "fit")
+    assert checkpoint.every == cfg.callbacks.checkpoint.every
+    assert Validation().every == cfg.callbacks.validation.every
+    data = SFTDataModule(ArithmeticPrompts(), load_tokenizer(model))
+    assert data.max_prompt_tokens == cfg.sizes.max_prompt_tokens
+    assert data.max_response_tokens == cfg.sizes.max_solution_tokens
 
 
 def other_teacher(folder: Path) -> Path:

@@ -97,18 +97,20 @@ def test_data_without_levels_are_refused():
         make(Curriculum(column="grade"))
 
 
-def ordered_levels(values: list, **arguments) -> list:
+def ordered_levels(values: list, ckpt_path=None, **arguments) -> list:
     """The level of each prompt, in the order in which the prompts are added."""
     prompts = [Prompt(str(i), "?", "1", row={"level": x}) for i, x in enumerate(values)]
     callback = Curriculum(**arguments)
     callback.setup(SimpleNamespace(datamodule=mock.Mock(train_prompts=prompts)), None, "fit")
+    callback.on_train_start(SimpleNamespace(ckpt_path=ckpt_path), None)
     assert [callback.levels[i] for i in callback.level_of] == values
     return callback.levels
 
 
 @pytest.mark.parametrize(
     "levels",
-    [[-1, 2, 10], ["-2", "-1", "1.25", "1.5", "10"], ["level-2", "level-10"], [2, "3", 10]],
+    [[-1, 2, 10], ["-2", "-1", "1.25", "1.5", "10"], ["level-2", "level-10"], [2, "3", 10]]
+    + [["1 (easy)", "2 (medium)", "3 (hard)"], ["Level 1", "Level 2", "Level ?"]],
 )
 def test_levels_sort_by_their_numbers(levels, caplog):
     assert ordered_levels(levels[::-1]) == levels
@@ -120,8 +122,9 @@ def test_words_as_levels_need_an_order(caplog):
     order = ["trivial", "easy", "medium", "hard"]
     assert ordered_levels(values, order=order) == order[1:]
     assert not caplog.text
-    assert ordered_levels(values) == ["easy", "hard", "medium"]
-    assert "alphabetical order: easy, hard, medium" in caplog.text
+    with pytest.raises(UserError, match="easy, hard, medium.*callbacks.curriculum.order"):
+        ordered_levels(values)
+    assert ordered_levels(values, ckpt_path="last.ckpt") == ["easy", "hard", "medium"]
     with pytest.raises(UserError, match="order=.* missing the level 'hard'"):
         ordered_levels(values, order=order[:3])
 

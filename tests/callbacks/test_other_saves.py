@@ -69,9 +69,9 @@ def test_asynchronous_run_and_model_checkpoint_keep_their_files(tmp_path):
     assert read_state(run.path / LAST)["optimizer_states"]
 
 
-def test_second_writer_of_last_ckpt_gets_a_warning(tmp_path):
-    train(tmp_path, 1, callbacks=[ModelCheckpoint(tmp_path / "checkpoints", save_last=True)])
-    assert "a different dirpath" in (tmp_path / "log.txt").read_text()
+def test_second_writer_of_last_ckpt_is_refused(tmp_path):
+    with pytest.raises(UserError, match="a different dirpath"):
+        train(tmp_path, 1, callbacks=[ModelCheckpoint(tmp_path / "checkpoints", save_last=True)])
 
 
 @pytest.mark.parametrize("state", [{1}, bytearray(b"a"), deque([1]), [{1}], np.ones(1)], ids=repr)

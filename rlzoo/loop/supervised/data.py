@@ -41,6 +41,7 @@ from rlzoo.logs.ledger import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
 from rlzoo.migration.component_states import add_supervised_seed
+from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
@@ -99,8 +100,10 @@ class SFTDataModule(lightning.LightningDataModule):
             checkpoint.
         group_by_length: whether the examples of an update have similar lengths, which saves
             padding; else they are a random sample.
+        max_prompt_tokens: the length limit of a prompt; None uses the default of the tokenizer's
+            model.
         max_response_tokens: the most tokens of a solution, counted from the first trained token to
-            the end token.
+            the end token; None uses the default of the tokenizer's model.
         on_too_long: what to do with an example that exceeds a length limit: "error" or "drop".
         on_overlap: what to do with prompts of the train split that are also in the validation
             split: "warn", "drop" or "error". It does not apply to `corpus` or `rollouts`.
@@ -136,8 +139,8 @@ class SFTDataModule(lightning.LightningDataModule):
         batch_size: Annotated[AtLeast1, Effect.RUN] = 128,
         updates_per_step: Annotated[AtLeast1, Effect.RUN] = 50,
         group_by_length: Annotated[bool, Effect.RUN] = True,
-        max_prompt_tokens: Annotated[AtLeast1, Effect.CONTENT] = 256,
-        max_response_tokens: Annotated[AtLeast1, Effect.SCORES] = 512,
+        max_prompt_tokens: Annotated[AtLeast1 | None, Effect.CONTENT] = None,
+        max_response_tokens: Annotated[AtLeast1 | None, Effect.SCORES] = None,
         on_too_long: Annotated[Literal["error", "drop"], Effect.CONTENT] = "error",
         on_overlap: Literal["warn", "drop", "error"] = "warn",
         seed: Annotated[Seed | None, Effect.RUN] = None,
@@ -176,8 +179,9 @@ class SFTDataModule(lightning.LightningDataModule):
         self.batch_size = batch_size
         self.updates_per_step = updates_per_step
         self.group_by_length = group_by_length
-        self.max_prompt_tokens = max_prompt_tokens
-        self.max_response_tokens = max_response_tokens
+        defaults = model_defaults(tokenizer.name_or_path)
+        self.max_prompt_tokens = max_prompt_tokens or defaults.max_prompt_tokens
+        self.max_response_tokens = max_response_tokens or defaults.max_solution_tokens
         self.on_too_long = on_too_long
         self.on_overlap = on_overlap
         self.seed = default_seed() if seed is None else seed
