@@ -1,4 +1,4 @@
-"""The default sampler, which prefers prompts with a high reward variance per generated token."""
+"""A sampler that prefers prompts with a high reward variance per generated token."""
 
 import os.path
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The default sampler: predictions from prompt text, and the prompts that it chooses."""
+"""`sampler=auto`: predictions from prompt text, and the prompts that it chooses."""
 
 from dataclasses import replace
 

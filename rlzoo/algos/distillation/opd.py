@@ -22,9 +22,9 @@ from rlzoo.utils.values import AtLeast1, LearningRate, Positive, Text
 class OPD(Distillation):
     """On-policy distillation (arXiv:2306.13649): a teacher scores each token of the student.
 
-    Rewards do not enter the loss, but the default sampler uses them to choose prompts. The defaults
-    depart from the paper: they use a policy gradient with a clipped ratio. The paper minimizes the
-    divergence of whole distributions, and mixes in responses of the teacher.
+    Rewards do not enter the loss. The defaults depart from the paper: they use a policy gradient
+    with a clipped ratio. The paper minimizes the divergence of whole distributions, and mixes in
+    responses of the teacher.
 
     Args:
         policy: the directory or hub name of a model, or a function that builds it.
