@@ -17,9 +17,9 @@ from transformers import AutoModelForCausalLM, PreTrainedModel
 
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
-from rlzoo.models.cpu import keep_freed_memory
 from rlzoo.models.fast_paths import choose_fast_paths
 from rlzoo.models.logprobs import response_scores
+from rlzoo.models.malloc import keep_freed_memory
 from rlzoo.models.policy import load_policy
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.types import BatchRow, RolloutBatch, collate

@@ -24,8 +24,7 @@ from rlzoo.config.composition import (
     setting_groups,
 )
 from rlzoo.config.environment_class import is_agent_node
-from rlzoo.config.group_choices import TEMPLATE, without_replaced_choices
-from rlzoo.config.group_choices import chosen_groups as chosen_groups
+from rlzoo.config.group_choices import TEMPLATE, chosen_groups, without_replaced_choices
 from rlzoo.config.names import (
     ALGORITHM_KEYS,
     ENGINES,
@@ -39,7 +38,7 @@ from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_names import SUM_SETTINGS, reward_node
 from rlzoo.config.source_nodes import MIXTURE
 from rlzoo.config.source_overrides import with_sources_listed
-from rlzoo.config.texts import text as text
+from rlzoo.config.texts import text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
 from rlzoo.migration.settings import migrate_settings

@@ -40,8 +40,7 @@ from rlzoo.data.tasks.grading import ENTRY, TaskPool
 from rlzoo.data.thoughts import ends_in_thought
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
-from rlzoo.evaluation.conditions import CONDITIONS as CONDITIONS
-from rlzoo.evaluation.conditions import GENERATION, changed_conditions
+from rlzoo.evaluation.conditions import CONDITIONS, GENERATION, changed_conditions
 from rlzoo.evaluation.scores import (
     CURRENT,
     Ungraded,

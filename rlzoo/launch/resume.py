@@ -14,7 +14,8 @@ from rlzoo.config.names import to_container
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.engines.base import empty_model
 from rlzoo.errors import UserError
-from rlzoo.logs.ledger import Ledger, Limits
+from rlzoo.logs.ledger import Ledger
+from rlzoo.logs.limits import Limits
 from rlzoo.loop.run_record import check_differences
 from rlzoo.memory.workload import sharding_of
 from rlzoo.models.checkpoints import (

@@ -10,8 +10,7 @@ from typing import Any
 import torch
 
 from rlzoo.logs.engine_clock import EngineClock
-from rlzoo.logs.limits import Limits as Limits
-from rlzoo.logs.limits import Spent
+from rlzoo.logs.limits import Limits, Spent
 from rlzoo.logs.machine import process_peak, reset_process_peak
 from rlzoo.utils.ranks import rank_status
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning import Trainer
 
-from rlzoo.migration.checkpoints import migrate_epoch_count
+from rlzoo.migration.component_states import migrate_epoch_count
 from rlzoo.types import Update
 
 

@@ -5,8 +5,6 @@ from typing import Any, NamedTuple
 
 from rlzoo.errors import UserError
 from rlzoo.migration import schema_1
-from rlzoo.migration.component_states import add_logged_seconds as add_logged_seconds
-from rlzoo.migration.component_states import migrate_epoch_count as migrate_epoch_count
 
 State = dict[str, Any]
 

@@ -9,8 +9,6 @@ from torch import Tensor, nn
 from transformers import PretrainedConfig
 from transformers.pytorch_utils import Conv1D
 
-from rlzoo.models.malloc import keep_freed_memory as keep_freed_memory
-
 # From this hidden size on, matrix products take most of the time of a pass on a CPU. Narrower
 # models are limited by the overhead of kernel calls, and gain nothing from bfloat16 or rlzoo's CPU
 # kernels.

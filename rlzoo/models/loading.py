@@ -53,9 +53,8 @@ from rlzoo.models.lora.merged_rounding import read_merged, rounding_dtype
 from rlzoo.models.lora.stored_adapter import StoredAdapter
 from rlzoo.models.nesting import other_parts
 from rlzoo.models.partitioning import load_partitioned
-from rlzoo.models.paths import SETTINGS, explaining_base
+from rlzoo.models.paths import SETTINGS, explaining_base, model_directory
 from rlzoo.models.paths import TINY as TINY
-from rlzoo.models.paths import model_directory as model_directory
 from rlzoo.models.quantization import (
     UNQUANTIZED,
     Quantization,

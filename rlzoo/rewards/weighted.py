@@ -15,8 +15,7 @@ from rlzoo.errors import UserError, describe_raised
 from rlzoo.logs.scores import AGENT
 from rlzoo.rewards.agent_outcomes import BY_AGENT, write_outcomes
 from rlzoo.rewards.base import NO_VERDICT, Scores, Verdict, is_correct, is_graded
-from rlzoo.rewards.calling import Part, Stage, check_scores
-from rlzoo.rewards.calling import ScoreTable as ScoreTable
+from rlzoo.rewards.calling import Part, ScoreTable, Stage, check_scores
 from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
 from rlzoo.rewards.correctness_source import deciding_parts
 from rlzoo.rewards.declaration import declared, is_verifier

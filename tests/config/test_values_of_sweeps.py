@@ -17,13 +17,13 @@ from omegaconf import OmegaConf
 
 from rlzoo.config import other_libraries
 from rlzoo.config.composition import complete_arguments, compose_config, hydra_config
-from rlzoo.config.config_file import expand_config_file, text
+from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.python_overrides import configured_by
 from rlzoo.config.schema import check_settings
 from rlzoo.config.settings import freeze
 from rlzoo.config.suite_files import expand_suite_files
 from rlzoo.config.sweeps import complete_job_keys
-from rlzoo.config.texts import escape
+from rlzoo.config.texts import escape, text
 from rlzoo.errors import UserError
 from rlzoo.utils.plain_values import ESCAPED
 

@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 from transformers import AutoModelForCausalLM
 
-from rlzoo.models.loading import model_directory
 from rlzoo.models.lora.frozen_weights import FROZEN_WEIGHTS
+from rlzoo.models.paths import model_directory
 
 FIXTURES = Path(__file__).parents[1] / "fixtures"
 # The names of the plain run of each version, oldest first, and of all recorded runs.

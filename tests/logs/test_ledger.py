@@ -4,7 +4,8 @@ from types import ModuleType, SimpleNamespace
 import pytest
 import torch
 
-from rlzoo.logs.ledger import Ledger, Limits, gpu_peak
+from rlzoo.logs.ledger import Ledger, gpu_peak
+from rlzoo.logs.limits import Limits
 from rlzoo.utils.rng import STREAMS, response_seed, uniforms
 from rlzoo_bench.runs.resume import seconds_of
 

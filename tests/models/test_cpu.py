@@ -91,10 +91,10 @@ def test_onednn_gives_the_same_scores_and_gradient(family, tmp_path, request, mo
 
 PRODUCTS_OF_MANY_SHAPES = """
 import psutil, torch
-from rlzoo.models import attention, cpu
+from rlzoo.models import attention, cpu, malloc
 
 cpu.limit_kernel_caches()
-cpu.keep_freed_memory()
+malloc.keep_freed_memory()
 weight = torch.ones(1536, 576, dtype=torch.bfloat16, requires_grad=True)
 for tokens in range(600, 359, -1):
     states = torch.ones(tokens, 576, dtype=torch.bfloat16, requires_grad=True)

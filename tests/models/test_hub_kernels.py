@@ -7,7 +7,7 @@ from transformers import AutoModelForCausalLM
 
 import rlzoo
 from rlzoo import GRPO
-from rlzoo.models.loading import model_directory
+from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_policy
 
 

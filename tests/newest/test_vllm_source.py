@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from rlzoo.engines.servers.vllm_server import serve_command
+from rlzoo.engines.servers.command import serve_command
 from rlzoo.engines.servers.vllm_worker import CHANGING_WEIGHTS, SyncWorker
 from rlzoo.engines.servers.weight_transfer import weight_source
 from rlzoo.engines.vllm.base import VLLM_VERSIONS

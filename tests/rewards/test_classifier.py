@@ -15,9 +15,9 @@ from transformers import (
 from rlzoo.errors import UserError
 from rlzoo.models import loading
 from rlzoo.models.loading import TINY
-from rlzoo.rewards.calling import Part
+from rlzoo.rewards.calling import Part, ScoreTable
 from rlzoo.rewards.classifier import Classifier
-from rlzoo.rewards.weighted import ScoreTable, WeightedReward
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 from tests.rewards.classifiers import SIZES, save, save_classifier
 

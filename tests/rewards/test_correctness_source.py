@@ -12,8 +12,9 @@ from rlzoo.api.train import reward_choice
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.composition import compose_config
 from rlzoo.config.config_file import expand_config_file
+from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import describe_verdict, try_reward, warn_of_guess
-from rlzoo.rewards.weighted import ScoreTable, WeightedReward
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 
 ROW = {"solution": "4", "target": 4, "nums": [2, 2], "tests": "4"}

@@ -10,8 +10,8 @@ import pytest
 import rlzoo.rewards
 from rlzoo.api.train import reward_choice
 from rlzoo.config.assembly.rewards import as_reward
+from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import try_reward
-from rlzoo.rewards.weighted import ScoreTable
 from rlzoo.types import Prompt
 from tests.helpers import warm
 from tests.helpers.covering import covering_cases

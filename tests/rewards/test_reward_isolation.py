@@ -18,8 +18,9 @@ from rlzoo.data.rollout_files import read_rollouts, write_rollouts, write_withou
 from rlzoo.engines.base import Response, Responses, SamplingParams
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.errors import UserError
+from rlzoo.evaluation.conditions import CONDITIONS
 from rlzoo.evaluation.report.runs import damage
-from rlzoo.evaluation.responses import CONDITIONS, changed_column, rescore
+from rlzoo.evaluation.responses import changed_column, rescore
 from rlzoo.evaluation.scores import read_columns
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars

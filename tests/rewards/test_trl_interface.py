@@ -13,10 +13,10 @@ from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.choices import tool_choice
 from rlzoo.environments import Environment
 from rlzoo.errors import UserError
+from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import try_reward
 from rlzoo.rewards.classifier import Classifier, LoadedClassifier
 from rlzoo.rewards.trainer_state import RunLength, TrainerState
-from rlzoo.rewards.weighted import ScoreTable
 from rlzoo.types import Prompt
 from tests.environments.calling import Counter
 from tests.rewards.classifiers import SIZES, save, save_classifier

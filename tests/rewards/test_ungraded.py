@@ -13,8 +13,9 @@ from rlzoo.callbacks.source_metrics import training_scores, ungraded
 from rlzoo.callbacks.validation import mean_scores
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
 from rlzoo.engines.base import SamplingParams
+from rlzoo.evaluation.conditions import CONDITIONS
 from rlzoo.evaluation.metrics import suite_metrics
-from rlzoo.evaluation.responses import CONDITIONS, read_responses, rescore
+from rlzoo.evaluation.responses import read_responses, rescore
 from rlzoo.evaluation.suites import SOBER, PreparedSuite
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from rlzoo.rewards.base import Scores
-from rlzoo.rewards.calling import Part
-from rlzoo.rewards.weighted import ScoreTable, WeightedReward
+from rlzoo.rewards.calling import Part, ScoreTable
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 
 TEXTS = ["0.2", "1.0", "0.95"]

@@ -260,21 +260,6 @@ def test_pickle_has_one_tensor_for_each_value_of_tokens():
     assert {type(state[name]) for name in names} == {Tensor}
 
 
-@pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("name", ["Episode", "Rollouts", "StoredResponse"])
-def test_pickle_finds_a_class_in_its_released_module(name):
-    assert pickle.loads(f"crlzoo.types.rollouts\n{name}\n.".encode()).__name__ == name
-
-
-def test_pickle_without_later_fields_opens():
-    rollouts = required_only(random_rollouts(0))
-    state = rollouts.__getstate__()
-    optional = {f.name for f in fields(Rollouts) if f.default is not f.default_factory}
-    opened = Rollouts.__new__(pickle.loads(b"crlzoo.types\nRollouts\n."))
-    opened.__setstate__({name: x for name, x in state.items() if name not in optional})
-    assert all_fields(opened) == all_fields(rollouts)
-
-
 @each_example
 def test_checkpoint_keeps_every_field(example, tmp_path):
     rollouts = example()

@@ -36,7 +36,7 @@ def run_on_simulated_gpu(function: Callable[..., None], *arguments: Any, ranks: 
 def call_on_simulated_gpu(
     rank: int, ranks: int, function: Callable[..., None], arguments: tuple[Any, ...]
 ) -> None:
-    from rlzoo.models.cpu import keep_freed_memory
+    from rlzoo.models.malloc import keep_freed_memory
 
     keep_freed_memory()  # as CUDA's allocator does
     os.environ["CUDA_VISIBLE_DEVICES"] = gpu_names(max(ranks, NUM_GPUS))

@@ -46,7 +46,7 @@ def freeze_imports() -> None:
 def serve_with_vllm() -> None:
     """Makes the server of tests/helpers/forked.py a fork of this process, with vLLM imported."""
     from rlzoo.memory import forecast
-    from rlzoo.models.cpu import keep_freed_memory
+    from rlzoo.models.malloc import keep_freed_memory
     from tests.helpers import forked
 
     import_gpu_worker()

@@ -27,7 +27,8 @@ from rlzoo.data.templates import DEFAULT_DATE
 from rlzoo.environments.calls.detection import detect_calls
 from rlzoo.errors import UserError
 from rlzoo.loop.supervised.data import SFTDataModule
-from rlzoo.models.loading import TokenLimits, model_directory
+from rlzoo.models.loading import TokenLimits
+from rlzoo.models.paths import model_directory
 from rlzoo_bench import ROOT
 
 TRL = ROOT / "build" / "oracles" / "trl"

@@ -36,7 +36,7 @@ from transformers import StoppingCriteria, StoppingCriteriaList
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.transformers import engine as engine_module
 from rlzoo.engines.transformers.engine import Rows, TransformersEngine, sample_tokens
-from rlzoo.models.cpu import keep_freed_memory
+from rlzoo.models.malloc import keep_freed_memory
 from rlzoo_bench.helpers._interleaved import figures, interleaved, ratio
 from rlzoo_bench.helpers._live import peak_bytes
 from rlzoo_bench.helpers._random_policies import SHAPES, make_policy

@@ -20,7 +20,7 @@ import numpy as np
 
 from rlzoo.engines.base import Request, Response, SamplingParams
 from rlzoo.engines.transformers.engine import TransformersEngine
-from rlzoo.models.cpu import keep_freed_memory
+from rlzoo.models.malloc import keep_freed_memory
 from rlzoo_bench.generation.sampling import EACH, PAD, lengths_of, prompts_of
 from rlzoo_bench.helpers._interleaved import figures, interleaved, ratio
 from rlzoo_bench.helpers._random_policies import SHAPES, make_policy

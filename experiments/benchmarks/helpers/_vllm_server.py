@@ -16,7 +16,7 @@ import psutil
 import torch
 
 from rlzoo.engines.base import empty_model
-from rlzoo.engines.servers.vllm_server import serve_command
+from rlzoo.engines.servers.command import serve_command
 from rlzoo.engines.transformers.states import has_states
 from rlzoo.engines.vllm.arguments import cpu_compilation_config
 from rlzoo.engines.vllm.kernels import kernel_variables

@@ -47,7 +47,6 @@ from rlzoo.engines.base import (
     stop_strings_of,
 )
 from rlzoo.engines.servers.command import ServerSettings, rlzoo_serve_command
-from rlzoo.engines.servers.command import serve_command as serve_command  # Keeps old imports valid.
 from rlzoo.engines.servers.confirmation import LOST_WEIGHTS, Confirmations
 from rlzoo.engines.servers.http import (
     RESUME,

@@ -49,7 +49,7 @@ from rlzoo.models.lora.experts import (
     is_expert_adapter,
 )
 from rlzoo.models.lora.names import NameTranslator
-from rlzoo.models.lora.stored_adapter import ADAPTER as ADAPTER
+from rlzoo.models.lora.stored_adapter import ADAPTER
 from rlzoo.models.model_files import plain_view
 from rlzoo.models.quantization import dequantize, quant_state, replaces_conv1d, with_quant_states
 from rlzoo.models.stochastic_rounding import DROPPED_BITS, round_stochastically

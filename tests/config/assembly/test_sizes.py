@@ -20,8 +20,7 @@ from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.sizes import DataSize
 from rlzoo.errors import UserError
 from rlzoo.launch.preflight import warn_unused
-from rlzoo.logs.ledger import Limits
-from rlzoo.logs.limits import StepCosts
+from rlzoo.logs.limits import Limits, StepCosts
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.costs import ExpectedCosts, describe_costs
 from rlzoo.samplers import GVM, Dynamic

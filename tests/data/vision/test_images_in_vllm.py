@@ -9,7 +9,8 @@ import torch
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.data.vision.training import prepare_models
 from rlzoo.engines.base import Request, SamplingParams
-from rlzoo.engines.servers.vllm_server import VLLMServerEngine, serve_command
+from rlzoo.engines.servers.command import serve_command
+from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.stop_strings import make_stop_strings
 from rlzoo.engines.vllm.engine import VLLMEngine
 from rlzoo.errors import UserError

@@ -12,7 +12,8 @@ from pathlib import Path
 import torch
 
 from rlzoo.engines.base import Request, SamplingParams
-from rlzoo.engines.servers.vllm_server import VLLMServerEngine, serve_command
+from rlzoo.engines.servers.command import serve_command
+from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.vllm.kernels import kernel_variables
 from tests.helpers.forked import Program, free_port
 

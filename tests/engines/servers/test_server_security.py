@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from rlzoo.engines.base import ServerError
+from rlzoo.engines.servers.command import serve_command
 from rlzoo.engines.servers.guard import RequireKey
 from rlzoo.engines.servers.http import Replicas
 from rlzoo.engines.servers.scoring import ScoringServer
-from rlzoo.engines.servers.vllm_server import VLLMServerEngine, serve_command
+from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.servers.weight_transfer import sync_client
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY

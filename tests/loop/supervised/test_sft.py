@@ -13,7 +13,7 @@ import rlzoo
 from rlzoo.callbacks.score_changes import ScoreBasis, score_changes
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
-from rlzoo.logs.ledger import Limits
+from rlzoo.logs.limits import Limits
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.supervised import SFT
 from rlzoo.loop.supervised.data import SFTDataModule

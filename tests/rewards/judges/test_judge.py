@@ -12,11 +12,12 @@ import pytest
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.errors import UserError
 from rlzoo.rewards.base import Verdict
+from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.checks import MAX_CHECKED, try_reward
 from rlzoo.rewards.judges.judge import Judge, proxy_for, read_score
 from rlzoo.rewards.judges.ranking_judge import RankingJudge, read_ranking
 from rlzoo.rewards.judges.rubric_judge import RubricJudge
-from rlzoo.rewards.weighted import ScoreTable, WeightedReward
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import Prompt
 from tests.rewards.judges.judge_server import Server, judge
 from tests.rewards.judges.judge_server import server as server
