@@ -34,6 +34,7 @@ from rlzoo.config.names import (
     all_keys,
     class_keys,
     full_name,
+    move_overlong_filter,
     to_container,
 )
 from rlzoo.config.origins import record_overrides
@@ -286,6 +287,7 @@ def hydra_config(
         except yaml.YAMLError as error:
             raise UserError(f"A configuration file is not valid YAML: {error}") from error
         record_overrides(cfg, written_overrides(cfg.hydra))
+        move_overlong_filter(cfg)
         escape_file_texts(cfg)
         run_dir = to_container(cfg, resolve=False).get("run_dir", "none")
         if not isinstance(run_dir, str) or not run_dir.strip():

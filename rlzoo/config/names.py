@@ -11,6 +11,7 @@ from omegaconf import DictConfig, OmegaConf
 from rlzoo.config.algorithm_nodes import class_files, nearest_class
 from rlzoo.config.class_source import source_arguments
 from rlzoo.config.placeholders import parse_placeholder
+from rlzoo.config.settings import add_settings, remove_setting
 from rlzoo.config.signatures import is_listed, signature_of
 from rlzoo.errors import UserError
 from rlzoo.utils.conf_folder import conf_dir
@@ -229,6 +230,19 @@ def refuse_passed_by_run(cfg: DictConfig) -> None:
     ]
     if lines:
         raise UserError("\n".join(lines))
+
+
+def move_overlong_filter(cfg: DictConfig) -> None:
+    """Turns the algorithm's `overlong_filter` into `reward.truncated=drop`, which does the same.
+
+    Both ways to ask for it then give one record. A reward that is no sum has no such setting.
+    """
+    values = to_container(cfg, resolve=False)
+    is_on = value_at(values, "algo.overlong_filter")
+    if isinstance(is_on, bool) and value_at(values, "reward.parts") is not None:
+        remove_setting(cfg.algo, "overlong_filter")
+        if is_on:
+            add_settings(cfg.reward, {"truncated": "drop"})
 
 
 def follows_another(text: str) -> bool:

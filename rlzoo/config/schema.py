@@ -17,7 +17,13 @@ from omegaconf import DictConfig, ListConfig, Node, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 
 from rlzoo.config.composition import did_you_mean, near_matches
-from rlzoo.config.names import OPTIONAL_KEYS, PART, refuse_passed_by_run, to_container
+from rlzoo.config.names import (
+    OPTIONAL_KEYS,
+    PART,
+    move_overlong_filter,
+    refuse_passed_by_run,
+    to_container,
+)
 from rlzoo.config.other_libraries import translate
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.secrets import protect_secrets
@@ -164,6 +170,7 @@ def check_settings(cfg: DictConfig) -> None:
         for key in ("limits", "logger", "callbacks"):
             if cfg.get(key) is None:
                 cfg[key] = {}
+    move_overlong_filter(cfg)
     refuse_passed_by_run(cfg)
     keep_only_set_arguments(cfg)
     expand_sources(cfg)

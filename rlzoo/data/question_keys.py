@@ -17,8 +17,9 @@ import pyarrow
 
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, index_prompts
 from rlzoo.data.rollout_files import DETAILS, MEDIA, without_observation
+from rlzoo.migration.results import earlier_question_keys
 from rlzoo.types import Prompt
-from rlzoo.types.prompts import text_key
+from rlzoo.types.prompts import row_key, text_key
 from rlzoo.utils import parquet
 from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import reserve
@@ -81,8 +82,8 @@ def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
     """Returns a [Q] bool mask: whether each test question's hash is in the training `keys`."""
     index = index_prompts(questions)
     matches = np.isin(index.texts, keys) | np.isin(index.questions, keys)
-    cased_keys = np.array([prompt.cased_text_key for prompt in questions], np.uint64)
-    return np.asarray(matches | np.isin(cased_keys, keys))
+    earlier = np.array(earlier_question_keys(questions, row_key), np.uint64)
+    return np.asarray(matches | np.isin(earlier, keys))
 
 
 def read_keys(run_dir: Path) -> Array | None:

@@ -23,7 +23,7 @@ from rlzoo.logs.prompt_counts import describe_prompts
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import read_summary
-from rlzoo.migration.defaults import FORMER_DEFAULT_SAMPLER
+from rlzoo.migration.defaults import kept_choice
 from rlzoo.migration.results import summarized_steps
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.own_files import reserve
@@ -294,7 +294,7 @@ def choices(cfg: DictConfig) -> dict[str, Any]:
         # A custom class is labelled with its class name.
         if not target.startswith("rlzoo.") or ".local." in target:
             labels[group] = target.rpartition(".")[2]
-        elif target == FORMER_DEFAULT_SAMPLER:
-            # A resumed run may keep this sampler, although Hydra has chosen the default.
-            labels[group] = "auto"
+        elif choice := kept_choice(target):
+            # A resumed run may keep this class, although Hydra has chosen the default.
+            labels[group] = choice
     return labels | {"seed": cfg.seed}

@@ -110,12 +110,14 @@ def saved_cells(state: State, header: list[str], rows: list[list[str]]) -> list[
     return rows[: state["rows"]]
 
 
-def seem_untouched(files: Iterable[Path], checkpoint: str | os.PathLike[str]) -> bool:
-    """Returns whether all data files were last written before a checkpoint; False in a bucket.
+def seem_untouched(
+    files: Sequence[Path], checkpoint: str | os.PathLike[str], have_moved: bool
+) -> bool:
+    """Returns whether data files are in their old place, and were last written before a checkpoint.
 
     Checkpoints before rlzoo 0.10.0 don't describe their data files, so there is no better evidence.
+    A checkpoint in a bucket has no time to compare with.
     """
-    return all(
-        os.path.exists(checkpoint) and os.path.getmtime(file) <= os.path.getmtime(checkpoint)
-        for file in files
-    )
+    if have_moved or not os.path.exists(checkpoint):
+        return not files
+    return all(os.path.getmtime(file) <= os.path.getmtime(checkpoint) for file in files)

@@ -1,6 +1,7 @@
 """The defaults that have changed, of which a resumed run keeps the recorded value."""
 
 from fnmatch import fnmatchcase
+from typing import Any
 
 # Patterns of the settings whose default has changed in some version. List no setting that names
 # code, a file or an address, since a checkpoint may be somebody else's.
@@ -33,9 +34,15 @@ CHANGED_DEFAULTS = (
     "sizes.max_responses",
     "sizes.val_every",
 )
-# The default sampler up to rlzoo 0.11.0. A resume takes no other class from a checkpoint.
-FORMER_DEFAULT_SAMPLER = "rlzoo.samplers.Auto"
+# Maps each class that was the default of its group to its name in conf/. A resume takes no other
+# class from a checkpoint.
+DEFAULT_CLASSES = {"rlzoo.samplers.Auto": "auto"}
 
 
 def is_changed_default(key: str) -> bool:
     return any(fnmatchcase(key, pattern) for pattern in CHANGED_DEFAULTS)
+
+
+def kept_choice(target: Any) -> str | None:
+    """Returns the name in conf/ of a stored class that a resumed run keeps, or else None."""
+    return DEFAULT_CLASSES.get(str(target))

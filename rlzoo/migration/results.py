@@ -1,7 +1,7 @@
 """Supplies what the earlier formats of a run's results lack. No stored number is converted."""
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +44,14 @@ def budget_question(row: Mapping[str, Any], prompts: Mapping[str, Mapping[str, A
     """
     question: str = prompts.get(row["prompt_id"], row).get("question", row["prompt_id"])
     return question
+
+
+def earlier_question_keys(prompts: Iterable[Any], row_key: Callable[..., int]) -> list[int]:
+    """Hashes prompts as `question_keys.npy` did up to rlzoo 0.8.0: as rows, which keep their case.
+
+    A stored hash can't be converted, so the questions are hashed in both ways.
+    """
+    return [row_key(prompt.bare_question, media_hash=prompt.media_hash) for prompt in prompts]
 
 
 def drift_warnings(drift: Mapping[str, Any]) -> list[str]:

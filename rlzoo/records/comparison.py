@@ -118,9 +118,6 @@ class SettingComparison:
     ) -> Iterator[Difference]:
         is_collection = bool(key) and "_target_" not in old and "_target_" not in new
         has_same_target = are_equal(old.get("_target_"), new.get("_target_"))
-        if has_same_target and "rounded_references" in {*old, *new}:
-            # A verifier that predates this setting compared exactly.
-            old, new = ({"rounded_references": False, **x} for x in (old, new))
         for name in dict.fromkeys([*old, *new]):
             child = f"{key}.{name}" if key else name
             pair = old.get(name, MISSING), new.get(name, MISSING)

@@ -16,7 +16,8 @@ from rlzoo.data.saved_rows import SAVED_ROWS
 from rlzoo.declarations import Effect
 from rlzoo.logs.run_settings import read_settings
 from rlzoo.migration import CHANGES, find_data_state
-from rlzoo.migration.records import record_of_command
+from rlzoo.migration.component_states import seem_untouched
+from rlzoo.migration.records import record_of_config
 from rlzoo.models.checkpoints import run_state
 from rlzoo.records.comparison import Difference, compare, uncompared_keys
 from rlzoo.records.digests import named_files, short_digest
@@ -71,7 +72,7 @@ def saved_record(checkpoint: Path, state: dict[str, Any]) -> Record | None:
     file = checkpoint.parent.parent / "config.yaml"
     if not file.is_file():
         return None
-    return Record.from_dict(record_of_command({"config": read_settings(file)}))
+    return Record.from_dict(record_of_config(read_settings(file)))
 
 
 def added_settings(before: Record, now: Record) -> list[str]:
@@ -111,9 +112,8 @@ def allow_corrections(
     if run["data_files"] is not None:
         is_untouched = run["data_files"] == describe_data_files(now)
     else:
-        # Checkpoints before 0.10 do not describe their files.
         files = [file for file in data_files(now) if not is_same_saved_rows(file, before)]
-        is_untouched = not files or (not differences and all(is_older(x, path) for x in files))
+        is_untouched = seem_untouched(files, path, have_moved=bool(differences))
     state[SAME_FILES] = all(all_gather(is_untouched and not has_own_reader(now)))
 
 
@@ -168,11 +168,6 @@ def may_change_prompts(difference: Difference) -> bool:
 
 def files_in(value: Any, key: str) -> list[Path]:
     return [file for name, text in texts_in(value, key) for file in named_files(name, text)]
-
-
-def is_older(file: Path, checkpoint: str | os.PathLike[str]) -> bool:
-    """Returns whether a file was last written before a checkpoint; False for one in a bucket."""
-    return os.path.exists(checkpoint) and os.path.getmtime(file) <= os.path.getmtime(checkpoint)
 
 
 def unexplained_changes(

@@ -186,14 +186,11 @@ class Prompt:
 
         Unlike `row_key`, it ignores case, a system prompt, tools and other columns.
         """
-        return text_key(self._without_system_message(), self.media_hash)
+        return text_key(self.bare_question, self.media_hash)
 
     @property
-    def cased_text_key(self) -> int:
-        """The `text_key` that runs of rlzoo 0.8.0 and earlier stored, which depends on case."""
-        return row_key(self._without_system_message(), media_hash=self.media_hash)
-
-    def _without_system_message(self) -> str:
+    def bare_question(self) -> str:
+        """The question without its system message."""
         question = self.question
         if self.turns and not self.is_text and self.turns[0].get("role") in ("system", "developer"):
             # Remove the system message from the start of `question`. In `question`, each chat

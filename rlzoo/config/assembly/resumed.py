@@ -14,7 +14,7 @@ from rlzoo.config.import_guard import resumed_settings
 from rlzoo.config.origins import Origin, is_set_by_user, origin_of
 from rlzoo.config.placeholders import written_values
 from rlzoo.config.settings import Settings, add_settings, set_setting
-from rlzoo.migration.defaults import FORMER_DEFAULT_SAMPLER, is_changed_default
+from rlzoo.migration.defaults import is_changed_default, kept_choice
 from rlzoo.migration.records import restorable_settings
 from rlzoo.models.checkpoints import data_state, run_state
 from rlzoo.records.cross_version_prompts import began_in_other_version
@@ -67,11 +67,11 @@ def changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> Iterator[str]
 
 
 def has_changed_default_sampler(cfg: Settings, resumed: Mapping[str, Any]) -> bool:
-    """Returns whether the run began with the former default sampler, and `cfg` chooses none.
+    """Returns whether the run began with another default sampler, and `cfg` chooses none.
 
     A Trainer's data module, whose settings have no `algo`, has always had the same default.
     """
-    if "algo" not in cfg or value_at(resumed, SAMPLER_CLASS) != FORMER_DEFAULT_SAMPLER:
+    if "algo" not in cfg or not kept_choice(value_at(resumed, SAMPLER_CLASS)):
         return False
     # A branch with `resume=weights` may follow another recipe, which then chooses the sampler.
     if cfg.resume != "exact" and is_set_by_user(cfg, "experiment"):
