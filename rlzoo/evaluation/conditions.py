@@ -51,6 +51,7 @@ def as_record(conditions: Conditions) -> Record:
         implied=reward.implied + generation.implied,
         digests=reward.digests | generation.digests,
         version=versions.pop() if len(versions) == 1 and generation.settings else "",
+        schema=min(reward.schema, generation.schema),
     )
 
 

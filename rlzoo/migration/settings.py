@@ -143,10 +143,10 @@ def move_keys(config: Node) -> None:
         target, new_name = parent_of(config, new_key)
         if node and name in node and target is not None:
             target[new_name] = node.pop(name)
-    reward = node_at(config, "reward")
+    reward = node_at(config, "reward") or {}
     for key, value in TRUNCATED.items():
         node, name = parent_of(config, key)
-        if node and reward is not None and node.pop(name, False):
+        if node and "parts" in reward and node.pop(name, False):
             reward["truncated"] = value
 
 

@@ -106,7 +106,8 @@ class SettingComparison:
         self.old = old
         self.new = new
         has_same_source = (old.config is None) == (new.config is None)
-        self.are_alike = bool(new.version) and old.version == new.version and has_same_source
+        has_same_format = (old.version, old.schema) == (new.version, new.schema)
+        self.are_alike = bool(new.version) and has_same_format and has_same_source
         self.old_effects = old.declared_effects()
         self.new_effects = new.declared_effects()
 

@@ -11,6 +11,7 @@ from typing import Any, Self
 
 import rlzoo
 from rlzoo.declarations import Effect
+from rlzoo.migration import SCHEMA
 from rlzoo.models.policy import load_policy
 from rlzoo.records.descriptions import Describer
 from rlzoo.records.digests import code_digests, file_digests
@@ -48,6 +49,7 @@ class Record:
             a run in a user's own Trainer, and for studies, evaluations and curations.
         working_directory: the directory in which the relative paths of a training run begin. It
             is None in other records.
+        schema: the number of the stored format, which can change between two releases.
     """
 
     settings: dict[str, Any] = field(default_factory=dict)
@@ -57,6 +59,7 @@ class Record:
     version: str = ""
     config: dict[str, Any] | None = None
     working_directory: str | None = None
+    schema: int = 0
 
     @classmethod
     def from_dict(cls, stored: Mapping[str, Any]) -> Self:
@@ -118,6 +121,7 @@ def make_record(
         digests=dict(sorted(digests.items())),
         version=rlzoo.__version__,
         working_directory=os.getcwd() if caller in RESUMES else None,
+        schema=SCHEMA,
     )
 
 

@@ -1,4 +1,4 @@
-"""Programs and run directories of released versions work today."""
+"""Run directories and checkpoints of released versions open, and resume twice."""
 
 import csv
 import json
@@ -35,6 +35,8 @@ RECORDED = (  # the command in tests/fixtures/README.md, without its sampler
     *("datamodule.prompts_per_epoch=8", "datamodule.responses_per_step=16"),
     *("datamodule.val_responses=2", "datamodule.max_response_tokens=32", "algo.updates=2"),
 )
+# These runs spread a prompt's responses over several updates, so their next steps differ today.
+SPLIT_GROUPS = ("format_1", "format_2", "format_3")
 WITH_GVM = ("sampler=gvm", "sampler.pilots=2")
 COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min", "budget/max")
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
@@ -84,8 +86,6 @@ def columns(path: Path) -> set[str]:
         return {name for name, value in [*csv.DictReader(file)][-1].items() if value}
 
 
-@pytest.mark.usefixtures("own_warning_filters")
-@pytest.mark.filterwarnings("ignore:sampler.allocator.NAME and")
 @pytest.mark.slow
 def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
     run_dir = tmp_path / "run"
@@ -94,7 +94,10 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
     warm.passed(run_dir, *settings, "limits.max_responses=110", "ckpt_path=last", small=False)
     expected, resumed = rows(FIXTURES / f"{released.name}.csv"), rows(run_dir / "metrics.csv")
     assert len(resumed) == len(expected) >= 6
-    for now, then in zip(resumed, expected, strict=True):
+    if released.name in SPLIT_GROUPS:
+        assert "over several updates" in (run_dir / "warnings.jsonl").read_text()
+        expected = rows(released / "metrics.csv")
+    for now, then in zip(resumed, expected, strict=False):
         assert_same_row(now, then)
     assert not columns(FIXTURES / f"{released.name}.csv") - columns(run_dir / "metrics.csv")
     # If the checkpoint has not counted its prompts, figures would cover only the later steps.
@@ -106,6 +109,13 @@ def test_a_released_run_goes_on_as_under_its_own_version(released, tmp_path):
         then = max(released.glob(pattern))  # the last: a run's first step has a column more
         now = max(run_dir.glob(pattern))
         assert not {*pq.read_schema(then).names} - {*pq.read_schema(now).names}
+        assert (run_dir / file.relative_to(released)).read_bytes() == file.read_bytes()
+
+    # A requeued job resumes again, from a checkpoint of the current version.
+    limit = f"limits.max_responses={resumed[-1]['responses'] + 1:.0f}"
+    warm.passed(run_dir, *settings, limit, "ckpt_path=last", small=False)
+    *kept, last = rows(run_dir / "metrics.csv")
+    assert repr(kept) == repr(resumed) and last["rollout_step"] == len(resumed)
 
 
 # The files of formats 5, 7 and 8 have no key or class that these lack.
@@ -120,7 +130,7 @@ def test_the_stored_config_of_a_released_run_repeats_it(version, tmp_path):
     repeated = rows(tmp_path / "run" / "metrics.csv")
     expected = rows(stored / "metrics.csv")
     assert len(repeated) == len(expected)
-    if version == "format_1":  # it split groups over updates, which only a resumed run still does
+    if version == "format_1":  # one of SPLIT_GROUPS
         names = (*COUNTS, "reward", "length/mean")
         repeated, expected = ([{name: x[1][name] for name in names}] for x in (repeated, expected))
     for now, then in zip(repeated, expected, strict=True):
@@ -192,6 +202,9 @@ def test_lightning_reads_the_released_checkpoint_of_radam(tmp_path):
 
 # --- checkpoints of a plain Trainer -------------------------------------------------------------
 
+# The program's `GVM(...)` has other defaults today than in these commits, which gives a warning.
+OTHER_GVM_DEFAULTS = ("d7a761c8", "6e5b424b")
+
 
 @pytest.fixture(scope="module", params=trainer_checkpoints.KINDS)
 def kind(request) -> str:
@@ -212,10 +225,16 @@ def checkpoint(commit, kind, tmp_path_factory) -> Path:
 
 
 @pytest.mark.slow
-def test_a_trainer_resumes_as_the_released_version(commit, kind, checkpoint, tmp_path):
+def test_a_trainer_resumes_as_the_released_version(commit, kind, checkpoint, tmp_path, caplog):
     with warm.process_kept():
-        _, resumed = trainer_checkpoints.fit(kind, tmp_path, max_epochs=3, ckpt_path=checkpoint)
+        trainer, resumed = trainer_checkpoints.fit(kind, tmp_path, 2, checkpoint)
+        trainer.save_checkpoint(tmp_path / "second.ckpt")
+        resumed += trainer_checkpoints.fit(kind, tmp_path, 3, tmp_path / "second.ckpt")[1]
     expected = json.loads((FIXTURES / f"trainer_{commit}_{kind}" / "resumed.json").read_text())
+    if kind == "full" and commit in OTHER_GVM_DEFAULTS:
+        assert "sampler.reuse" in caplog.text
+        assert [row["updates"] for row in resumed] == [row["updates"] for row in expected]
+        return
     for now, then in zip(resumed, expected, strict=True):
         assert now == pytest.approx(then, rel=1e-4, abs=1e-7)
 

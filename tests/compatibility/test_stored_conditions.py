@@ -11,11 +11,12 @@ from rlzoo.cli.study.changes import changed_jobs
 from rlzoo.cli.study.variants import Job, read_study
 from rlzoo.evaluation.conditions import changed_conditions
 from rlzoo.evaluation.runner import generation_conditions, reward_conditions
-from rlzoo.models.paths import TINY
 from rlzoo.models.tokenizer import load_tokenizer
 from tests.helpers.released import FIXTURES
 from tests.helpers.toy_runs import copy_of_tiny, edit_last_token
 
+# The releases 0.5.0 and 0.7.0 to 0.10.0.
+COMMITS = ("77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d", "765230fd")
 VERIFIER = "rlzoo.rewards.math.verifier.MathReward"
 OF_0_3 = {
     "weights": "da117b5eeecb3a90",  # the tiny policy
@@ -57,39 +58,36 @@ def changes(stored, model, *overrides):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stored", [OF_0_3, OF_0_4], ids=["0.3.0", "0.4.0"])
-def test_released_evaluation_notices_other_settings_and_weights(stored, tmp_path):
-    model = shutil.copytree(TINY, tmp_path / "model")
-    assert changes(stored, model) == []
-    assert changes(stored, model, "reward.truncated=wrong") == ["reward.truncated"]
-    assert changes(stored, model, "reward=leading_number") != []
-    assert changes(stored, model, "engine=transformers") == ["engine._target_"]
-    assert changes(stored, model, "environment=calculator") == ["environment"]
-    shutil.copy(model / "model.safetensors", model / "more.safetensors")
-    assert changes(stored, model) == ["model.weights"]
+def test_evaluation_without_records_is_never_continued(stored):
+    assert "format" in changes(stored, "tiny")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d", "765230fd"])
-def test_released_evaluation_is_not_repeated(commit):
+@pytest.mark.parametrize("commit", COMMITS)
+def test_released_evaluation_is_compared_in_what_it_stored(commit):
     about = json.loads((FIXTURES / f"evaluation_{commit}.json").read_text())
     stored = {name: about[name] for name in ("reward_record", "generation_record", "math-verify")}
     sizes = ("eval.arithmetic.data.num_test=4", "k=1", "max_response_tokens=32")
-    assert changes(stored, "tiny", *sizes) == []
-    assert changes(stored, "tiny", *sizes, "reward.truncated=wrong") == ["reward.truncated"]
+    # The digest of weights that 0.5.0 stored can't show that the model is the same.
+    unknown = {"model.path"} if commit == "77276bc7" else set()
+    assert {*changes(stored, "tiny", *sizes)} == unknown
+    changed = changes(stored, "tiny", *sizes, "reward.truncated=wrong")
+    assert {*changed} == {"reward.truncated", *unknown}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["77276bc7", "4e2dcc30", "15cd2a8a", "212bbc8d", "765230fd"])
-def test_finished_released_study_is_not_repeated(commit, tmp_path, capsys):
+@pytest.mark.parametrize("commit", COMMITS)
+def test_released_study_is_compared_in_what_it_stored(commit, tmp_path, capsys):
     folder = shutil.copytree(FIXTURES / f"study_{commit}", tmp_path / "study")
     jobs = [Job(variant, 0) for variant in read_study(folder).variants]
     for job in jobs:
         (folder / job.name).mkdir()
         (folder / job.name / "summary.json").touch()
-    assert changed_jobs(jobs, folder) == {}
-    assert not capsys.readouterr().out
+    has_other_defaults = commit in COMMITS[:2]
+    assert [*changed_jobs(jobs, folder)] == (jobs if has_other_defaults else [])
+    assert has_other_defaults or not capsys.readouterr().out
     changed = jobs[0].variant._replace(overrides=(*jobs[0].variant.overrides, "algo.updates=3"))
-    assert changed_jobs([Job(changed, 0)], folder)
+    assert "algo.updates" in str([*changed_jobs([Job(changed, 0)], folder).values()])
 
 
 @pytest.mark.slow
@@ -98,6 +96,3 @@ def test_evaluation_notices_an_edited_token_row(tmp_path):
     stored = conditions(model)
     edit_last_token(model)
     assert changes(stored, model) == ["model.weights"]
-
-
-# The digests of the tiny policy's file, as 77276bc7, 2b4baf28 and 4e2dcc30 compute them

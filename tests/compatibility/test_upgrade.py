@@ -18,6 +18,12 @@ from rlzoo.rollouts.saved import restore_rollouts
 from rlzoo.types import Prompt
 from tests.helpers.released import FIXTURES, FORMATS
 
+# Released checkpoints have these keys, which selected behaviors that no longer exist.
+REMOVED_SWITCHES = {
+    *("first_release", "splits_long_groups"),
+    *("has_released_sampler", "has_released_discount"),
+}
+
 
 def recorded_state(version):
     return read_state(FIXTURES / version / "checkpoints" / "last.ckpt")
@@ -28,12 +34,11 @@ def recorded_state(version):
 def test_a_released_checkpoint_is_read_with_the_keys_of_the_last_release(version):
     state = recorded_state(version)
     last = recorded_state(FORMATS[-1])
-    assert state["callbacks"]["Loop"].keys() >= last["callbacks"]["Loop"].keys()
-    assert state.keys() >= {"first_gap", "splits_groups", "policy_origin"}
-    assert state["fuses_bfloat16_norms"] is (version not in FORMATS[:10])
+    assert run_state(state).keys() >= run_state(last).keys() - REMOVED_SWITCHES
+    assert state.keys() >= {"first_gap", "frozen_updates", "policy_origin"}
     data = data_state(state)
     add_data_position(data, steps_per_epoch=2, prompts_per_epoch=8, num_prompts=16)
-    assert data.keys() >= data_state(last).keys()
+    assert data.keys() >= data_state(last).keys() - REMOVED_SWITCHES
     assert data["shard"].keys() == data_state(last)["shard"].keys()
 
 
