@@ -70,6 +70,7 @@ from rlzoo.data.inspection import (
     warn_of_unused_parts,
 )
 from rlzoo.data.lazy import SYSTEMS
+from rlzoo.data.option_index import with_index_format
 from rlzoo.data.options import (
     CHOICE_FORMATS,
     MIN_MATCHES,
@@ -138,6 +139,7 @@ def detect_layout(
     is_first: bool,
     image_folders: Sequence[str] = (),
     has_episodes: bool = False,
+    index_format: str | None = None,
 ) -> Layout:
     """Detects the layout of a table, and warns of unused columns that look like prompt content.
 
@@ -148,6 +150,7 @@ def detect_layout(
         is_first: whether this is the table that the settings refer to, usually the training data.
         image_folders: the folders against which relative image paths are resolved.
         has_episodes: whether the rows go to an agent or an environment, and so need no question.
+        index_format: how the answers of another split number their options, if they do.
 
     Raises:
         UserError: no column fits a field, or several columns with different contents do.
@@ -155,7 +158,7 @@ def detect_layout(
     rows = first_rows(table)
     if has_episodes and settings.question == (AUTO,) and not has_questions(table, rows):
         settings = settings._replace(question=(), options=())
-    proposals = propose_columns(table, settings, is_first)
+    proposals = propose_columns(table, settings, is_first, index_format)
     variants = [proposal.columns for proposal in proposals]
     if settings.image == ANY:
         variants, rows = choose_images(table, variants, rows, image_folders)
@@ -177,7 +180,9 @@ def has_questions(table: Table, rows: Sequence[Row]) -> bool:
     return is_curated or bool(filled_columns([*QUESTIONS, *CHATS], rows))
 
 
-def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Proposal]:
+def propose_columns(
+    table: Table, settings: Columns, is_first: bool, index_format: str | None
+) -> list[Proposal]:
     """Detects a table's columns; returns one result per group of rows with its own columns."""
     proposals = [Proposal(columns) for columns in recorded_columns(table, settings)]
     ends = [*(file.start for file in table.files[1:]), len(table)]
@@ -209,6 +214,7 @@ def propose_columns(table: Table, settings: Columns, is_first: bool) -> list[Pro
         if chosen.answer in (AUTO, OPTIONAL):
             rows[num_first:] = without_other_answers(rows[num_first:], file_rows)
         columns = resolve_columns(chosen, rows, name, file_rows)
+        columns = with_index_format(columns, chosen, table, rows, name, index_format)
         # A row is read by the first columns that fit it.
         position = known.index(earlier) if earlier else len(known)
         proposals.insert(position, Proposal(columns, name, chosen, rows, num_first))

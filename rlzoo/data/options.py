@@ -1,6 +1,5 @@
 """Multiple-choice data: finds the option columns, and the option that an answer refers to."""
 
-import logging
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -22,8 +21,6 @@ from rlzoo.data.formats import ANSWERS, CHOICE_ANSWERS
 from rlzoo.data.tables import InvalidRow, Row, column_names
 from rlzoo.errors import UserError
 from rlzoo.types import get_cell
-
-log = logging.getLogger(__name__)
 
 LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 # The ways in which multiple-choice data can identify the correct option. With `mark`, the correct
@@ -396,11 +393,6 @@ def detect_choice_format(
     if best == "mark" and is_first_marked(values):
         best = "first_option"
     if matches[best] >= MIN_MATCHES * len(values) and not (is_letters and best != "letter"):
-        if best == "index" and matches["index_from_1"] == matches[best]:
-            log.warning(
-                f"{table}: column {answer!r} could be a 0-based or 1-based option index. Assuming "
-                "0-based; if it is 1-based, set data.answer_format=index_from_1."
-            )
         return best
     if values and all(str(value).strip() in NO_LABEL for value in values):
         raise UserError(
@@ -410,11 +402,14 @@ def detect_choice_format(
             "that needs no answers. If -1 is the answer, set data.options_column=null."
         )
     if (len(options) > 1 and not are_named) or all(isinstance(value, dict) for value in values):
-        if len(options) > 1 and not is_letters:
-            log.warning(
-                f"{table}: the options in {', '.join(options)} are not part of the prompts, since "
-                f"column {answer!r} does not match an option in every row. If the policy needs "
-                "them, add them to the question."
+        are_options = not is_letters or 2 * matches["letter"] > len(values)
+        if len(options) > 1 and are_options:
+            refuse_guess(
+                f"{table}: columns {', '.join(options)} look like multiple-choice options, but"
+                f" only {matches[best]} of {len(values)} answers in column {answer!r} match one."
+                f" To put them in the prompts, set data.answer_format={best} and fix the other"
+                " rows, or skip them with data.on_bad_row=skip. To leave the options out, set"
+                " data.options_column=null."
             )
         return None
     example = str(values[0])[:80] if values else None
@@ -423,3 +418,12 @@ def detect_choice_format(
         f"(first answer: {example!r}). Set data.answer_column, or data.options_column=null to "
         "omit the options."
     )
+
+
+def refuse_guess(message: str) -> None:
+    """Raises a UserError for ambiguous data, unless a resumed run has already trained on it."""
+    # Imported lazily, since it loads PyTorch.
+    from rlzoo.models.resumed_run import is_resuming
+
+    if not is_resuming.get():
+        raise UserError(message)

@@ -14,6 +14,7 @@ from rlzoo.data.columns import AUTO, OPTIONAL, REQUIRED, Columns
 from rlzoo.data.detection import detect_layout
 from rlzoo.data.files import has_splits, path_text
 from rlzoo.data.lazy import Array, LazyPrompts, SourceIndex, uniform
+from rlzoo.data.option_index import INDEX_FORMATS
 from rlzoo.data.rows import RowReader
 from rlzoo.data.source_column import column_weights, read_sources
 from rlzoo.data.table_scan import TableScan, scan
@@ -228,6 +229,12 @@ class FilePrompts:
             self.columns = self.columns._replace(image=ANY)
             self.forget_tables()
 
+    def index_format(self) -> str | None:
+        """Returns how the splits that are already open number their options, if they do."""
+        layouts = (reader.layout for _, reader in self._tables.values())
+        formats = (columns.answer_format for layout in layouts for columns in layout.variants)
+        return next((name for name in formats if name in INDEX_FORMATS), None)
+
     def load(self, split: str) -> Sequence[Prompt]:
         """Returns the prompts of `train`, `val` or `test`, in file order.
 
@@ -383,7 +390,9 @@ class FilePrompts:
             is_main = self.paths["train"] in (None, path)
             is_first = is_main and not self._tables
             is_first |= split == "train"
-            layout = detect_layout(table, settings, is_first, folders, has_episodes)
+            layout = detect_layout(
+                table, settings, is_first, folders, has_episodes, self.index_format()
+            )
             # Rows may lack an answer if the answer column is optional, or if `answer_format=any`.
             # With `any`, only reward functions read the answers, and each function may apply to
             # only some rows. With `on_bad_row=skip`, an answer is required even in these two cases.

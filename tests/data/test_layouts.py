@@ -175,11 +175,6 @@ def test_every_option_is_listed(tmp_path, cells):
     assert prompt.question.endswith("K. text 10\nL. text 11")
 
 
-def test_options_that_no_answer_names_are_reported(tmp_path, caplog):
-    load(tmp_path, [{"question": "Which?", "option_a": "x", "option_b": "y", "answer": "A,B"}])
-    assert "not part of the prompts" in caplog.text
-
-
 def test_rewards_get_the_types_of_json(tmp_path):
     row = {"question": "Half?", "answer": {"in": 4, "out": 2.0}, "mass": 1e30}
     (prompt,) = load(tmp_path, [row], answer_format="any")

@@ -1,5 +1,6 @@
 """Multiple choice: options stand below the question, and the answer is a letter."""
 
+import contextvars
 import json
 import math
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 from rlzoo.data.options import correct_letter, row_options
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
+from rlzoo.models.resumed_run import is_resuming
 from tests.data import loaded_rows
 
 Q = "Which number is prime?"
@@ -106,7 +108,11 @@ def load(folder: Path, rows: list[dict[str, Any]], **options: Any) -> list[tuple
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_options_are_below_the_question_with_letters(tmp_path: Path, layout: str) -> None:
-    assert load(tmp_path, [LAYOUTS[layout]]) == [(ASKED, "C")]
+    rows = [LAYOUTS[layout]]
+    # A second row shows that an index counts from 0.
+    if zero := {name: type(x)(0) for name, x in rows[0].items() if x in (2, "2")}:
+        rows.append(rows[0] | zero | {"question": "Which number is a square?"})
+    assert load(tmp_path, rows)[0] == (ASKED, "C")
 
 
 LIST, LABELS = ["4", "", "7", "8"], ["A", "B", "C", "D"]
@@ -160,7 +166,7 @@ def test_an_index_that_counts_from_1_is_told_by_the_rows(tmp_path: Path) -> None
     rows = [{"question": f"{Q} {i}", "choices": TEXTS, "answer": i} for i in (1, 4, 3)]
     assert [answer for _, answer in load(tmp_path, rows)] == ["A", "D", "C"]
     rows = [{"question": f"{Q} {i}", "choices": TEXTS, "answer": i} for i in (1, 3)]
-    assert [answer for _, answer in load(tmp_path, rows)] == ["B", "D"]
+    assert [answer for _, answer in load(tmp_path, rows, answer_format="index")] == ["B", "D"]
     found = load(tmp_path, rows, answer_format="index_from_1")
     assert [answer for _, answer in found] == ["A", "C"]
 
@@ -285,7 +291,7 @@ def test_options_without_labels_are_refused(tmp_path, names, label):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("answer", ["D", 3, "3.0", "z"])
+@pytest.mark.parametrize("answer", ["D", 4, "4.0", "z"])
 @pytest.mark.parametrize("names", [[*"ABCD"], ["first", "second", "third", "fourth"]])
 def test_names_of_listed_columns_change_no_option(
     tmp_path: Path, names: list[str], answer: Any
@@ -338,9 +344,41 @@ def test_chat_without_its_options_gets_a_warning(
     assert ("not part of the prompts" in caplog.text) == (not listed)
 
 
-@pytest.mark.parametrize("index", range(4))
-def test_index_that_may_count_from_1_gets_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, index: int
-) -> None:
-    loaded_rows.load(tmp_path, [{"question": "Which?", "choices": [*"xyz"], "answer": index}])
-    assert ("0-based or 1-based" in caplog.text) == (index in (1, 2))
+def indexed(labels: list[int]) -> list[dict[str, Any]]:
+    return [{"question": f"Q{i}?", "choices": [*"xyz"], "answer": x} for i, x in enumerate(labels)]
+
+
+def test_index_that_may_count_from_0_or_1_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="data.answer_format=index_from_1"):
+        loaded_rows.load(tmp_path, indexed([1, 2]))
+    for name, letter in (("index", "B"), ("index_from_1", "A")):
+        assert loaded_rows.load(tmp_path, indexed([1, 2]), answer_format=name)[0].answer == letter
+
+
+def test_resumed_run_keeps_counting_options_from_0(tmp_path: Path) -> None:
+    context = contextvars.copy_context()
+    context.run(is_resuming.set, True)
+    assert context.run(loaded_rows.load, tmp_path, indexed([1, 2]))[0].answer == "B"
+
+
+@pytest.mark.parametrize("last, letter", [(0, "B"), (3, "A")])
+def test_one_late_answer_decides_how_options_count(tmp_path: Path, last: int, letter: str) -> None:
+    assert loaded_rows.load(tmp_path, indexed([1] * 250 + [last]))[0].answer == letter
+
+
+def test_validation_file_counts_options_like_training(tmp_path: Path) -> None:
+    for name, labels in (("train", [1, 3]), ("val", [1])):
+        (tmp_path / f"{name}.json").write_text(json.dumps(indexed(labels)))
+    source = FilePrompts(str(tmp_path / "train.json"), val_path=str(tmp_path / "val.json"))
+    assert [source.load(split)[0].answer for split in ("train", "val")] == ["A", "A"]
+
+
+@pytest.mark.parametrize("names", [("option_a", "option_b"), ("A", "B")])
+def test_options_are_not_left_out_for_a_few_bad_answers(tmp_path: Path, names: Any) -> None:
+    options = dict(zip(names, "xy", strict=True))
+    rows = [{"question": f"Q{i}?", "answer": x} | options for i, x in enumerate([*"ABAB", "A,B"])]
+    with pytest.raises(UserError, match="4 of 5 answers.*data.answer_format=letter"):
+        loaded_rows.load(tmp_path, rows)
+    prompts = loaded_rows.load(tmp_path, rows, answer_format="letter", on_bad_row="skip")
+    assert [prompt.question.endswith("B. y") for prompt in prompts] == [True] * 4
+    assert loaded_rows.load(tmp_path, rows, options_column=None)[0].question == "Q0?"
