@@ -24,6 +24,7 @@ top_p: null              # nucleus sampling; default: 0.9; SOBER
 top_k: null              # top-k sampling; default: 0, all tokens
 max_response_tokens: null  # longest response; default: 32768, at most what the model's context leaves after its question; SOBER
 stop: null               # texts that end a response; default: those of the run that trained the model, else of the model
+end_of_turn: null        # template: also stop at the chat template's end-of-turn token; eos_token: only at EOS tokens; default: as the run that trained the model, else template
 math_verify: null        # true: also report avg@k by math-verify alone, with which many papers grade; default: false
 template: null           # prompt template, a name of conf/data/template; null: that of the model, unless a suite has its own
 

@@ -43,6 +43,7 @@ from rlzoo.config.repeated import check_repeated_arguments
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.data.sizes import Sizes, fit_steps
+from rlzoo.data.targets import EndOfTurn
 from rlzoo.declarations import Effect
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
@@ -148,6 +149,8 @@ class RolloutDataModule(RolloutData):
         top_k: samples only from this many of the most probable tokens; 0 samples from all.
         allow_truncated_sampling: must be True to use `top_p` or `top_k`. They bias ratios and
             gradients, since the trainer computes log-probs from the full distribution.
+        end_of_turn: "template" also stops generation at the chat template's end-of-turn token, and
+            "eos_token" only at the model's EOS tokens. Episodes always stop at the end of a turn.
         stop: texts that end a response; None uses `stop_strings` of the model's
             generation_config.json.
         val_responses: responses per validation prompt, the k of avg@k.
@@ -214,6 +217,7 @@ class RolloutDataModule(RolloutData):
         top_p: Annotated[ShareAbove0, Effect.SCORES] = 1.0,
         top_k: Annotated[AtLeast0, Effect.SCORES] = 0,
         allow_truncated_sampling: Annotated[bool, Effect.EXECUTION] = False,
+        end_of_turn: Annotated[EndOfTurn, Effect.TRAINING] = "template",
         stop: Annotated[Text | Sequence[Text] | None, Effect.SCORES] = None,
         val_responses: Annotated[AtLeast1, Effect.EXECUTION] = 8,
         val_temperature: Annotated[NonNegative | None, Effect.SCORES] = None,
@@ -245,6 +249,7 @@ class RolloutDataModule(RolloutData):
         self.top_p = top_p
         self.top_k = top_k
         self.allow_truncated_sampling = allow_truncated_sampling
+        self.end_of_turn = end_of_turn
         self.stop = stop
         self.val_responses = val_responses
         self.val_temperature = val_temperature
@@ -421,6 +426,7 @@ class RolloutDataModule(RolloutData):
         if given.sampler is None:
             self.sampler = cast(Sampler, parts.sampler)
         self.on_too_long = cfg.datamodule.on_too_long
+        self.end_of_turn = cfg.datamodule.end_of_turn
         self.set_sizes(Sizes(*(cfg.datamodule[name] for name in Sizes._fields)))
         return resolved
 

@@ -14,6 +14,7 @@ on_overlap: warn         # what to do with a training prompt that is also in the
 temperature: 1.0         # sampling temperature
 top_p: 1.0               # nucleus sampling: total probability of the tokens to sample from, in (0, 1]; 1 is all
 top_k: 0                 # samples from this many of the most probable tokens; 0 is all
+end_of_turn: template    # template: a response also ends at the chat template's end-of-turn token; eos_token: only at the model's EOS tokens, except in episodes
 stop: null               # texts that end a response; null: stop_strings of the model's generation_config.json; []: none
 allow_truncated_sampling: false  # true: allow top_p < 1 and top_k > 0 in training, although they bias the gradient
 val_responses: 8         # responses per validation prompt, the k of avg@k

@@ -50,6 +50,7 @@ SHARED_SETTINGS = (
     "top_k",
     "max_response_tokens",
     "stop",
+    "end_of_turn",
     "math_verify",
 )
 # The settings that `compare=` and `rescore=` use. These two modes generate no responses, so they
@@ -78,6 +79,7 @@ EVALUATE: dict[str, Any] = {
     "top_k": AtLeast0 | None,
     "max_response_tokens": AtLeast1 | None,
     "stop": Text | Sequence[Text] | None,
+    "end_of_turn": Literal["template", "eos_token"] | None,
     "math_verify": bool | None,
     "template": Text | None,
     "shared_limit": bool | None,

@@ -88,11 +88,7 @@ def context_tokens(
 
 
 def with_turn_ends(eos_ids: Sequence[int], environment: Environment | None) -> list[int]:
-    """Returns the tokens at which generation stops, given the model's EOS tokens.
-
-    Only a run with a (prepared) environment also stops at the token with which the chat template
-    ends a turn. Without one, a base model stops where it does in the papers' recipes.
-    """
+    """Adds the tokens that end the turns of a prepared environment, such as its tool calls."""
     return sorted({*eos_ids, *getattr(environment, "stop_ids", ())})
 
 

@@ -17,7 +17,6 @@ import numpy as np
 from tqdm import tqdm
 
 from rlzoo.data.chat_templates import (
-    EXAMPLE,
     PLAIN_TEXT,
     TEMPLATE_ERRORS,
     has_effect,
@@ -54,7 +53,6 @@ from rlzoo.data.rendered_prompts import is_user_message, rendered_text, report_r
 from rlzoo.data.thoughts import ThoughtFormat, measure_thoughts
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
-from rlzoo.logs.details import details
 from rlzoo.types import Prompt
 from rlzoo.types.images import SMALLER_IMAGES, vision
 from rlzoo.types.prompts import text_hash
@@ -570,9 +568,6 @@ class PromptTemplate:
                         f"data.template.arguments.{key}={value!r} has no effect on the prompts. "
                         f"Check which values the chat template of {name} supports."
                     )
-        # An environment adds the template's end-of-turn token to those that stop generation.
-        if not self.has_environment:
-            self.check_end(prompts[0], tokenizer, options)
 
     def warn_of_placeholders(self, prompt: Prompt) -> None:
         """Warns if the system text, prefix or suffix has a placeholder such as {question}.
@@ -588,48 +583,6 @@ class PromptTemplate:
                         "inserted between user_prefix and user_suffix. To combine several "
                         "columns, use data.question_column=[A,B]."
                     )
-
-    def check_end(
-        self, prompt: Prompt, tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
-    ) -> None:
-        """Reports if the chat template's end-of-turn token does not stop generation.
-
-        This is a warning only if the model's files disagree on its EOS token. If they agree, it is
-        most likely a base model with the template of its instruction-tuned version.
-        """
-        from rlzoo.models.loading import limits_of
-        from rlzoo.models.tokenizer import generation_eos_ids
-
-        turns = [*(prompt.turns or self.turns(prompt)), {"role": "assistant", "content": EXAMPLE}]
-        # Collects the token that the chat template puts after an answer. Two cases are tried: the
-        # answer ends the chat, or another message follows it.
-        tokens = []
-        for more in ([], [{"role": "user", "content": "Why?"}]):
-            chat = dataclasses.replace(prompt, turns=(*turns, *more))
-            # The template may reject one of these chats.
-            with contextlib.suppress(UserError):
-                text = self.render(chat, tokenizer, options, add_generation_prompt=False)
-                _, answer, rest = text.rpartition(EXAMPLE)
-                (ids,) = tokenize([rest.strip() if answer else ""], tokenizer)
-                tokens += ids[:1]
-        eos = tokenizer.eos_token_id
-        limits = limits_of(tokenizer)
-        ends = {*generation_eos_ids(limits.path)} if limits.vocabulary else set[int]()
-        files_agree = not ends or eos in ends
-        if not tokens or eos in tokens or (files_agree and not ends.isdisjoint(tokens)):
-            return
-        difference = (
-            f"The chat template of {tokenizer_name(tokenizer)} ends an answer with"
-            f" {tokenizer.decode(tokens[:1])!r}, but the tokenizer's eos_token is"
-            f" {tokenizer.eos_token!r}."
-        )
-        if files_agree:
-            details.info(f"{difference} This is usual for a base model.")
-        else:
-            log.warning(
-                f"{difference} If responses never end, fix eos_token in tokenizer_config.json"
-                " or eos_token_id in generation_config.json."
-            )
 
 
 class PromptSource(Protocol):

@@ -1,18 +1,19 @@
-"""Finds the tokens with which a chat template ends the policy's turns.
+"""Finds the tokens with which a chat template ends the policy's answers and tool calls.
 
-An episode can continue only if generation stops where a turn ends. A base model often ships with
-the chat template of its instruction-tuned version, but not with that version's EOS tokens:
-Qwen2.5-Math stops at <|endoftext|>, while its template ends a turn with <|im_end|>.
+An episode can continue only if generation stops where a turn ends.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from rlzoo.data.messages import Message
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.templates import PromptTemplate
-from rlzoo.data.thoughts import CONTENT, QUESTION, ThoughtFormat, answer
+from rlzoo.data.thoughts import QUESTION, ThoughtFormat
+from rlzoo.data.turn_ends import REPLY, answer_end, between, markers
 from rlzoo.environments.calls.detection import (
     STRINGS,
     WITH_STRINGS,
@@ -20,9 +21,6 @@ from rlzoo.environments.calls.detection import (
     detect_calls,
 )
 from rlzoo.environments.calls.samples import PARAMETERS, TOOLS, Samples
-
-# The content of the message that follows a sample answer.
-REPLY = "rlzoo_reply"
 
 
 def episode_stop_ids(
@@ -33,31 +31,23 @@ def episode_stop_ids(
     stop_ids = [*eos_ids]
     for each in (template, *by_source):
         options = each.options(tokenizer)
-        for find_end in (answer_end, call_end):
+        render = sample_renderer(tokenizer, options)
+        finders = partial(answer_end, tokenizer, render), partial(call_end, tokenizer, options)
+        for find_end in finders:
             stops = [str(tokenizer.decode([token_id])) for token_id in stop_ids]
-            if token := find_end(tokenizer, options, stops):
+            if token := find_end(stops):
                 stop_ids.append(tokenizer.added_tokens_encoder[token])
     return stop_ids
 
 
-def answer_end(
-    tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any], stops: Sequence[str]
-) -> str | None:
-    """Returns the token that ends an answer, or None if one of `stops` or no token does."""
+def sample_renderer(
+    tokenizer: PreTrainedTokenizerBase, options: Mapping[str, Any]
+) -> Callable[[list[Message]], str]:
     samples = Samples(tokenizer, options)
     # Some templates fail without tools, and others if they get any.
     if not samples.prompt:
         samples.options = options
-    chat = [QUESTION, answer(CONTENT)]
-    at_end = samples.render(chat).partition(CONTENT)[2]
-    before_reply = between(samples.render([*chat, {"role": "user", "content": REPLY}]), CONTENT)
-    # gpt-oss stops at <|return|>, which its template turns into <|end|> in earlier answers. That
-    # token also ends a thought, so it must not stop generation.
-    if at_end.lstrip().startswith((*stops,)) or any(stop in before_reply for stop in stops):
-        return None
-    # GLM writes nothing after an answer, and stops at the header of the next message.
-    tokens = (token for text in (at_end, before_reply) for token in markers(text, tokenizer))
-    return next((token for token in tokens if token not in stops), None)
+    return samples.render
 
 
 def call_end(
@@ -89,20 +79,3 @@ def call_end(
         if parsed == [WITH_STRINGS] and token not in between_calls:
             return token
     return None
-
-
-def between(text: str, start: str, end: str = REPLY) -> str:
-    """Returns the text from the end of `start` to the next `end`, or "" if either is missing."""
-    middle, has_end, _ = text.partition(start)[2].partition(end)
-    return middle if has_end else ""
-
-
-def markers(text: str, tokenizer: PreTrainedTokenizerBase) -> Iterator[str]:
-    """Yields the tokenizer's added tokens in a text, in order, and the special ones first."""
-    added = tokenizer.added_tokens_decoder
-    token_ids = tokenizer.encode(text, add_special_tokens=False)
-    tokens = [added[token_id] for token_id in token_ids if token_id in added]
-    for token in sorted(tokens, key=lambda token: not token.special):
-        # Gemma's line breaks are added tokens too.
-        if token.content.strip():
-            yield token.content

@@ -32,7 +32,7 @@ from rlzoo.models.lora.notices import warn_of_unmerged_adapters
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.stored_paths import RunLocation
-from rlzoo.models.tokenizer import eos_token_ids
+from rlzoo.models.tokenizer import end_ids_of
 from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
@@ -170,7 +170,7 @@ def candidate(
     """
     engine: Engine = instantiate(
         cfg.engine,
-        eos_token_ids=with_turn_ends(eos_token_ids(cfg.model.path, tokenizer), environment),
+        eos_token_ids=with_turn_ends(end_ids_of(tokenizer), environment),
         pad_token_id=tokenizer.pad_token_id,
     )
     refuse_drafts(engine, NO_SAMPLING_TEST)

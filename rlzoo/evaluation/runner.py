@@ -78,6 +78,7 @@ from rlzoo.evaluation.suites import (
     make_suite,
     warn_of_own_template,
 )
+from rlzoo.evaluation.turn_ends import suite_turn_ends
 from rlzoo.launch.process_state import (
     redirect_library_logs,
     restored_process,
@@ -101,7 +102,13 @@ from rlzoo.models.loading import load_config
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import IMAGES_REFUSED
 from rlzoo.models.stored_paths import RunLocation
-from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, read_tokenizer
+from rlzoo.models.tokenizer import (
+    end_ids_of,
+    eos_token_ids,
+    load_tokenizer,
+    read_tokenizer,
+    set_turn_ends,
+)
 from rlzoo.models.trained_template import trained_template
 from rlzoo.records.comparison import summary
 from rlzoo.records.digests import model_digests
@@ -167,6 +174,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     sources = [suite.data for suite in made.values()]
     stop_ids = eos_token_ids(cfg.model.path, tokenizer)
     environment = make_environment(cfg.environment, sources, tokenizer, stop_ids)
+    set_turn_ends(tokenizer, suite_turn_ends(made, source, tokenizer))
     stop = source.run.value("datamodule.stop")
     cfg.shared_limit = has_shared_limit(run_dir) if cfg.shared_limit is None else cfg.shared_limit
     suites = {
@@ -389,7 +397,7 @@ def generation_conditions(
         "model": {"path": weights},
         "engine": without_policy(config["engine"], model),
         "environment": config["environment"],
-        "end_tokens": with_turn_ends(eos_token_ids(model["path"], tokenizer), environment),
+        "end_tokens": with_turn_ends(end_ids_of(tokenizer), environment),
     }
     record = make_record(settings, Caller.EVALUATION, run_dir=cfg.run_dir)
     record.digests.update(model_digests(model["path"], weights))

@@ -140,6 +140,8 @@ class Suite:
         every: the number of rollout steps between two validations during training.
         math_verify: whether to also report avg@k by math-verify alone, with which many papers
             grade.
+        end_of_turn: whether `rlzoo evaluate` also stops at the end-of-turn token of the chat
+            template ("template"), or only at EOS tokens ("eos_token").
     """
 
     def __init__(
@@ -158,6 +160,7 @@ class Suite:
         by: Sequence[Text] = (),
         every: AtLeast0 | None = None,
         math_verify: Annotated[bool, Effect.NOTHING] = False,
+        end_of_turn: Annotated[Literal["template", "eos_token"] | None, Effect.NOTHING] = None,
     ) -> None:
         self.data = data
         self.path = path
@@ -168,6 +171,7 @@ class Suite:
         self.by = tuple(by)
         self.every = every
         self.math_verify = math_verify
+        self.end_of_turn = end_of_turn
         sampling: dict[str, Any] = {
             "temperature": temperature,
             "top_p": top_p,

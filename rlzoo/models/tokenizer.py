@@ -306,13 +306,19 @@ def cleans_up_spaces(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def end_ids_of(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Returns the end-of-sequence token ids of the model that a tokenizer belongs to.
+    """Returns the tokens that end a response: the EOS tokens, and those of `set_turn_ends`.
 
-    These are the `eos_token_ids` if `load_tokenizer` loaded the tokenizer. Otherwise the result is
-    only the tokenizer's own end token.
+    The former are the `eos_token_ids` if `load_tokenizer` loaded the tokenizer, and otherwise only
+    the tokenizer's own end token.
     """
     limits = getattr(tokenizer, "token_limits", None)
-    return _end_ids(tokenizer, limits.path) if limits else [tokenizer.eos_token_id]
+    eos_ids = _end_ids(tokenizer, limits.path) if limits else [tokenizer.eos_token_id]
+    return [*eos_ids, *vars(tokenizer).get("turn_ends", ())]
+
+
+def set_turn_ends(tokenizer: PreTrainedTokenizerBase, token_ids: Collection[int]) -> None:
+    """Stores the tokens that end a response although they are not among the EOS tokens."""
+    tokenizer.turn_ends = (*token_ids,)
 
 
 def without_special_tokens(tokenizer: PreTrainedTokenizerBase, text: str) -> str:

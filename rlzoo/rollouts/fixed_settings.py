@@ -11,6 +11,7 @@ FIXED_SETTINGS = (
     "top_p",
     "top_k",
     "stop",
+    "end_of_turn",
     "max_response_tokens",
     "prompts_per_epoch",
 )

@@ -1,7 +1,6 @@
 """Prompts that are texts for other frameworks, and chat templates as public models have them."""
 
 import json
-import logging
 import shutil
 from pathlib import Path
 from typing import Any
@@ -204,48 +203,3 @@ def test_switch_that_a_system_prompt_turns_off_is_named(
     assert caplog.text == ""
     render(tokenizer, arguments={"x": True}, system="Add.")
     assert "data.template.arguments.x=True has no effect" in caplog.text
-
-
-# --- end of an answer
-
-TURN = "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}"
-OPEN = "{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"
-ENDS = {  # a chat template, and the token that ends an answer
-    "of every message": (f"{TURN}<|end|>\n{OPEN}", "<|end|>"),
-    "eos_token": (TURN + "{% if m.role == 'assistant' %} {{ eos_token }}{% endif %}" + OPEN, None),
-    "next role": (TURN + OPEN, "<|user|>"),  # GLM-4
-    "only before others": (  # gpt-oss: <|end|> in a chat, <|return|> at its end
-        TURN + "{% if loop.last %}<|pad|>{% else %}<|end|>{% endif %}" + OPEN,
-        "<|pad|>",
-    ),
-}
-
-
-@pytest.mark.parametrize("kind", ENDS)
-def test_end_token_that_no_answer_has_is_named(
-    tokenizer: PreTrainedTokenizerBase, kind: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    tokenizer.chat_template, end = ENDS[kind]
-    for eos in ("<|end|>", "<|pad|>", "<|user|>"):
-        tokenizer.eos_token = eos
-        caplog.clear()
-        render(tokenizer)
-        is_right = end is None or eos == end or (eos == "<|end|>" and "others" in kind)
-        assert ("ends an answer with" in caplog.text) != is_right, eos
-        assert is_right or (repr(eos) in caplog.text and "<|" in caplog.text.partition(eos)[0])
-
-
-def test_end_tokens_of_generation_config_count(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Gemma's tokenizer has <eos>, its template <end_of_turn>, and generation_config.json both."""
-    shutil.copytree(TINY, tmp_path / "model")
-    file = tmp_path / "model" / "generation_config.json"
-    for ids, is_right in (([0, 1], True), ([0], False)):
-        file.write_text(json.dumps({"eos_token_id": ids}))
-        tokenizer = load_tokenizer(str(tmp_path / "model"))
-        tokenizer.eos_token = "<|pad|>"
-        caplog.clear()
-        with caplog.at_level(logging.WARNING):
-            render(tokenizer)
-        assert (caplog.text == "") == is_right

@@ -1,7 +1,6 @@
-"""With tools, games and agents, a base model stops where its chat template ends a turn."""
+"""A base model stops where its chat template ends a turn."""
 
 import json
-import logging
 import shutil
 from pathlib import Path
 
@@ -18,8 +17,7 @@ from rlzoo.environments.examples import calculator
 from rlzoo.environments.turn_ends import episode_stop_ids
 from rlzoo.errors import UserError
 from rlzoo.models.loading import TINY
-from rlzoo.models.tokenizer import load_tokenizer, read_tokenizer
-from rlzoo.types import Prompt
+from rlzoo.models.tokenizer import load_tokenizer
 from tests.data.shared_data import needs_data
 from tests.environments.call_templates import CHANNELS, PUBLISHED, TEMPLATES, tokenizer_with
 from tests.environments.calling import OPTIONS, rollouts
@@ -104,25 +102,44 @@ def test_template_without_an_end_token_is_an_error():
 @pytest.mark.parametrize(
     "setting, expected",
     [
-        ("seed=0", {PAD}),
+        ("seed=0", {PAD, END}),
+        ("end_of_turn=eos_token", {PAD}),
+        ("data.template.apply_chat_template=false", {PAD}),
         ("environment=calculator", {PAD, END}),
         ("environment=guess_number", {PAD, END}),
         ("agent=tests.combinations.runs.second_thought", {PAD, END}),
     ],
 )
-def test_engine_stops_at_the_turns_end_only_in_episodes(base_model, setting, expected):
+def test_engine_stops_at_the_turns_end(base_model, setting, expected):
     cfg = compose_config([f"model={base_model}", "engine=transformers", setting], "train")
     parts = build_parts(cfg)
     assert {*parts.engine.eos_token_ids} == expected
     parts.reward.close()
 
 
-@pytest.mark.parametrize("load", [load_tokenizer, read_tokenizer])
-def test_base_model_gets_no_advice_on_its_eos_token(base_model, load, caplog):
-    tokenizer = load(str(base_model))
-    with caplog.at_level(logging.WARNING):
-        PromptTemplate().encode([Prompt("a", "1 + 1?", "2")], tokenizer, 64)
-    assert not caplog.text
+@pytest.mark.parametrize("paper", ["gvm/grpo_uniform", "minimalist/grpo"])
+@pytest.mark.slow
+def test_paper_recipe_stops_only_at_eos_tokens(paper):
+    cfg = compose_config([f"experiment={paper}_qwen25_math_15b"], "train")
+    assert cfg.datamodule.end_of_turn == "eos_token"
+    suites = compose_config([f"eval={paper.partition('/')[0]}"], "evaluate").eval.values()
+    assert {suite.end_of_turn for suite in suites} == {"eos_token"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end_of_turn", ["template", "eos_token"])
+def test_evaluation_and_resume_stop_like_their_run(base_model, tmp_path, end_of_turn):
+    settings = {"model": base_model, "run_dir": tmp_path / "run", "engine": "transformers"}
+    settings |= {"responses_per_step": 8, "max_response_tokens": 48, "num_val": 1, "report": False}
+    with warm.process_kept():
+        rlzoo.train(**settings, max_responses=8, end_of_turn=end_of_turn)
+        run = rlzoo.train(**settings, max_responses=16, ckpt_path="last")
+        rows = [{"question": "What is 11 + 12?", "answer": "23"}]
+        run.evaluate(rows, k=1, max_response_tokens=48, run_dir=tmp_path / "evaluation")
+    (evaluated,) = (tmp_path / "evaluation").rglob("responses/*/*.parquet")
+    for table in (run.rollouts, pd.read_parquet(evaluated)):
+        goes_on = table["response"].str.contains(r"<\|end\|>.")
+        assert goes_on.any() == (end_of_turn == "eos_token")
 
 
 @pytest.mark.slow

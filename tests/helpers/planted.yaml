@@ -189,7 +189,6 @@
 - [an answer that contains the right one gets a reward, tasks.grading.score, "not contains(answer, entry['answer'])", "True", tests/data/tasks/test_reasoning_gym.py]
 - [training questions of generated tasks are in other splits, ReasoningGymPrompts.generate, "{prompt.question for prompts in self._prompts.values() for prompt in prompts}", set(), tests/data/tasks/test_reasoning_gym.py]
 - ["arguments that no template reads", PromptTemplate.options, "sorted(arguments - available)", "[]", tests/data/test_templates.py]
-- [files with different end tokens are not noticed, PromptTemplate.check_end, "not ends or eos in ends", "True", tests/data/test_foreign_templates.py]
 - [a base model does not stop at the end of a turn, with_turn_ends, "sorted({*eos_ids, *getattr(environment, 'stop_ids', ())})", "sorted(eos_ids)", tests/environments/test_turn_ends.py]
 - [the end of a thought ends a turn, answer_end, "at_end.lstrip().startswith((*stops,))", "False", tests/environments/test_turn_ends.py]
 - [the closing tag of a call ends a turn, turn_ends.call_end, "token not in between_calls", "True", tests/environments/test_turn_ends.py]

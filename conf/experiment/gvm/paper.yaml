@@ -12,6 +12,7 @@ datamodule:
   responses_per_step: 8192       # of about 1,024 prompts; paper, code
   max_prompt_tokens: 1024        # code
   max_response_tokens: 3072      # paper, code
+  end_of_turn: eos_token         # code: a base model stops only at its EOS token
 lr: 1.0e-6                       # paper, code
 algo:
   optimizer:

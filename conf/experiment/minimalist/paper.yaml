@@ -13,6 +13,7 @@ datamodule:
   responses_per_step: 4096       # of 1,024 prompts; paper, code
   max_prompt_tokens: 1024        # code
   max_response_tokens: 3072      # code; the paper's 4,096 and a prompt are more than Qwen2.5-Math's positions
+  end_of_turn: eos_token         # code: a base model stops only at its EOS token
 lr: 1.0e-6                       # paper, code
 algo:
   optimizer:

@@ -15,9 +15,10 @@ from rlzoo.config.source_nodes import reward_nodes
 from rlzoo.data.environment import Environment, make_environment, with_turn_ends
 from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.templates import PromptSource, PromptTemplate
+from rlzoo.data.turn_ends import turn_end_ids
 from rlzoo.engines.base import Engine
 from rlzoo.errors import UserError
-from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
+from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer, set_turn_ends
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
 from rlzoo.utils.targets import build
@@ -53,7 +54,10 @@ def build_parts(
         return Parts(tokenizer, source, environment)
     sampler = build(cfg.sampler) if given.sampler is None else given.sampler
     reward = build_reward(cfg, given)
-    stop_ids = with_turn_ends(eos_ids, environment)
+    ends_turns = cfg.datamodule.end_of_turn == "template"
+    answer_ends = turn_end_ids([source.template], tokenizer, eos_ids) if ends_turns else []
+    set_turn_ends(tokenizer, answer_ends)
+    stop_ids = with_turn_ends([*eos_ids, *answer_ends], environment)
     if turn_ends := [token_id for token_id in stop_ids if token_id not in eos_ids]:
         report_turn_ends(turn_ends, tokenizer, given.engine)
     engine = build_engine(cfg, given, stop_ids, tokenizer.pad_token_id)
@@ -110,7 +114,7 @@ def report_turn_ends(
     tokens = " or ".join(repr(tokenizer.decode([token_id])) for token_id in token_ids)
     ending = f"The chat template ends a turn with {tokens}, which is not an EOS token of the model."
     if engine is None:
-        log.info(f"{ending} Generation stops there too, so that episodes can continue.")
+        log.info(f"{ending} Generation stops there too.")
     elif not {*token_ids} <= {*getattr(engine, "eos_token_ids", ())}:
         log.warning(f"{ending} Make sure that your engine's eos_token_ids include {token_ids}.")
 

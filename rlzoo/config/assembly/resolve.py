@@ -33,11 +33,13 @@ from rlzoo.config.assembly.sizes import (
     resolve_sizes,
 )
 from rlzoo.config.assembly.templates import choose_template
-from rlzoo.config.placeholders import has_automatic_limit
+from rlzoo.config.origins import is_set_by_user
+from rlzoo.config.placeholders import has_automatic_limit, is_supervised
 from rlzoo.config.settings import Settings, add_settings, freeze
 from rlzoo.data.sizes import DataSize
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import configured_hardware
+from rlzoo.migration.end_tokens import recorded_end_of_turn
 from rlzoo.models.loading import load_config
 from rlzoo.models.lora.continuing import continued_settings, is_continued
 from rlzoo.samplers.base import Sampler
@@ -154,8 +156,17 @@ def resolve_data(
     if assumptions is None:
         resolve_images(cfg, given, model)
     resolve_precision(cfg, resumed, model)
+    if resumed is not None and not is_supervised(cfg):
+        keep_end_of_turn(cfg, resumed)
     size = find_data_size(cfg, given, model) if assumptions is None else assumptions.data_size
     resolve_sizes(cfg, model, size, resumed, given)
     if reads_prompts:
         resolve_num_validated(cfg, resumed)
     return model, size
+
+
+def keep_end_of_turn(cfg: Settings, resumed: Mapping[str, Any]) -> None:
+    """Lets the responses of a resumed run end at the same tokens as before."""
+    is_chosen = is_set_by_user(cfg, "datamodule.end_of_turn")
+    if cfg.datamodule.end_of_turn == "template" and not is_chosen:
+        cfg.datamodule.end_of_turn = recorded_end_of_turn(resumed)
