@@ -1,6 +1,5 @@
 """Teachers of on-policy distillation: models in memory, or behind `vllm serve MODEL`."""
 
-import logging
 import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -11,16 +10,18 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from rlzoo.algos.base import PolicyAlgorithm
 from rlzoo.data.rollout_files import TEACHER, column_names
+from rlzoo.data.templates import PromptTemplate
+from rlzoo.data.turn_ends import turn_end_ids
 from rlzoo.errors import UserError
 from rlzoo.learning.scoring import score_rollouts, scoring_batches
 from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.images import check_takes_images
 from rlzoo.models.initial_weights import refuse_unmerged_adapter
-from rlzoo.models.loading import has_merged_lora, limits_of, load_config
+from rlzoo.models.loading import has_merged_lora, load_config
 from rlzoo.models.paths import is_address
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.resumed_run import is_resuming
-from rlzoo.models.tokenizer import eos_token_ids, load_tokenizer
+from rlzoo.models.tokenizer import end_ids_of, load_tokenizer
 from rlzoo.rollouts.data import RolloutData
 from rlzoo.types import Credit, PolicyFactory, Prompt, RolloutBatch, Rollouts
 from rlzoo.types.prompts import get_cell
@@ -30,7 +31,6 @@ from rlzoo.utils.values import NonNegative, PathText, Temperature
 if TYPE_CHECKING:
     from rlzoo.engines.servers.scoring import ScoringServer
 
-log = logging.getLogger(__name__)
 
 # A teacher is a directory, a hub name, a server's address, or a function that builds the model.
 Teacher = PathText | PolicyFactory
@@ -261,7 +261,7 @@ def load_teacher(
 def check_tokenizers(tokenizer: Any, teacher: str) -> None:
     """Raises a UserError unless the teacher has all of the policy's tokens, with the same ids.
 
-    Warns if the teacher ends its responses with a different token.
+    In a new run, the teacher must also end its responses with a token that the policy stops at.
     """
     teacher_config(teacher)
     if not is_resuming.get():
@@ -276,10 +276,21 @@ def check_tokenizers(tokenizer: Any, teacher: str) -> None:
             f" of {len(vocabulary):,} tokens differ, such as {different[0]!r}. Choose a teacher"
             " from the same model family."
         )
-    if other.eos_token_id not in eos_token_ids(limits_of(tokenizer).path, tokenizer):
-        log.warning(
-            f"algo.teacher={teacher} ends responses with {other.eos_token!r}, but the policy uses"
-            f" {tokenizer.eos_token!r}, so it would learn to never stop. Choose an"
+    ends = teacher_end_ids(other)
+    if not is_resuming.get() and {*ends}.isdisjoint(end_ids_of(tokenizer)):
+        raise UserError(
+            f"algo.teacher={teacher} ends responses with {other.decode(ends[:1])!r}, but the policy"
+            f" stops at {tokenizer.eos_token!r}, so it would learn to never stop. Choose an"
             " instruction-tuned policy, or set eos_token in its tokenizer_config.json to the"
-            " teacher's EOS token and train it first with algo=sft."
+            " teacher's token and train it first with algo=sft."
         )
+
+
+def teacher_end_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the tokens with which a teacher may end a response.
+
+    A chat model also lists EOS tokens that it never generates, so its chat template decides.
+    """
+    if turn_ends := turn_end_ids([PromptTemplate()], tokenizer, []):
+        return [*turn_ends, tokenizer.eos_token_id]
+    return end_ids_of(tokenizer)

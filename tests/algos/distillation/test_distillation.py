@@ -23,7 +23,7 @@ from rlzoo.errors import UserError
 from rlzoo.loop.checks.signal import missing_signal
 from rlzoo.models.loading import TINY
 from rlzoo.models.logprobs import sequence_logprobs
-from rlzoo.models.tokenizer import load_tokenizer
+from rlzoo.models.tokenizer import load_tokenizer, set_turn_ends
 from rlzoo.types import BatchRow, Prompt, collate
 from tests.api.plain_trainers import plain_trainer
 from tests.conftest import VOCABULARY, make_tiny_model
@@ -144,16 +144,20 @@ def test_loaded_teacher_is_refused_with_a_fix_that_trains(tmp_path):
     assert trainer.callback_metrics["grad_norm"] > 0
 
 
-def test_teacher_with_another_end_token_is_reported(tmp_path, caplog):
+def test_teacher_must_share_an_end_token(tmp_path):
     tokenizer = load_tokenizer(TINY)
-    check_tokenizers(tokenizer, str(TINY))
-    assert not caplog.records
-    shutil.copytree(TINY, tmp_path / "teacher")
-    config = tmp_path / "teacher" / "tokenizer_config.json"
-    text = config.read_text()
-    config.write_text(text.replace(f'"eos_token": "{tokenizer.eos_token}"', '"eos_token": "7"'))
-    check_tokenizers(tokenizer, str(tmp_path / "teacher"))
-    assert "ends responses with '7', but the policy uses" in caplog.text
+    teacher = shutil.copytree(TINY, tmp_path / "teacher")
+
+    def replace_end_token(name):
+        (teacher / name).write_text((teacher / name).read_text().replace("<|end|>", "<|system|>"))
+
+    replace_end_token("tokenizer_config.json")
+    check_tokenizers(tokenizer, str(teacher))
+    replace_end_token("chat_template.jinja")
+    with pytest.raises(UserError, match="ends responses with '<.system.>', but the policy stops"):
+        check_tokenizers(tokenizer, str(teacher))
+    set_turn_ends(tokenizer, tokenizer.convert_tokens_to_ids(["<|system|>"]))
+    check_tokenizers(tokenizer, str(teacher))
 
 
 def advantages_with_hints(name, rewards):
