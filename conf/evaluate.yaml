@@ -41,6 +41,7 @@ model:                   # model=DIR is short for model.path=DIR
   _partial_: true        # loaded when the engine starts
   path: null             # model directory, peft adapter, checkpoint, run directory or hub name; required
   base_model: null       # the base model of the adapter at model.path; null: the one that its adapter_config.json names
+  ignore_adapter: false  # true: use a model that has an adapter in a subfolder, as verl writes it, without that adapter
   dtype: auto            # dtype of the weights: float32, bfloat16, float16; auto: float32 on a CPU, bfloat16 on a GPU
   attention: auto        # as model.attention of a run
   trust_remote_code: false  # run code that comes with a hub model

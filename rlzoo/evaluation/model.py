@@ -27,8 +27,8 @@ from rlzoo.logs.run_settings import read_settings
 from rlzoo.logs.status import read_json
 from rlzoo.models.checkpoints import is_checkpoint
 from rlzoo.models.images import reads_images
+from rlzoo.models.initial_weights import refuse_unmerged_adapter
 from rlzoo.models.lora.adapters import merged_weights
-from rlzoo.models.lora.notices import warn_of_unmerged_adapters
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import load_frozen
 from rlzoo.models.stored_paths import RunLocation
@@ -61,6 +61,11 @@ class ModelSource(NamedTuple):
             return None
         folder = weights.parent if weights.name == "policy" else weights.parent.parent
         return folder if (folder / "config.yaml").is_file() else None
+
+    def check_adapter(self, ignore_adapter: bool) -> None:
+        """Raises a UserError for an adapter in a subfolder, unless a run began without it."""
+        if not (ignore_adapter or self.init_from or self.is_initial):
+            refuse_unmerged_adapter(self.path)
 
 
 def find_model(name: str, untrusted: bool = False) -> ModelSource:
@@ -97,7 +102,6 @@ def find_model(name: str, untrusted: bool = False) -> ModelSource:
         return ModelSource(model, str(path), f"the weights of {name}", run)
     # Called only as a check: it raises a UserError if the model does not exist.
     model_directory(name, "model")
-    warn_of_unmerged_adapters(name)
     return ModelSource(name, None, name, StoredRun())
 
 

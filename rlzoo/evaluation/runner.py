@@ -151,6 +151,7 @@ def evaluate_model(cfg: DictConfig) -> None:
     """
     source = find_model(cfg.model.path, cfg.untrusted)
     source = source._replace(run=source.run.repeating(repeated_in_evaluation(cfg)))
+    source.check_adapter(cfg.model.ignore_adapter)
     cfg.run_dir = evaluation_dir(cfg)
     cfg.model.path = source.path
     cfg.model.init_from = source.init_from

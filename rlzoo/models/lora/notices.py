@@ -2,19 +2,17 @@
 
 import logging
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
-from rlzoo.models.adapter_paths import SEPARATOR, find_adapter, local_base, unmerged_adapters
+from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.images import takes_images
 from rlzoo.models.lora.adapters import lora_layers, lora_of
 from rlzoo.models.lora.continuing import is_continued
 from rlzoo.models.lora.from_peft import has_trained_adapters
 from rlzoo.models.lora.stored_adapter import ADAPTER
-from rlzoo.models.paths import local_folder
 from rlzoo.utils.cluster import is_first
 
 log = logging.getLogger(__name__)
@@ -35,18 +33,6 @@ def announce_adapter(path: str, lora: Mapping[str, Any] | None) -> None:
         log.info(
             f"Merging the adapter {adapter.name} into its base model, {adapter.base}, and training"
             f" {trained}. To keep training the adapter itself, set model.lora.continue=true."
-        )
-
-
-def warn_of_unmerged_adapters(path: str, key: str = "model") -> None:
-    """Warns if a model's folder has an adapter in a subfolder, as verl writes it."""
-    folder = None if local_base(path, Path()) else local_folder(path)
-    if folder is None or not is_first():
-        return
-    if adapters := unmerged_adapters(folder):
-        log.warning(
-            f"{key}={path} has an adapter in {adapters[-1]}, which is not applied. Unless it is"
-            f" already merged into the model, set {key}={path}{SEPARATOR}{adapters[-1]}."
         )
 
 

@@ -12,7 +12,9 @@ from transformers import AutoModelForCausalLM
 
 from rlzoo import GRPO
 from rlzoo.algos.distillation.teachers import load_teacher
+from rlzoo.cli.evaluate import configuration
 from rlzoo.errors import UserError
+from rlzoo.evaluation.runner import evaluate_model
 from rlzoo.models import adapter_paths
 from rlzoo.models.loading import load_config, load_model
 from rlzoo.models.lora.adapters import initial_policy
@@ -374,6 +376,8 @@ def test_adapter_in_a_subfolder_is_refused(make, adapter, tmp_path):
         with pytest.raises(UserError, match="model.ignore_adapter=true") as error:
             check(policy)
         assert f"model={base}+{inner}" in str(error.value)
+    with pytest.raises(UserError, match="model.ignore_adapter=true"):
+        evaluate_model(configuration([f"model.path={base}", "eval=arithmetic"]))
     check(f"{base}+{inner}")
     check(partial(load_policy, base, ignore_adapter=True))
     assert_same(load_policy(str(inner)), tuned)
