@@ -7,6 +7,7 @@ from typing import Any
 from omegaconf import DictConfig
 
 from rlzoo.config.environment_class import is_agent_node
+from rlzoo.config.environment_reward import use_environment_reward
 from rlzoo.config.signatures import signature_of
 from rlzoo.config.source_nodes import data_nodes, reward_keys, reward_nodes
 from rlzoo.data.answers import ANY
@@ -41,8 +42,9 @@ def reads_answers(reward: DictConfig) -> bool:
 def adapt_to_rewards(cfg: DictConfig) -> None:
     """Makes each data set's reference answers optional if its reward does not need them.
 
-    See `accept_missing_answers`.
+    See `accept_missing_answers`. An environment's own reward first replaces the default reward.
     """
+    use_environment_reward(cfg)
     rewards = reward_nodes(cfg)
     for name, data in data_nodes(cfg).items():
         reward = rewards.get(name or "") or cfg.reward

@@ -72,8 +72,8 @@ def callback_choice(callback: Callback, i: int) -> dict[str, Any]:
 def choose_reward(reward: Any, environment: Any, settings: Collection[str]) -> Any:
     """Returns the reward to use, or None for the default.
 
-    Without a `reward` argument, an environment class's own reward is used if it has one. This does
-    not apply to an environment that is chosen by name.
+    Without a `reward` argument, an environment class's own reward is used if it has one. For an
+    environment that is chosen by name, see `rlzoo.config.environment_reward`.
     """
     if not reward:
         return "environment" if has_reward(environment) else None
