@@ -9,7 +9,7 @@ sizes:                   # defaults that depend on the model's size, read by the
   max_prompt_tokens: ${at_most:1024}   # datamodule.max_prompt_tokens; papers
   max_response_tokens: ${at_most:3072} # datamodule.max_response_tokens; papers
   max_solution_tokens: 3072  # datamodule.max_response_tokens of algo=sft
-  on_too_long: drop        # datamodule.on_too_long
+  on_too_long: drop        # datamodule.on_too_long; a limit that you have not set may drop only a few outliers
   max_responses: ${passes:3}  # limits.max_responses: passes over the data if no limit is set; null: no limit
   val_every: auto          # val_every; auto: validation generates at most a tenth of all responses
   checkpoint_every: null   # callbacks.checkpoint.every; null: only every_seconds counts

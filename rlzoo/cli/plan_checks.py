@@ -7,6 +7,7 @@ needed only for `model.lora.target_modules=null`.
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import cast
 
 from omegaconf import DictConfig
@@ -14,6 +15,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.callbacks.checkpoint import refuse_asynchronous
 from rlzoo.cli.plan_data import has_local_data
+from rlzoo.config.assembly.length_limits import check_prompt_limit
 from rlzoo.config.assembly.parts import build_reward
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.names import to_container
@@ -38,6 +40,7 @@ from rlzoo.loop.supervised.data import SFTDataModule
 from rlzoo.memory.workload import configured_hardware
 from rlzoo.models.loading import TokenLimits, check_length, longest_sequence
 from rlzoo.models.lora.adapters import check_lora_targets
+from rlzoo.models.paths import model_directory
 from rlzoo.models.tokenizer import load_tokenizer
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.samplers.base import Sampler
@@ -78,6 +81,7 @@ class PlanChecks:
         self, resolved: Resolved, model: PreTrainedModel, has_vllm: bool, automatic: Collection[str]
     ) -> None:
         self.cfg = resolved.settings
+        self.with_references = resolved.with_references
         self.algo = resolved.algo
         self.data_size = resolved.data_size
         self.model = model
@@ -115,6 +119,10 @@ class PlanChecks:
         if has_local_data(cfg):
             with self.collecting():
                 check_data(cfg)
+                # Measuring needs the tokenizer, and a resumed run keeps its prompts.
+                is_local = Path(model_directory(cfg.model.path)).is_dir()
+                if is_local and not (cfg.get("ckpt_path") or cfg.get("environment")):
+                    check_prompt_limit(self.with_references)
         else:
             self.unchecked.append("the dataset rows")
         if suites := cfg.get("eval"):

@@ -22,6 +22,7 @@ from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.config.assembly.frozen_dtype import warn_of_frozen_dtype
 from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.learning_rate import resolve_lr
+from rlzoo.config.assembly.length_limits import check_prompt_limit
 from rlzoo.config.assembly.memory import described_sampler, estimate_memory, fit_memory
 from rlzoo.config.assembly.parts import build_tokenizer
 from rlzoo.config.assembly.precision import resolve_precision
@@ -110,7 +111,7 @@ def resolve(
         pad_token_id = build_tokenizer(cfg, given).pad_token_id if assumptions is None else None
         algo = build_algorithm(cfg, policy, pad_token_id)
     if resumed is None:
-        algo.policy_source.check_initial_weights()
+        check_new_run(cfg, given, algo, is_dry_run=assumptions is not None)
     if is_limit_automatic and algo.extends_rollouts:
         limit_own_responses(cfg, resumed)
     sampler = described_sampler(cfg, given)
@@ -133,6 +134,13 @@ def resolve(
     freeze(cfg)
     config = make_config(with_references, algo)
     return Resolved(cfg, config, with_references, forecast, size, algo, sampler)
+
+
+def check_new_run(cfg: Settings, given: Given, algo: PolicyAlgorithm, is_dry_run: bool) -> None:
+    """Raises a UserError unless a run would start from the weights and prompts that were meant."""
+    algo.policy_source.check_initial_weights()
+    if not is_dry_run:
+        check_prompt_limit(cfg, given)
 
 
 def resolve_data(
