@@ -73,7 +73,7 @@ ATTACHED = "scores/"
 # reused for training. Only files of pilot responses have the column. A reused response is also in
 # the file of a rollout step.
 REUSED = "reused"
-# This column holds the prompt's data row as JSON. Files from earlier rlzoo versions lack it.
+# This column holds the prompt's data row as JSON. It is optional.
 ROW = "row"
 # This column names the prompt's data set, if the run mixes several data sets.
 SOURCE = "source"

@@ -36,7 +36,7 @@ RECORDED = (  # the command in tests/fixtures/README.md, without its sampler
     *("datamodule.val_responses=2", "datamodule.max_response_tokens=32", "algo.updates=2"),
 )
 # These runs spread a prompt's responses over several updates, so their next steps differ today.
-SPLIT_GROUPS = ("format_1", "format_2", "format_3")
+SPLIT_GROUPS = ("format_1", "format_2")
 WITH_GVM = ("sampler=gvm", "sampler.pilots=2")
 COUNTS = ("rollout_step", "epoch", "responses", "tokens", "updates", "budget/min", "budget/max")
 MEASURES = ("reward", "length/mean", "val/avg_at_2", "approx_kl", "entropy", "loss", "grad_norm")
@@ -202,7 +202,7 @@ def test_lightning_reads_the_released_checkpoint_of_radam(tmp_path):
 
 # --- checkpoints of a plain Trainer -------------------------------------------------------------
 
-# The program's `GVM(...)` has other defaults today than in these commits, which gives a warning.
+# These commits recorded no sampler, and the program's `GVM(...)` has other defaults today.
 OTHER_GVM_DEFAULTS = ("d7a761c8", "6e5b424b")
 
 
@@ -232,7 +232,7 @@ def test_a_trainer_resumes_as_the_released_version(commit, kind, checkpoint, tmp
         resumed += trainer_checkpoints.fit(kind, tmp_path, 3, tmp_path / "second.ckpt")[1]
     expected = json.loads((FIXTURES / f"trainer_{commit}_{kind}" / "resumed.json").read_text())
     if kind == "full" and commit in OTHER_GVM_DEFAULTS:
-        assert "sampler.reuse" in caplog.text
+        assert "It has no record of sampler" in caplog.text
         assert [row["updates"] for row in resumed] == [row["updates"] for row in expected]
         return
     for now, then in zip(resumed, expected, strict=True):

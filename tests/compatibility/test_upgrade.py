@@ -7,6 +7,7 @@ import sys
 import pytest
 import torch
 
+from rlzoo.config.composition import compose_in_program
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.migration.checkpoints import migrate_checkpoint, migrate_data_state
@@ -60,6 +61,13 @@ def test_the_settings_of_a_released_run_are_read_with_todays_keys():
     for settings in (latest_settings(folder), training_settings(folder / "rollouts")):
         assert settings["sampler"]["pilots"] == 2
         assert "accuracy" in settings["reward"]["parts"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("override", ["overlong_filter=true", "+algo.overlong_filter=true"])
+def test_overlong_filter_is_stored_as_the_release_stored_it(override):
+    cfg = compose_in_program([override, "run_dir=unused"], "train")
+    assert cfg.reward.truncated == "drop" and "overlong_filter" not in cfg.algo
 
 
 def test_a_checkpoint_of_another_program_is_not_resumed():

@@ -86,8 +86,7 @@ NOT_LINEAR = ("Router", "GroupedLinear")
 def lora_settings(lora: object) -> dict[str, Any]:
     """Validates the settings of `model.lora`, and fills in missing ones from `DEFAULTS`.
 
-    `experts` and `continue` are left out unless they are true, to match the checkpoints of released
-    versions.
+    `experts` and `continue` are left out unless they are true.
 
     Raises:
         UserError: an unknown key, or a value out of range.
