@@ -423,7 +423,7 @@ def parse_answer_cell(value: Any, answer_format: str) -> str:
     if isinstance(value, Decimal):
         # The cache would confuse 2.5 and 2.50, which are equal.
         return answer_parser(answer_format)(value)
-    if not isinstance(value, str | bytes | int | float):
+    if not isinstance(value, (str, bytes, int, float)):
         raise TypeError("The answer needs the full row reader.")
     return parse_repeated_answer(value, answer_format)
 

@@ -251,7 +251,8 @@ def is_within_limits(batch: pyarrow.RecordBatch) -> bool:
         suspects = [i for i, line in enumerate(brackets) if len(line) > ROW.depth]
         rows = parse_at(batch, np.array(suspects))
     else:
-        rows = parse(batch.select([x.name for x in batch.schema if "arrow.json" in str(x.type)]))
+        names = [field.name for field in batch.schema if "arrow.json" in str(field.type)]
+        rows = parse(batch.select(names)) if names else []
     return not any(isinstance(row, InvalidRow) for row in rows)
 
 
