@@ -38,7 +38,7 @@ from rlzoo.records.effects import REWARDS
 from rlzoo.rewards.inspection import ALL_RESPONSES, ONE_RESPONSE, VERL_RESPONSES
 from rlzoo.utils.overriding import effective_class
 from rlzoo.utils.server_split import check_server_choice, uses_servers
-from rlzoo.utils.targets import ancestors, target_of
+from rlzoo.utils.targets import ancestors, is_node, target_of
 from rlzoo.utils.values import (
     FACTORY_ARGUMENTS,
     AtLeast0,
@@ -254,7 +254,7 @@ def check_values(
         setting = value_at(cfg, key, problems)
         if setting is None:
             continue
-        if is_node(setting.value) and not (setting.is_direct and refuses(annotation)):
+        if holds_node(setting.value) and not (setting.is_direct and refuses(annotation)):
             continue
         try:
             value = convert_setting(annotation, setting.value)
@@ -524,11 +524,9 @@ def raw_node(parent: DictConfig, name: str) -> Node:
     return node
 
 
-def is_node(value: object) -> bool:
+def holds_node(value: object) -> bool:
     """Returns whether a value, or any item of a list, is a mapping with a `_target_`."""
-    if isinstance(value, list):
-        return any(map(is_node, value))
-    return isinstance(value, Mapping) and "_target_" in value
+    return any(map(holds_node, value)) if isinstance(value, list) else is_node(value)
 
 
 def holds_nan(value: object) -> bool:
