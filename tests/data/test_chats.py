@@ -187,7 +187,7 @@ def test_chat_without_an_answer_is_no_example(tmp_path: Path, place: int) -> Non
     rows[place]["conversations"] = SHAREGPT[:2]
     cause = "column 'conversations.-1' .* from user .* assistant"
     with pytest.raises(UserError, match=f"line {place + 1}: {cause}"):
-        load(tmp_path, rows, supervised=True)
+        load(tmp_path, rows, supervised=True, on_bad_row="error")
     prompts = load(tmp_path, rows, answer_column=None)
     assert (prompts[place].turns, prompts[place].solution) == ((ADD, ASK), None)
     assert prompts[0].turns == ({"role": "user", "content": "0+1"},)

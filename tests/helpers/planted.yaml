@@ -147,7 +147,7 @@
 # rlzoo/data
 - [test questions are compared with their system prompts, is_trained_on, "np.isin(index.texts, keys) | np.isin(index.questions, keys)", "np.isin(index.questions, keys)", tests/evaluation/test_trained_questions.py]
 - [a run counts fewer training questions than its study, index_train_split, "prompts.hashes_as_loaded or prompts.hashes", "prompts.hashes", tests/evaluation/test_trained_questions.py]
-- [a deep row passes the fast scan, table_scan.index_columns, "not is_within_limits(batch)", "False", tests/data/test_input_limits.py]
+- [a deep row passes the fast scan, tables.is_within_limits, "len(line) > ROW.depth", "False", tests/data/test_input_limits.py]
 - [a huge question is searched, RowReader.prompt, "check_texts(row, columns, self.searches_answers)", pass, tests/data/test_input_limits.py]
 - [a huge text is tokenized whole, long_rows.leading_tokens, "len(token_ids) > max_tokens + CUT_TOKENS", "False", tests/data/test_input_limits.py]
 - ["a chat gets a second system message", read_question, "turns[0]['role'] != 'system'", "True", tests/data/test_chats.py]
@@ -184,7 +184,7 @@
 - [raw prompts lose their last line break, read_prompt_question, "text = cell", "pass", tests/data/test_foreign_templates.py]
 - [a default rollout step splits a group, fit_steps, "steps_per_allocation is None", "True", tests/config/assembly/test_default_sizes_fit.py]
 - [numbers of JSON as floats, DECODER, "json.JSONDecoder(parse_float=Decimal, parse_int=Decimal, parse_constant=Decimal, object_pairs_hook=json_object)", "json.JSONDecoder(parse_int=Decimal, parse_constant=Decimal, object_pairs_hook=json_object)", tests/data/test_numbers.py]
-- ["float32 as float64", tables.parse, "restore_cell(row[field.name], field.type, field.name in SPARSE)", "row[field.name]", tests/data/test_numbers.py]
+- ["float32 as float64", tables.restore_row, "restore_cell(row[field.name], field.type, field.name in SPARSE)", "row[field.name]", tests/data/test_numbers.py]
 - [answers to generated tasks are run as programs, tasks.grading.score, evaluates and (not is_safe(answer)), "False", tests/data/tasks/test_reasoning_gym.py]
 - [an answer that contains the right one gets a reward, tasks.grading.score, "not contains(answer, entry['answer'])", "True", tests/data/tasks/test_reasoning_gym.py]
 - [training questions of generated tasks are in other splits, ReasoningGymPrompts.generate, "{prompt.question for prompts in self._prompts.values() for prompt in prompts}", set(), tests/data/tasks/test_reasoning_gym.py]
