@@ -52,7 +52,7 @@ from rlzoo.errors import (
 )
 from rlzoo.logs.details import is_for_terminal
 from rlzoo.logs.warning_files import recording_warnings
-from rlzoo.redaction import redact
+from rlzoo.redaction import redact, redacted_logs
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.conf_folder import conf_dir
@@ -128,7 +128,8 @@ def main() -> None:
 def start_with_hydra() -> None:
     """Lets Hydra read the command line, for its flags and for sweeps."""
     maximize_by_default()
-    with recording_failures() as folder:
+    # Hydra logs the overrides of each job.
+    with redacted_logs(), recording_failures() as folder:
         try:
             hydra.main(version_base="1.3", config_path=str(conf_dir()), config_name="train")(run)()
         except SystemExit as end:

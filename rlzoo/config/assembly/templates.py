@@ -11,12 +11,13 @@ from typing import Any
 
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised, placeholder_arguments
+from rlzoo.config.secrets import is_users_argument
 from rlzoo.config.settings import Settings, add_settings
 from rlzoo.config.source_nodes import data_nodes, is_mixture
 from rlzoo.data.log import without_data_log
 from rlzoo.data.long_rows import apply_on_too_long
 from rlzoo.data.templates import PromptSource, has_answers
-from rlzoo.logs.run_settings import escaped
+from rlzoo.logs.run_settings import CALL_KEYS, escaped
 from rlzoo.models.trained_template import (
     NO_TEXTS,
     PLAIN,
@@ -28,7 +29,7 @@ from rlzoo.models.trained_template import (
 from rlzoo.types.sources import naming_source
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.plain_values import unescape, value_at
-from rlzoo.utils.targets import build
+from rlzoo.utils.targets import build, is_node
 
 log = logging.getLogger(__name__)
 
@@ -64,12 +65,25 @@ def choose_template(
                 owner = "this run" if name is None else f"source {name!r}"
                 log.warning(f"The prompt template of {owner} has {change}.")
     if template := next(iter(nodes.values())).get("template"):
-        trained = to_container(template, resolve=True)
+        trained = copy_of_template(cfg, template)
         # For a mixture of data sets, use the first data set's template as the run's template, which
         # is saved with the policy.
         if is_mixture(cfg.data):
             add_settings(cfg.data, {"template": trained})
     choose_suite_templates(cfg.get("eval") or {}, trained, (resumed or {}).get("eval") or {})
+
+
+def copy_of_template(cfg: Settings, template: Settings) -> dict[str, Any]:
+    """Copies the template of the first data set, to be used elsewhere in `cfg`.
+
+    The arguments of a user's class may be secret, so the copy only refers to them.
+    """
+    data = f"data.sources.{next(iter(cfg.data.sources))}.data" if is_mixture(cfg.data) else "data"
+    values = to_container(template, resolve=True)
+    own = values.keys() - {*PLAIN, *CALL_KEYS} if is_node(values) else ()
+    return values | {
+        key: f"${{{data}.template.{key}}}" for key in own if is_users_argument(values, key)
+    }
 
 
 def choose_data_template(cfg: Settings, data: Settings, trained: Template | None) -> None:
@@ -119,7 +133,9 @@ def resolve_template(
     unset |= {key for key in values if key not in NO_TEXTS and written.get(key) is None}
     if written["_target_"] == DEFAULT_CLASS:
         unset.add("_target_")
-    add_settings(template, {key: escaped(value) for key, value in values.items() if key in unset})
+    # Only a user's command can put a reference into the arguments of their own class.
+    values = {key: escaped(value) if key in PLAIN else value for key, value in values.items()}
+    add_settings(template, {key: value for key, value in values.items() if key in unset})
 
 
 def trains_on_answers(cfg: Settings, data: Settings) -> bool:
