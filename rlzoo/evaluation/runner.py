@@ -24,7 +24,7 @@ from rlzoo.config.assembly.templates import resolve_template
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.import_guard import StoredRun
 from rlzoo.config.origins import is_set_by_user, user_settings
-from rlzoo.config.repeated import repeated_in_evaluation
+from rlzoo.config.repeated import NotRepeated, repeated_in_evaluation
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.secrets import storable
 from rlzoo.config.settings import add_settings, freeze
@@ -166,7 +166,9 @@ def evaluate_model(cfg: DictConfig) -> None:
         cfg.environment = cfg.get("environment")
         if cfg.environment is None and not is_set_by_user(cfg, "environment"):
             cfg.environment = source.run.component("environment")
-    trained_reward = None if is_set_by_user(cfg, "reward") else reward_of_run(source.run, run_dir)
+    trained_reward = None
+    if not is_set_by_user(cfg, "reward"):
+        trained_reward = reward_of_run(source.run, run_dir, has_own_data="file" in cfg.eval)
     for suite in cfg.eval.values():
         accept_missing_answers(suite.data, trained_reward or cfg.reward, cfg.environment)
     resolve_image_columns(cfg, load_config(cfg.model.path, cfg.model.trust_remote_code))
@@ -323,16 +325,21 @@ def generate_responses(
     bars.print_line(f"{total:.0f} s: {', '.join(shares)}.")
 
 
-def reward_of_run(run: StoredRun, run_dir: Path) -> DictConfig | None:
+def reward_of_run(run: StoredRun, run_dir: Path, has_own_data: bool) -> DictConfig | None:
     """Returns the config of the reward that a model was trained with.
 
     The result is None if that reward is unknown or may not be loaded.
 
     A refused reward only causes a warning, since questions with reference answers do not need it.
+
+    Raises:
+        NotRepeated: the user's own data is evaluated, and the reward has settings to repeat.
     """
     try:
         node = run.component("reward")
     except UserError as error:
+        if has_own_data and isinstance(error, NotRepeated):
+            raise NotRepeated(f"{error}\nTo score with another reward, set reward=.") from error
         log.warning(f"Continuing the evaluation without the run's reward. {error}")
         return None
     # A judge gets a cache in the evaluation's `run_dir`, and so does not spend the run's budget.
