@@ -79,10 +79,10 @@ def redact(text: str) -> str:
 @contextmanager
 def redacted_logs() -> Iterator[None]:
     """Redacts the messages and stack traces that any logger gets within the block."""
-    make_record = logging.getLogRecordFactory()
+    previous_factory = logging.getLogRecordFactory()
 
     def make_redacted(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = make_record(*args, **kwargs)
+        record = previous_factory(*args, **kwargs)
         try:
             message = record.getMessage()
         except (TypeError, ValueError, KeyError):
@@ -98,4 +98,4 @@ def redacted_logs() -> Iterator[None]:
     try:
         yield
     finally:
-        logging.setLogRecordFactory(make_record)
+        logging.setLogRecordFactory(previous_factory)

@@ -134,7 +134,7 @@ def resolve_template(
     if written["_target_"] == DEFAULT_CLASS:
         unset.add("_target_")
     # Only a user's command can put a reference into the arguments of their own class.
-    values = {key: escaped(value) if key in PLAIN else value for key, value in values.items()}
+    values |= {key: escaped(values[key]) for key in values.keys() & PLAIN.keys()}
     add_settings(template, {key: value for key, value in values.items() if key in unset})
 
 
