@@ -166,9 +166,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         cfg.environment = cfg.get("environment")
         if cfg.environment is None and not is_set_by_user(cfg, "environment"):
             cfg.environment = source.run.component("environment")
-    trained_reward = None
-    if not is_set_by_user(cfg, "reward"):
-        trained_reward = reward_of_run(source.run, run_dir, has_own_data="file" in cfg.eval)
+    trained_reward = None if is_set_by_user(cfg, "reward") else reward_of_run(cfg, source.run)
     for suite in cfg.eval.values():
         accept_missing_answers(suite.data, trained_reward or cfg.reward, cfg.environment)
     resolve_image_columns(cfg, load_config(cfg.model.path, cfg.model.trust_remote_code))
@@ -325,7 +323,7 @@ def generate_responses(
     bars.print_line(f"{total:.0f} s: {', '.join(shares)}.")
 
 
-def reward_of_run(run: StoredRun, run_dir: Path, has_own_data: bool) -> DictConfig | None:
+def reward_of_run(cfg: DictConfig, run: StoredRun) -> DictConfig | None:
     """Returns the config of the reward that a model was trained with.
 
     The result is None if that reward is unknown or may not be loaded.
@@ -338,13 +336,13 @@ def reward_of_run(run: StoredRun, run_dir: Path, has_own_data: bool) -> DictConf
     try:
         node = run.component("reward")
     except UserError as error:
-        if has_own_data and isinstance(error, NotRepeated):
+        if "file" in cfg.eval and isinstance(error, NotRepeated):
             raise NotRepeated(f"{error}\nTo score with another reward, set reward=.") from error
         log.warning(f"Continuing the evaluation without the run's reward. {error}")
         return None
     # A judge gets a cache in the evaluation's `run_dir`, and so does not spend the run's budget.
     location = RunLocation(run.folder or Path(), run.text("run_dir"), prefers_here=True)
-    return OmegaConf.create(location.relocate(node, str(run_dir))) if node else None
+    return OmegaConf.create(location.relocate(node, str(Path(cfg.run_dir)))) if node else None
 
 
 def choose_reward(
