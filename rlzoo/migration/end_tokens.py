@@ -3,9 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from rlzoo.utils.plain_values import value_at
-
 
 def recorded_end_of_turn(settings: Mapping[str, Any]) -> str:
     """Returns `datamodule.end_of_turn`. Up to rlzoo 0.11.0, RL runs stopped only at EOS tokens."""
-    return str(value_at(settings, "datamodule.end_of_turn") or "eos_token")
+    return str((settings.get("datamodule") or {}).get("end_of_turn") or "eos_token")

@@ -298,7 +298,7 @@ def load_model(
     else:
         arguments = (directory, quantization, source, images, adapter is not None)
         read = partial(read_unquantized, *arguments, **options)
-        if rounding_dtype(dtype) and has_merged_lora(directory):
+        if isinstance(dtype, torch.dtype) and rounding_dtype(dtype) and has_merged_lora(directory):
             read = partial(read_merged, read, dtype=dtype)
     if adapter is not None:
         read = partial(read_adapted, read, config, adapter, is_continued)

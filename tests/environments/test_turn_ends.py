@@ -105,13 +105,13 @@ def test_template_without_an_end_token_is_an_error():
         ("seed=0", {PAD, END}),
         ("end_of_turn=eos_token", {PAD}),
         ("data.template.apply_chat_template=false", {PAD}),
-        ("environment=calculator", {PAD, END}),
+        ("environment=calculator end_of_turn=eos_token", {PAD, END}),
         ("environment=guess_number", {PAD, END}),
         ("agent=tests.combinations.runs.second_thought", {PAD, END}),
     ],
 )
 def test_engine_stops_at_the_turns_end(base_model, setting, expected):
-    cfg = compose_config([f"model={base_model}", "engine=transformers", setting], "train")
+    cfg = compose_config([f"model={base_model}", "engine=transformers", *setting.split()], "train")
     parts = build_parts(cfg)
     assert {*parts.engine.eos_token_ids} == expected
     parts.reward.close()
