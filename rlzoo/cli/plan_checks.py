@@ -15,7 +15,7 @@ from transformers import PreTrainedModel
 
 from rlzoo.callbacks.checkpoint import refuse_asynchronous
 from rlzoo.cli.plan_data import has_local_data
-from rlzoo.config.assembly.length_limits import check_prompt_limit
+from rlzoo.config.assembly.length_limits import check_default_limits
 from rlzoo.config.assembly.parts import build_reward
 from rlzoo.config.assembly.resolve import Resolved
 from rlzoo.config.names import to_container
@@ -122,7 +122,7 @@ class PlanChecks:
                 # Measuring needs the tokenizer, and a resumed run keeps its prompts.
                 is_local = Path(model_directory(cfg.model.path)).is_dir()
                 if is_local and not (cfg.get("ckpt_path") or cfg.get("environment")):
-                    check_prompt_limit(self.with_references)
+                    check_default_limits(self.with_references)
         else:
             self.unchecked.append("the dataset rows")
         if suites := cfg.get("eval"):

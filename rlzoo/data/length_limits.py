@@ -17,6 +17,7 @@ from rlzoo.types import Prompt
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+SPLITS = {"train": "training", "val": "validation"}
 # The fraction of a split that a default limit may drop. A validation split is small, so it can have
 # more outliers by chance.
 MAX_DROPPED = {"train": 0.05, "val": 0.15}
@@ -65,7 +66,7 @@ def check_prompt_lengths(
 ) -> None:
     """Applies `check_outliers` to the training and validation prompts of each data set."""
     context = limits_of(tokenizer).longest
-    for split, kind in (("train", "training"), ("val", "validation")):
+    for split, kind in SPLITS.items():
         with without_data_log(), naming_row(source):
             for name, sample in samples(source.load(split)):
                 encoded = source.template.encode(sample, tokenizer, context or LONGEST, "keep")

@@ -350,6 +350,7 @@ class TrainKwargs(TypedDict, total=False):
     discount: Any
     dual_clip: Any
     enable_checkpointing: Any
+    end_of_turn: Any
     enforce_eager: Any
     engine: Any
     entropy_coef: Any

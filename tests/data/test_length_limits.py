@@ -48,9 +48,9 @@ def folder(tmp_path_factory):
     return folder
 
 
-def resolved(folder, *overrides, resumed=None):
+def resolved(folder, *overrides, resumed=None, sizes=("responses_per_step=8",)):
     inputs = (f"model={folder / 'model'}", f"data={folder / 'prompts.json'}")
-    cfg = compose_config([*inputs, "responses_per_step=8", *overrides], "train")
+    cfg = compose_config([*inputs, *sizes, *overrides], "train")
     check_settings(cfg)
     return resolve(cfg, resumed=resumed)
 
@@ -74,3 +74,13 @@ def test_trainer_is_stopped_too(folder):
     data = rlzoo.RolloutDataModule(str(folder / "prompts.json"), responses_per_step=8)
     with pytest.raises(UserError, match="default datamodule.max_prompt_tokens=1024"):
         data.set_up_for(rlzoo.GRPO(str(folder / "model")))
+
+
+@pytest.mark.slow
+def test_long_solutions_stop_supervised_training(folder):
+    sft = ("algo=sft", f"data={folder / 'solutions.json'}", "max_updates=50")
+    with pytest.raises(UserError, match="max_response_tokens=3072 is too low") as error:
+        resolved(folder, *sft, sizes=())
+    resolved(folder, *sft, sizes=[re.search(r"Set (\S+)\.", str(error.value))[1]])
+    with pytest.raises(UserError, match="max_response_tokens=3072 is too low"):
+        resolved(folder, *sft, sizes=["max_prompt_tokens=64"])

@@ -22,7 +22,7 @@ from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Assumptions, Given
 from rlzoo.config.assembly.frozen_dtype import warn_of_frozen_dtype
 from rlzoo.config.assembly.images import resolve_image_columns, resolve_images
 from rlzoo.config.assembly.learning_rate import resolve_lr
-from rlzoo.config.assembly.length_limits import check_prompt_limit
+from rlzoo.config.assembly.length_limits import check_default_limits
 from rlzoo.config.assembly.memory import described_sampler, estimate_memory, fit_memory
 from rlzoo.config.assembly.parts import build_tokenizer
 from rlzoo.config.assembly.precision import resolve_precision
@@ -140,7 +140,7 @@ def check_new_run(cfg: Settings, given: Given, algo: PolicyAlgorithm, is_dry_run
     """Raises a UserError unless a run would start from the weights and prompts that were meant."""
     algo.policy_source.check_initial_weights()
     if not is_dry_run:
-        check_prompt_limit(cfg, given)
+        check_default_limits(cfg, given)
 
 
 def resolve_data(
