@@ -245,7 +245,7 @@ gpu-check: venv
 # Python and the glibc are the oldest that work.
 UPGRADE ?=
 compile = .venv/bin/uv pip compile --quiet --no-annotate $(UPGRADE) $(PIP_ARGS) \
-	--python-version 3.11.2 $(WHEELS_ONLY) \
+	--python-version $(shell cat .python-version) $(WHEELS_ONLY) \
 	--no-emit-package rlzoo-llm --no-emit-package setuptools \
 	--custom-compile-command "make $@" --output-file requirements/$(1).txt requirements/$(1).in
 
