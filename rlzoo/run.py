@@ -11,7 +11,6 @@ from pathlib import Path
 from signal import SIGINT, Signals
 from typing import NoReturn
 
-import hydra
 from hydra._internal.callbacks import Callbacks
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
@@ -32,6 +31,7 @@ from rlzoo.config.composition import (
     overrides_given,
     quoted_homes,
 )
+from rlzoo.config.hydra_flags import run_hydra_main
 from rlzoo.config.names import refuse_passed_by_run
 from rlzoo.config.origins import record_overrides
 from rlzoo.config.sweeps import (
@@ -55,7 +55,6 @@ from rlzoo.logs.warning_files import recording_warnings
 from rlzoo.redaction import redact, redacted_logs
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.cluster import is_first
-from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.garbage import command_process, large_imports
 from rlzoo.utils.launch_checks import check_processes, port_in_use
 from rlzoo.utils.run_names import run_name
@@ -131,7 +130,7 @@ def start_with_hydra() -> None:
     # Hydra logs the overrides of each job.
     with redacted_logs(), recording_failures() as folder:
         try:
-            hydra.main(version_base="1.3", config_path=str(conf_dir()), config_name="train")(run)()
+            run_hydra_main(run)
         except SystemExit as end:
             if end.code in (INTERRUPTED, PREEMPTED) or not read_failures(folder):
                 raise

@@ -11,7 +11,6 @@ from typing import Any
 
 import yaml
 from hydra import compose, initialize_config_dir
-from hydra._internal.utils import get_args_parser
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.hydra_config import HydraConfig
 from hydra.core.override_parser.overrides_parser import OverridesParser
@@ -27,6 +26,7 @@ from omegaconf.errors import GrammarParseError
 
 from rlzoo.config import algorithm_nodes, placeholders, texts
 from rlzoo.config.group_choices import without_replaced_choices
+from rlzoo.config.hydra_flags import hydra_parser
 from rlzoo.config.names import (
     MAIN_KEYS,
     MISSPELT,
@@ -227,7 +227,7 @@ def written_overrides(hydra: Any) -> list[str]:
 
 def flags_first(arguments: Sequence[str]) -> list[str]:
     """Moves all overrides behind the flags, because Hydra needs the overrides to be adjacent."""
-    known, unknown = get_args_parser().parse_known_intermixed_args(arguments)
+    known, unknown = hydra_parser().parse_known_intermixed_args(arguments)
     if flags := [text for text in unknown if text.startswith("--")]:
         raise no_flag(flags[0], arguments)
     overrides: list[str] = known.overrides
@@ -403,7 +403,7 @@ def reads_any_key(cfg: DictConfig, key: str) -> bool:
 
 def complete_arguments(arguments: Sequence[str]) -> list[str]:
     """Expands short keys in a command line with flags, before Hydra parses it."""
-    overrides: list[str] = get_args_parser().parse_intermixed_args(arguments).overrides
+    overrides: list[str] = hydra_parser().parse_intermixed_args(arguments).overrides
     flags = arguments[: len(arguments) - len(overrides)]
     with initialize_config_dir(version_base="1.3", config_dir=str(conf_dir()), job_name="run"):
         # On an error, return the arguments unchanged. Hydra reports the error when it parses them.
