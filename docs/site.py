@@ -6,8 +6,6 @@ Pages of docs/ are taken as they are, and docs/README.md gives the sidebar. Othe
 from the README, the changelog, the notebook and conf/. Any warning of Sphinx is an error.
 """
 
-from __future__ import annotations
-
 import ast
 import base64
 import csv

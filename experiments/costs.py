@@ -5,8 +5,6 @@
 A cell is the plan's range for responses of half the maximum length.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import NamedTuple
 

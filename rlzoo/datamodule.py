@@ -489,7 +489,7 @@ class RolloutDataModule(RolloutData):
         owner: Any = self._plain.steps or check_has_trainer(self).lightning_module.loop
         return cast(RolloutStream, owner.stream)
 
-    def rollouts(self, policy: nn.Module) -> Generator[Rollouts, None, None]:
+    def rollouts(self, policy: nn.Module) -> Generator[Rollouts]:
         """Yields scored, on-policy rollout steps for your own PyTorch loop, without end.
 
         Each step is generated with the weights that `policy` has when you ask for it. It carries

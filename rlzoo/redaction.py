@@ -85,7 +85,7 @@ def redacted_logs() -> Iterator[None]:
         record = previous_factory(*args, **kwargs)
         try:
             message = record.getMessage()
-        except (TypeError, ValueError, KeyError):
+        except TypeError, ValueError, KeyError:
             # The format string does not match its arguments, which the handlers report.
             return record
         if (redacted := redact(message)) != message:

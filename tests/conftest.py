@@ -170,7 +170,7 @@ def no_adapters_on_the_hub(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Only slow tests and their fixtures may reach the hub."""
     with nullcontext() if item.get_closest_marker("slow") else offline():
         return (yield)

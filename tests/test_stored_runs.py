@@ -421,7 +421,7 @@ class Stranger:
         try:
             command(self.root)
             has_worked = True
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             has_worked = False
         assert not (self.root / "mark").exists(), f"{value} ran in one of {keys}"
         return has_worked

@@ -5,7 +5,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from keyword import iskeyword
-from types import NoneType, UnionType
+from types import NoneType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from hydra.utils import get_class
@@ -47,7 +47,7 @@ def type_text(annotation: Any) -> str:
         return type_text(arguments[0])
     if origin is Literal:
         return f"Literal{json.dumps(arguments)}"
-    if origin in (Union, UnionType):
+    if origin is Union:
         texts = dict.fromkeys(map(type_text, arguments))
         return "Any" if "Any" in texts else " | ".join(texts)
     return PLAIN_TYPES.get(annotation, "Any")

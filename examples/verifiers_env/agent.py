@@ -18,7 +18,7 @@ from rlzoo.environments.agents import Agent
 CLOSE_SECONDS = 30  # how long to wait for the environment's servers to stop
 
 
-async def play(client: openai.AsyncOpenAI, task: str, agent: "VerifiersAgent") -> dict[str, float]:
+async def play(client: openai.AsyncOpenAI, task: str, agent: VerifiersAgent) -> dict[str, float]:
     """Runs one episode of the task with this key."""
     await agent.start_servers()
     endpoint = agent.endpoint

@@ -66,7 +66,7 @@ def train(seed: int) -> None:
         table = pd.read_parquet(file)
         answers = [tokenizer.decode(x.response_ids[x.generated]) for x in table.itertuples()]
         infos = [tasks[key].data.info for key in table["prompt_id"]]
-        counts = pd.DataFrame(map(classify, answers, infos)).sum().to_dict()
+        counts = pd.DataFrame(map(classify, answers, infos, strict=True)).sum().to_dict()
         row = {"seed": seed, "step": int(file.stem.partition("_")[2]), "tasks": len(table)}
         row |= {"reward": round(float(table["reward"].mean()), 4), **counts}
         row |= {"first_answer": answers[0], "cpu_seconds": round(time.process_time() - started)}

@@ -1,7 +1,5 @@
 """`rlzoo bench NAME [ARGS]` calls `main(ARGS)` of the module NAME, in the folder of its subject."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import sys

@@ -14,8 +14,6 @@ Prints a table of the last evaluations:
   would write itself raises it, and text that nobody writes lowers it.
 """
 
-from __future__ import annotations
-
 import sys
 from itertools import pairwise
 from pathlib import Path

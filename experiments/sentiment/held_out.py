@@ -1,7 +1,5 @@
 """Responses to the held-out prompts and their reward, the same for all runs of this study."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

@@ -3,8 +3,6 @@
 Prints the mean log-prob, in nats, that GPT-2 gives the tokens of 16 responses of its own.
 """
 
-from __future__ import annotations
-
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 

@@ -1,7 +1,5 @@
 """A reward of 0 or 1, and a validation that keeps the texts, for the study."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

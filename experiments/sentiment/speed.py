@@ -7,8 +7,6 @@ Both sides run alternately with one thread, on the same prompts, sizes and class
 penalty. The first step of a process is left out. Needs an idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ The folder gets `metrics.csv` with a row per step, and `held_out.jsonl` with the
 held-out prompts, as a run of rlzoo has them.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import tempfile

@@ -8,8 +8,6 @@ every 768 responses, which does not count. Each has one thread, and processor se
 Writes `times.csv` and `figure.png`, and prints a table.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What both sides of the study share: the held-out questions, the reward and the clock."""
 
-from __future__ import annotations
-
 import csv
 import re
 from pathlib import Path

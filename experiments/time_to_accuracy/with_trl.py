@@ -4,8 +4,6 @@
         RESPONSES OUTPUT
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

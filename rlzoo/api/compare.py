@@ -3,8 +3,6 @@
 The table is the same as in `rlzoo study` and `rlzoo report`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 

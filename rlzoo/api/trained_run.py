@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, overload
 
 import pandas as pd
 from huggingface_hub import HfApi
@@ -31,12 +31,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Chat = Sequence[Mapping[str, Any]]  # messages with role and content
 MAX_NAME_BYTES = 255  # the longest file name on common file systems
 
 
-class run_property(cached_property[T]):
+class run_property[T](cached_property[T]):
     """A cached property of a `TrainedRun` that is read again if the run has resumed or ended."""
 
     @overload

@@ -96,7 +96,7 @@ def keep_foreign_checkpoints(folder: Path) -> None:
 def is_saved_by_rlzoo(path: Path) -> bool:
     try:
         return "Checkpoint" in read_state(path).get("callbacks", {})
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
 
 

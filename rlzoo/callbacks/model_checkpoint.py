@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Iterable
 from functools import wraps
 from pathlib import Path
-from typing import Any, NoReturn, ParamSpec
+from typing import Any, NoReturn
 
 import torch
 from lightning import Callback, Trainer
@@ -21,8 +21,6 @@ from rlzoo.logs.monitor import Mode, choose_mode
 from rlzoo.models.checkpoints import best_weights, last_checkpoint
 from rlzoo.utils.introspection import check_argument
 from rlzoo.utils.private_names import require_private
-
-Arguments = ParamSpec("Arguments")
 
 ADD_ONE = "Add a ModelCheckpoint for that."
 FIXED_NAMES = f"The files are named step_N.ckpt, weights_N.ckpt and last.ckpt. {ADD_ONE}"
@@ -50,7 +48,9 @@ ADVICE = {
 NAME_PARTS = {"CHECKPOINT_NAME_LAST": "last", "FILE_EXTENSION": ".ckpt"}
 
 
-def refusing_lightnings_arguments(init: Callable[Arguments, None]) -> Callable[Arguments, None]:
+def refusing_lightnings_arguments[**Arguments](
+    init: Callable[Arguments, None],
+) -> Callable[Arguments, None]:
     """Wraps a constructor so that it refuses ModelCheckpoint's arguments, with advice."""
 
     @wraps(init)

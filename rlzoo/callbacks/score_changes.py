@@ -20,7 +20,7 @@ class ScoreBasis(NamedTuple):
     record: Record
 
     @classmethod
-    def from_state(cls, data_state: dict[str, Any], record: dict[str, Any] | None) -> "ScoreBasis":
+    def from_state(cls, data_state: dict[str, Any], record: dict[str, Any] | None) -> ScoreBasis:
         """Builds a `ScoreBasis` from the DataModule's state dict and the run's saved settings.
 
         `record` is that of `rlzoo.callbacks.state.Run`.

@@ -86,7 +86,7 @@ def prompt_rewards(rewards: Tensor, verdicts: Tensor) -> Tensor:
 
     `rewards` and `verdicts` are [P, k]. See `scored_mean`.
     """
-    means = map(scored_mean, rewards.double(), verdicts == UNVERIFIABLE)
+    means = map(scored_mean, rewards.double(), verdicts == UNVERIFIABLE, strict=True)
     return rewards.double().new_tensor([*means])
 
 

@@ -123,7 +123,7 @@ def tool_choice(tools: Sequence[Any], environment: Any, agent: Any = None) -> di
         names = [tool_name(tool).strip("<>") for tool in tools]
         # Rewards and the environment are registered under these names.
         names = [re.sub(r"^(reward(_\d+)?|environment)$", r"\1_tool", name) for name in names]
-        chosen["environment.tools"] = [*map(local.path_of, tools, names)]
+        chosen["environment.tools"] = [*map(local.path_of, tools, names, strict=True)]
     return chosen
 
 

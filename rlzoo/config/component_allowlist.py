@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from rlzoo.data.environment_targets import is_for_gymnasium
 from rlzoo.types.sources import Source
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import ancestors, is_routine
 
 # A function counts as a reward if its parameters include every name in one of these sets.
@@ -78,7 +79,7 @@ def is_template(target: Any) -> bool:
 
 def is_source(target: Any) -> bool:
     constructors = (vars(base).get("__init__") for base in getattr(target, "__mro__", ()))
-    signatures = map(inspect.signature, filter(inspect.isfunction, constructors))
+    signatures = map(call_signature, filter(inspect.isfunction, constructors))
     return has_methods(target, "load") and any("template" in x.parameters for x in signatures)
 
 
@@ -115,7 +116,7 @@ def is_environment_class(target: Any) -> bool:
 
 
 def is_agent(target: Any) -> bool:
-    return inspect.isfunction(target) and [*inspect.signature(target).parameters][:1] == ["client"]
+    return inspect.isfunction(target) and [*call_signature(target).parameters][:1] == ["client"]
 
 
 EXAMPLES = ("rlzoo.environments.examples",)

@@ -26,7 +26,7 @@ class DefaultValue(AnyNode):
         super()._set_value(value, flags)
         self.is_set = True
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "DefaultValue":
+    def __deepcopy__(self, memo: dict[int, Any]) -> DefaultValue:
         node = DefaultValue()
         self._deepcopy_impl(node, memo)
         node.is_set = self.is_set

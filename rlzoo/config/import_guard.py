@@ -63,14 +63,14 @@ class StoredRun:
     repeated: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
-    def of_directory(cls, run_dir: Path, untrusted: bool = False) -> "StoredRun":
+    def of_directory(cls, run_dir: Path, untrusted: bool = False) -> StoredRun:
         settings = latest_settings(run_dir)
         file = [run_dir / "config.yaml", *resume_files(run_dir)][-1]
         relocated = RunLocation.from_file(file, settings).relocate(settings)
         # The names of folders may contain `${` too.
         return cls(escaped(relocated), run_dir, untrusted)
 
-    def repeating(self, settings: Mapping[str, Any]) -> "StoredRun":
+    def repeating(self, settings: Mapping[str, Any]) -> StoredRun:
         return replace(self, repeated=settings)
 
     def value(self, key: str) -> Any:

@@ -37,7 +37,7 @@ class NotRepeated(UserError):
     """Says what to add to a command, so that it may use some settings of a stored run."""
 
     @classmethod
-    def of(cls, folder: object, settings: Mapping[str, Any]) -> "NotRepeated":
+    def of(cls, folder: object, settings: Mapping[str, Any]) -> NotRepeated:
         settings = without_passwords(dict(settings))
         keyword = "trust_remote_code=True" if TRUST in settings else f"{STORED}={settings!r}"
         has_mask = any(is_masked(str(value)) for value in settings.values())

@@ -38,6 +38,7 @@ from rlzoo.records.effects import REWARDS
 from rlzoo.rewards.inspection import ALL_RESPONSES, ONE_RESPONSE, VERL_RESPONSES
 from rlzoo.utils.overriding import effective_class
 from rlzoo.utils.server_split import check_server_choice, uses_servers
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import ancestors, is_node, target_of
 from rlzoo.utils.values import (
     FACTORY_ARGUMENTS,
@@ -421,7 +422,7 @@ def wrong_kind(key: str, path: str) -> str | None:
 def called_arguments(target: object) -> list[str]:
     """Returns the argument names of a function, or of a class's `__call__` if it has one."""
     function = effective_class(target).__call__ if isinstance(target, type) else target
-    return [*inspect.signature(function).parameters] if inspect.isfunction(function) else []
+    return [*call_signature(function).parameters] if inspect.isfunction(function) else []
 
 
 def inner_nodes(node: DictConfig, name: str) -> Iterator[str]:

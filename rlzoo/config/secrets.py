@@ -4,7 +4,6 @@ A value that comes from `${oc.env:...}` is stored as that reference, unless it i
 settings, such as a path or a size. The passwords of URLs are masked.
 """
 
-import inspect
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -24,6 +23,7 @@ from rlzoo.redaction import (
     without_passwords,
 )
 from rlzoo.utils.plain_values import unescape
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import is_node, is_users_target, target_of
 
 # The names and list indices that lead to a setting.
@@ -149,7 +149,7 @@ def is_users_argument(node: Mapping[str, Any], name: str) -> bool:
     except UserError:
         return True
     return not any(
-        name in inspect.signature(base.__init__).parameters
+        name in call_signature(base.__init__).parameters
         for base in ancestors
         if base.__module__.startswith("rlzoo.")
     )

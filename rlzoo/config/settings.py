@@ -6,11 +6,11 @@ model or the data, the values that refer to it change too.
 
 import copy
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-Settings: TypeAlias = DictConfig
+Settings = DictConfig
 
 
 def add_settings(node: Settings, values: Mapping[str, Any]) -> None:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from rlzoo.utils.conf_folder import conf_dir
 from rlzoo.utils.introspection import VARIADIC, annotations_of, constructor_signature, is_checked
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import is_known, target_of
 
 # Hydra's special keys, which are not arguments of the target.
@@ -62,8 +63,8 @@ def signature_of(node: Mapping[str, Any]) -> Signature:
     # which holds the object in `instance`.
     function = getattr(target, "instance", target)
     try:
-        parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
+        parameters = call_signature(function).parameters.values()
+    except TypeError, ValueError:
         # Built-in functions may have no signature.
         return Signature({}, True)
     annotations = annotations_of(function) if inspect.isfunction(function) else {}
@@ -99,5 +100,5 @@ def class_signature(cls: type) -> Signature:
 
 def takes_any(function: Callable[..., Any]) -> bool:
     """Returns whether a function has `**kwargs`."""
-    parameters = inspect.signature(function).parameters.values()
+    parameters = call_signature(function).parameters.values()
     return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)

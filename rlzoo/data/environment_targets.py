@@ -8,6 +8,7 @@ from typing import Any
 
 from rlzoo.errors import UserError
 from rlzoo.utils.optional_packages import install_command
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import target_of
 
 METHODS = (
@@ -66,7 +67,7 @@ def check_agent(target: Any) -> None:
             f"agent={tool_name(target)} is a generator, but it must return a value. {AGENT_USAGE}"
         )
     try:
-        inspect.signature(target).bind_partial(None)
+        call_signature(target).bind_partial(None)
     except TypeError:
         raise UserError(
             f"agent={tool_name(target)} has no client parameter. {AGENT_USAGE}"
@@ -92,10 +93,10 @@ def is_for_gymnasium(target: Any) -> bool:
     if any(base.__module__ in ("gymnasium.core", "gym.core") for base in target.__mro__):
         return True
     try:
-        inspect.signature(target.reset).bind_partial(question="", answer="", prompt=[])
+        call_signature(target.reset).bind_partial(question="", answer="", prompt=[])
     except TypeError:
         return True
-    signature = inspect.signature(target.step)
+    signature = call_signature(target.step)
     _, *arguments = signature.parameters.values()
     # A tool with arguments must describe them in an `Args:` section.
     is_described = "Args:" in (target.step.__doc__ or "")

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from itertools import chain, compress, islice, pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 from zipfile import ZipFile
 
 import fsspec
@@ -26,8 +26,6 @@ import pyarrow.parquet
 from rlzoo.data.decimal_commas import convert_commas
 from rlzoo.errors import UserError
 from rlzoo.utils.input_limits import LINE, ROW, OverLimit
-
-T = TypeVar("T")
 
 COMPRESSED = {  # magic bytes -> fsspec's name of the compression
     b"\x1f\x8b": "gzip",
@@ -232,7 +230,7 @@ def line_blocks(head: str, text: IO[str]) -> Iterator[bytes]:
         head = text.read(BLOCK)
 
 
-def in_blocks(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def in_blocks[T](rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Groups rows into lists of about BLOCK characters."""
     block = []
     size = 0

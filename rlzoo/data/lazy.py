@@ -49,7 +49,7 @@ class PromptIndex(NamedTuple):
     # [P] uint64 hashes of only the question and its images (`Prompt.text_key`).
     texts: Array
 
-    def at(self, indices: Array | slice) -> "PromptIndex":
+    def at(self, indices: Array | slice) -> PromptIndex:
         return PromptIndex(*(part[indices] for part in self))
 
 
@@ -61,14 +61,14 @@ class SourceIndex(NamedTuple):
     codes: Array
 
     @classmethod
-    def from_names(cls, sources: Sequence[Any]) -> "SourceIndex | None":
+    def from_names(cls, sources: Sequence[Any]) -> SourceIndex | None:
         """Builds the index from each prompt's data set name. Returns None if a name is missing."""
         codes = {name: i for i, name in enumerate(dict.fromkeys(sources))}
         if not codes or None in codes:
             return None
         return cls((*codes,), np.array([codes[name] for name in sources], np.int16))
 
-    def at(self, indices: Array) -> "SourceIndex":
+    def at(self, indices: Array) -> SourceIndex:
         return self._replace(codes=self.codes[indices])
 
     def indices(self) -> dict[str, Array]:
@@ -109,7 +109,7 @@ class LazyPrompts(Sequence[Prompt]):
         for start in range(0, len(self), CHUNK):
             yield from self[start : start + CHUNK]
 
-    def subset(self, indices: Array) -> "LazyPrompts":
+    def subset(self, indices: Array) -> LazyPrompts:
         sources = self.sources and self.sources.at(indices)
         hashes = self.hashes.at(indices)
         return LazyPrompts(hashes, lambda at: self.create(indices[at]), sources, self.has_images)

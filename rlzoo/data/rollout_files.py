@@ -554,7 +554,7 @@ def check_turns(path: Path, table: pyarrow.Table) -> None:
         generated = [True] * len(table["response_ids"][i]) if cell is None else cell
         try:
             is_valid = turns_fit([Turn(**turn) for turn in json.loads(text)], generated)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             is_valid = False
         if not is_valid:
             raise UserError(

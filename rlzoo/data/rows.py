@@ -10,7 +10,7 @@ from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache, partial
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from rlzoo.data.answers import (
     ANY,
@@ -67,7 +67,6 @@ TEXT_FIELDS = ("question", "options", "system", "solution", "tools", "template_a
 ANSWER_ROLE = re.compile(r"""["']role["']\s*:\s*["']assistant["']""")
 # Matches <<2+2=4>>, but not the shifts in 1 << 3 >> 1.
 CALCULATOR_NOTE = r"<<(?! [^<>=]* >> )(?:(?!<<).)*?>>"
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -392,7 +391,7 @@ def ends_with_answer(text: str) -> bool:
     return not below or cell_format(below) != "plain"
 
 
-def convert_cell(row: Row, name: str, key: str, convert: Callable[[Any], T]) -> T:
+def convert_cell[T](row: Row, name: str, key: str, convert: Callable[[Any], T]) -> T:
     """Applies `convert` to the cell in column `name`. Errors name the setting `data.{key}`."""
     value = get_cell(row, name)
     if value is None and not has_column(row, name):

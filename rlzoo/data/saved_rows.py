@@ -228,7 +228,7 @@ def survives_arrow(name: str, cells: list[Any], texts: list[str | None]) -> bool
     """Returns whether cells have the same JSON text after conversion to Arrow and back."""
     try:
         table = pyarrow.table({name: cells})
-    except (pyarrow.ArrowException, OverflowError):
+    except pyarrow.ArrowException, OverflowError:
         return False
     # Parquet cannot store a dict without keys.
     if "struct<>" in str(table[name].type):

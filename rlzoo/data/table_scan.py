@@ -357,7 +357,7 @@ def index_columns(
         answers = [parse_answer_cell(cell, columns.answer_format) for cell in answer_cells]
         questions = [*map(read_plain_question, cells)]
         texts = [text.encode() for _, text in questions]
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         # This also catches InvalidRow, which is a ValueError.
         return None
     answer_hashes = {answer: text_hash(answer) for answer in answers}

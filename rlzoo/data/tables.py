@@ -214,7 +214,7 @@ def read_cells(batch: pyarrow.RecordBatch, names: Sequence[str]) -> list[list[An
     plain = {field.name for field in columns.schema if not is_converted(field)}
     roots = [name if name in columns.schema.names else name.partition(".")[0] for name in names]
     if len(columns) == len(batch) and plain.issuperset(roots):
-        return [*map(partial(column_cells, columns), roots, names)]
+        return [*map(partial(column_cells, columns), roots, names, strict=True)]
     rows = [row if isinstance(row, dict) else {} for row in parse(batch)]
     return [[get_cell(row, name) for row in rows] for name in names]
 

@@ -151,7 +151,7 @@ class PromptTemplate:
         self.date = date
         try:
             datetime.date.fromisoformat(date or DEFAULT_DATE)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UserError(
                 f"data.template.date must be null or a date as YYYY-MM-DD, got {date!r}."
             ) from None

@@ -330,7 +330,7 @@ def longest_first(requests: Sequence[Request]) -> list[tuple[int, int]]:
     return [(i, k) for i in order for k in range(len(requests[i].seeds))]
 
 
-def check_version(engine: "Engine | BaseEngine", expected_version: int) -> None:
+def check_version(engine: Engine | BaseEngine, expected_version: int) -> None:
     if engine.version < 0:
         raise UserError(
             "The engine has no weights, because callbacks.weight_sync is missing. To skip only the"

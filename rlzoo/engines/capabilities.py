@@ -1,6 +1,5 @@
 """The optional features that an engine may offer beyond the `Engine` protocol."""
 
-import inspect
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from transformers import PreTrainedModel
 from rlzoo.engines.base import EngineSetup
 from rlzoo.errors import UserError
 from rlzoo.utils.introspection import VARIADIC
+from rlzoo.utils.signatures import call_signature
 
 
 class Capabilities(NamedTuple):
@@ -95,7 +95,7 @@ def has_follow_ups_parameter(engine: object) -> bool:
     generate = getattr(engine, "sample_responses", None) or getattr(engine, "generate", None)
     if generate is None:
         return True
-    parameters = inspect.signature(generate).parameters
+    parameters = call_signature(generate).parameters
     return "follow_ups" in parameters or any(x.kind in VARIADIC for x in parameters.values())
 
 

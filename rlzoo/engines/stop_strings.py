@@ -57,7 +57,7 @@ class StopStrings:
         """Counts the tokens up to and including the first stop string; None if none occurs."""
         return StopSearch(self).add(token_ids)
 
-    def __or__(self, other: "StopStrings") -> Self:
+    def __or__(self, other: StopStrings) -> Self:
         """Returns the union of two sets of stop strings, which must share a tokenizer."""
         both = copy.copy(self)
         both.strings = tuple(dict.fromkeys(self.strings + other.strings))

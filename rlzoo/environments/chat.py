@@ -121,7 +121,7 @@ class ToolFormat:
         self.numbers_results = False
         self.check()
 
-    def with_arguments(self, arguments: Mapping[str, Any]) -> "ToolFormat":
+    def with_arguments(self, arguments: Mapping[str, Any]) -> ToolFormat:
         """Returns a copy with the same tools, and a prompt's chat template arguments added."""
         format_ = copy.copy(self)
         format_.options = self.options | {k: x for k, x in arguments.items() if k != "tools"}

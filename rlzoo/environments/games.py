@@ -1,6 +1,5 @@
 """Games: classes with Gymnasium's `reset` and `step`, whose observations and actions are text."""
 
-import inspect
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -11,6 +10,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.calling import close
 from rlzoo.rewards.threads import wait_for
 from rlzoo.utils.rng import derive_seed
+from rlzoo.utils.signatures import call_signature
 
 SEED_RANGE = 2**31
 
@@ -51,7 +51,7 @@ class Game:
         if seed is None:
             seed = derive_seed(repr(sorted(row.items()))) % SEED_RANGE
         arguments = {"seed": seed, "options": row}
-        parameters = inspect.signature(self.env.reset).parameters
+        parameters = call_signature(self.env.reset).parameters
         if not any(each.kind is each.VAR_KEYWORD for each in parameters.values()):
             arguments = {name: value for name, value in arguments.items() if name in parameters}
         returned = wait_for(self.env.reset(**arguments))

@@ -5,12 +5,10 @@ import itertools
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from rlzoo.engines.base import Request, longest_first
 from rlzoo.utils.thread_device import on_same_gpu
-
-T = TypeVar("T")
 
 
 def episode_priorities(requests: Sequence[Request]) -> dict[tuple[int, int], int]:
@@ -47,7 +45,7 @@ class PriorityPool:
         """Returns a priority value that is served after all values returned so far."""
         return next(self.numbers)
 
-    def submit(self, call: Callable[[], T], priority: int) -> Future[T]:
+    def submit[T](self, call: Callable[[], T], priority: int) -> Future[T]:
         future: Future[T] = Future()
         with self.lock:
             heapq.heappush(self.waiting, (priority, next(self.numbers), call, future))

@@ -29,6 +29,7 @@ from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
 from rlzoo.utils.ranks import world
 from rlzoo.utils.rng import derive_seed
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import is_routine
 from rlzoo.utils.values import AtLeast1, Positive, Share
 
@@ -309,7 +310,7 @@ def as_function(tool: Tool) -> Tool:
     inner = tool.func if isinstance(tool, partial) else tool
     source = inner if is_routine(inner) else type(inner).__call__
     bound = tool.keywords if isinstance(tool, partial) else {}
-    signature = inspect.signature(partial(inner, *tool.args) if isinstance(tool, partial) else tool)
+    signature = call_signature(partial(inner, *tool.args) if isinstance(tool, partial) else tool)
     parameters = {name: x for name, x in signature.parameters.items() if name not in bound}
 
     def function(**arguments: Any) -> Any:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow
@@ -78,8 +78,6 @@ PER_FILE = 1024
 # prompt's difficulty.
 STREAM = "val"
 
-T = TypeVar("T")
-
 
 class SuiteResponses(NamedTuple):
     """The responses to a benchmark: the first k for each of its Q questions."""
@@ -122,7 +120,7 @@ class SuiteResponses(NamedTuple):
             return self.grades.nanmean(1)
         return prompt_rewards(self.rewards, self.verdicts)
 
-    def with_columns_of(self, prompts: Iterable[Prompt]) -> "SuiteResponses":
+    def with_columns_of(self, prompts: Iterable[Prompt]) -> SuiteResponses:
         """Adds the columns that the questions have gained since their responses were stored."""
         current = {prompt.id: prompt.row for prompt in prompts}
         pairs = zip(self.ids, self.rows, strict=True)
@@ -613,7 +611,7 @@ def question_digest(answer: str, input_key: InputKey) -> str:
     return digest.hexdigest()
 
 
-def on_first_rank(function: Callable[[], T]) -> T:
+def on_first_rank[T](function: Callable[[], T]) -> T:
     """Calls a function on rank 0, and gives its result or UserError to all ranks.
 
     All ranks must call it. Only rank 0 runs the function, since on a shared file system the other

@@ -78,8 +78,8 @@ def align_columns(rows: Sequence[Sequence[str]], num_labels: int = 1) -> list[li
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     aligned = []
     for row in rows:
-        labels = map(str.ljust, row[:num_labels], widths)
-        numbers = map(str.rjust, row[num_labels:], widths[num_labels:])
+        labels = map(str.ljust, row[:num_labels], widths, strict=False)
+        numbers = map(str.rjust, row[num_labels:], widths[num_labels:], strict=False)
         aligned.append([*labels, *numbers])
     return aligned
 

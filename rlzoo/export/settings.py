@@ -33,7 +33,7 @@ def run_of(checkpoint: Path, untrusted: bool = False) -> StoredRun:
         state = read_state(checkpoint)
         config = run_state(state)["record"]["config"]
         config = RunLocation.from_checkpoint(checkpoint, state).relocate(config)
-    except (KeyError, TypeError, UserError):
+    except KeyError, TypeError, UserError:
         # Checkpoints of format 1 have no record of their settings.
         if nearby:
             return nearby

@@ -1,6 +1,5 @@
 """Checks the optimizer and schedule, and finds unused settings, before a model loads."""
 
-import inspect
 import logging
 import math
 import warnings
@@ -23,6 +22,7 @@ from rlzoo.learning.auto_lr import at_start_lr
 from rlzoo.learning.optimization import build_schedule, learning_rates, schedule_problem
 from rlzoo.utils.cluster import is_first
 from rlzoo.utils.overriding import effective_class, overrides
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import target_of
 
 log = logging.getLogger(__name__)
@@ -192,7 +192,7 @@ def check_schedule(
     if schedule is None:
         return
     settings = describe_settings(cfg.algo.scheduler)
-    if "metrics" in inspect.signature(schedule.step).parameters:
+    if "metrics" in call_signature(schedule.step).parameters:
         raise UserError(
             f"algo.scheduler ({settings}) monitors a metric, but rlzoo steps the scheduler after"
             " each update without one. Choose another scheduler, or return it with a monitor from"

@@ -6,7 +6,7 @@ Letters in shapes are those of `rlzoo.types`: B rollouts, T response tokens (pad
 
 import math
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple, TypeVar, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 import torch
 from torch import Tensor
@@ -21,7 +21,6 @@ MAX_LOG_RATIO = 20.0
 KLEstimator = Literal["k1", "k2", "k3"]
 KL_ESTIMATORS = get_args(KLEstimator)
 TISMode = Literal["token_truncate", "token_mask", "geometric_mask"]
-Method = TypeVar("Method", bound=Callable[..., object])
 
 
 class LossOutput(NamedTuple):
@@ -51,7 +50,7 @@ def as_loss_output(result: Any, algo: object, hook: str) -> LossOutput:
     return LossOutput(as_scalar(loss_sum, source, "the loss").float(), sums)
 
 
-def zero_without_advantage(method: Method) -> Method:
+def zero_without_advantage[Method: Callable[..., object]](method: Method) -> Method:
     """Decorator: declares that the method gives no gradient to responses with advantage 0.
 
     The trainer can then skip their forward and backward pass. An override has to declare it again.
@@ -60,7 +59,7 @@ def zero_without_advantage(method: Method) -> Method:
     return method
 
 
-def token_level(method: Method) -> Method:
+def token_level[Method: Callable[..., object]](method: Method) -> Method:
     """Declares that an algorithm's method treats each token independently of the others.
 
     A loss that is a sum over tokens does so. The sequences of a long episode may then go into

@@ -1,6 +1,5 @@
 """Optimizer steps: schedules, the clipping limit, skipped updates, means of the loss's metrics."""
 
-import inspect
 import logging
 import math
 import warnings
@@ -19,6 +18,7 @@ from rlzoo.logs.ledger import Ledger
 from rlzoo.models.gather import HALF, lost_update_fraction
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.values import LearningRate
 
 log = logging.getLogger(__name__)
@@ -94,7 +94,7 @@ def with_lr(optimizer: OptimizerFactory, lr: LearningRate) -> OptimizerFactory:
     if own != lr:
         raise UserError(f"lr={lr}, but the optimizer has lr={own}. Set only one of them.")
     try:
-        inspect.signature(optimizer).bind_partial([], lr=lr)
+        call_signature(optimizer).bind_partial([], lr=lr)
     except TypeError:
         raise UserError(
             f"lr={lr}, but the function that builds the optimizer has no argument lr. Set the"
@@ -371,7 +371,7 @@ class WeightedMeans:
             means[name] = float(total / weight)
         return means
 
-    def copy(self) -> "WeightedMeans":
+    def copy(self) -> WeightedMeans:
         means = WeightedMeans()
         # A shallow copy is enough, since `update` never changes a tensor in place.
         means._sums = dict(self._sums)

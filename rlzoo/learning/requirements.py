@@ -13,7 +13,6 @@ from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple, cast, get_args
 
 from rlzoo.errors import UserError
-from rlzoo.learning.losses import Method
 
 RequirementName = Literal["verdicts", "solutions", "groups", "reward_parts", "turn_states"]
 NAMES: tuple[RequirementName, ...] = get_args(RequirementName)
@@ -51,7 +50,7 @@ class Declaration(NamedTuple):
 _recorded: ContextVar[list[Requirement] | None] = ContextVar("requirements", default=None)
 
 
-def learns_from(
+def learns_from[Method: Callable[..., object]](
     *names: RequirementName, if_set: str | Sequence[str] = (), unless_set: str | None = None
 ) -> Callable[[Method], Method]:
     """Declares which inputs a hook of an algorithm or a sampler needs.

@@ -5,7 +5,6 @@ every later update of the epoch, even after the step's row has been written. So 
 validates and stores these values, and rlzoo's loop logs them.
 """
 
-import inspect
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -17,10 +16,11 @@ from torchmetrics import Metric
 
 from rlzoo.logs.log_calls import Logged, as_scalar, reduce_calls, reduce_ranks, reduction_name
 from rlzoo.utils.ranks import all_gather
+from rlzoo.utils.signatures import call_signature
 
 START_HOOKS = ("on_train_start", "on_train_epoch_start")
 # These are the arguments of `self.log` that follow the name and the value.
-OPTIONS = tuple(inspect.signature(LightningModule.log).parameters)[3:]
+OPTIONS = tuple(call_signature(LightningModule.log).parameters)[3:]
 
 
 class HookValues:

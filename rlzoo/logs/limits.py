@@ -80,7 +80,7 @@ class StepCosts(NamedTuple):
         """
         return self.responses + (self.pilots - self.reused) / self.steps_per_epoch
 
-    def with_added(self, added: AddedResponses) -> "StepCosts":
+    def with_added(self, added: AddedResponses) -> StepCosts:
         """Returns these costs plus those of the extra responses from `extend_rollouts`.
 
         Those responses also change the mean length.

@@ -78,7 +78,7 @@ def read_status(run_dir: Path) -> RunStatus:
         status = TypeAdapter(RunStatus).validate_json(text)
         if status.state == "running" and not is_alive(json.loads(text), path.stat().st_mtime):
             return replace(status, state="died", seconds_left=None)
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return status_by_results(run_dir)
     return status
 
@@ -104,7 +104,7 @@ def read_json(path: Path) -> dict[str, Any]:
     """Reads a JSON object from a file, or returns {} if the file is missing or damaged."""
     try:
         content = load_json_file(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return content if isinstance(content, dict) else {}
 

@@ -1,7 +1,5 @@
 """Collects `self.log` calls that algorithms, samplers and callbacks make in rlzoo's own hooks."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator

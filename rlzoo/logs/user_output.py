@@ -42,7 +42,7 @@ def standard_descriptor(stream: Any) -> int | None:
     """Returns 1 or 2 if a stream writes to that descriptor. A notebook's streams do not."""
     try:
         descriptor: int = stream.fileno()
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return None
     return descriptor if descriptor in STREAMS else None
 
@@ -143,20 +143,20 @@ def duplicated(descriptor: int) -> Iterator[None]:
             os.close(_duplicates.pop(descriptor))
 
 
-def console_handlers() -> list["logging.StreamHandler[Any]"]:
+def console_handlers() -> list[logging.StreamHandler[Any]]:
     """Returns the handlers that may print rlzoo's log messages to the descriptors 1 and 2."""
     handlers = {*logging.root.handlers, *logging.getLogger("rlzoo").handlers, logging.lastResort}
     streaming = [x for x in handlers if isinstance(x, logging.StreamHandler)]
     return [x for x in streaming if standard_descriptor(x.stream) is not None]
 
 
-def divert_record(handler: "logging.StreamHandler[Any]", record: logging.LogRecord) -> bool:
+def divert_record(handler: logging.StreamHandler[Any], record: logging.LogRecord) -> bool:
     """Shows a record of rlzoo or the user's code. Returns whether it is left to the handler."""
     if record.name.partition(".")[0] != "rlzoo" and not is_user_code(record.pathname):
         return True
     try:
         line = handler.format(record)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The format string does not match its arguments. The handler reports that error.
         return True
     stream = UserStream(handler.stream)

@@ -74,7 +74,7 @@ class WarningRecorder(logging.Handler):
             return
         try:
             message = " ".join(record.getMessage().split())
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             # The format string does not match its arguments. The other handlers report that error.
             return
         kind = str(getattr(record, "kind", None) or "")

@@ -1,7 +1,5 @@
 """Calls the hooks of the callbacks and of the algorithm between two rollout steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from lightning import Trainer

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import torch
 from lightning.pytorch.strategies import SingleDeviceStrategy
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 
 class Failure(NamedTuple):
     """An out-of-memory failure that could not be retried."""
@@ -61,10 +59,10 @@ class Failure(NamedTuple):
 class Repeat(Protocol):
     """The signature of `MemoryGuard.repeat`, which retries work that runs out of memory."""
 
-    def __call__(self, name: str, work: Callable[[], T]) -> T: ...
+    def __call__[T](self, name: str, work: Callable[[], T]) -> T: ...
 
 
-def run_once(name: str, work: Callable[[], T]) -> T:
+def run_once[T](name: str, work: Callable[[], T]) -> T:
     """Calls `work` once. Outside of a run, it stands in for the out-of-memory retry loop.
 
     That loop is `MemoryGuard.repeat`.
@@ -199,7 +197,7 @@ class MemoryGuard:
 
     # --- work that runs out of memory -------------------------------------------------------
 
-    def repeat(
+    def repeat[T](
         self,
         name: str,
         work: Callable[[], T],

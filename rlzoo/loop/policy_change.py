@@ -5,8 +5,6 @@ positions, the full next-token distributions are compared. That is far less nois
 only the sampled tokens.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

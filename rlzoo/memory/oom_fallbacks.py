@@ -93,7 +93,7 @@ class Leeway(NamedTuple):
             max_rows=reductions.max_rows if self.auto_rows else None,
         )
 
-    def shortened(self, longest: int) -> "Leeway":
+    def shortened(self, longest: int) -> Leeway:
         """Returns a copy with microbatch limits scaled down to sequences of `longest` tokens.
 
         Nothing changes if `longest` is not smaller, or if the run has an agent.

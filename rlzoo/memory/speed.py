@@ -67,7 +67,7 @@ class GenerationWork(NamedTuple):
     segment: int | None = None
     group: float = 1  # number of responses that share a prompt in the cache
 
-    def continuations(self, responses: float, mean: float) -> "GenerationWork":
+    def continuations(self, responses: float, mean: float) -> GenerationWork:
         """Returns the work of `extend_rollouts` for `responses` responses of `mean` new tokens.
 
         Each is assumed to continue a prefix of an original response, and to end where that did.

@@ -6,10 +6,8 @@ unpickler that only allows the classes below.
 
 import glob
 import io
-import pathlib
 import pickle
 import re
-import sys
 import tempfile
 import zipfile
 from collections.abc import Iterator
@@ -68,12 +66,6 @@ FSDP_CLASSES = {
         "_MEM_FORMAT_ENCODING",
     ),
 }
-
-# torch reads FSDP's `.metadata` file with plain pickle, and the file contains a path object. Python
-# 3.13 pickles paths under the module name `pathlib._local`. Older versions lack that module, so it
-# is registered here as an alias of `pathlib`. Python 3.14 has the alias built in.
-if sys.version_info < (3, 13):
-    sys.modules.setdefault("pathlib._local", pathlib)
 
 
 def is_sharded(strategy: object) -> bool:

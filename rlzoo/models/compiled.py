@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,8 +21,6 @@ from rlzoo.errors import first_line, is_out_of_memory
 
 log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 INDUCTOR_OPTIONS = {
     # Heuristics choose the sizes of blocks. Otherwise the fastest of several would be taken.
@@ -65,7 +63,7 @@ class Compiler:
 compiler = Compiler()
 
 
-class Kernel(Generic[P, T]):
+class Kernel[**P, T]:
     """A function that runs compiled if `compiler` is on. It has no gradient.
 
     Its arguments are positional, and the first one is a tensor or a named tuple that begins with
@@ -132,6 +130,6 @@ class Kernel(Generic[P, T]):
         return tensor
 
 
-def kernel(*typical_sizes: int) -> Callable[[Callable[P, T]], Kernel[P, T]]:
+def kernel[**P, T](*typical_sizes: int) -> Callable[[Callable[P, T]], Kernel[P, T]]:
     """Returns a decorator that makes a function a `Kernel`."""
     return partial(Kernel, typical_sizes=typical_sizes)

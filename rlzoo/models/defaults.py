@@ -95,7 +95,7 @@ def defaults_of_config(config: Any) -> dict[str, Any]:
 def read_declared(file: Path) -> dict[str, Any]:
     try:
         declared = json.loads(file.read_bytes()).get(DECLARED) or {}
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         # An unreadable config.json is ignored here, because loading the model reports it later.
         return {}
     if not isinstance(declared, dict) or not declared.keys() <= {*ModelDefaults._fields}:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from lightning import Trainer
@@ -18,7 +18,6 @@ from transformers.pytorch_utils import Conv1D
 from rlzoo.utils.private_names import set_private
 from rlzoo.utils.ranks import world
 
-T = TypeVar("T")
 # The keys are Lightning's names for precisions.
 DTYPES = {"64": torch.float64, "16": torch.float16, "bf16": torch.bfloat16}
 HALF = (torch.bfloat16, torch.float16)
@@ -278,7 +277,7 @@ def without_partitioning() -> Iterator[None]:
             integration.set_hf_deepspeed_config(config)
 
 
-def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:
+def run_as_forward[T](module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:
     """Calls `function` inside the module's forward hooks, so that FSDP gathers the weights.
 
     If FSDP does not shard the module, the function is simply called.
@@ -298,7 +297,7 @@ def run_as_forward(module: nn.Module, function: Callable[..., T], *arguments: An
         vars(module)["is_in_forward"] = False
 
 
-def as_forward(module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:
+def as_forward[T](module: nn.Module, function: Callable[..., T], *arguments: Any) -> T:
     """Calls the function as if it were the module's forward, with all hooks of the module."""
     with replaced_forward(module, function):
         result: T = module(*arguments)

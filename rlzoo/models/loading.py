@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from huggingface_hub import constants, hf_hub_download, try_to_load_from_cache
@@ -66,7 +66,6 @@ from rlzoo.types import Prompt
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # Matches buffers that old checkpoints contain. They are not weights, so they may be ignored.
 BUFFERS = re.compile(r"rotary_emb\.(cos|sin)_cached$|\.attn\.(attention\.)?(masked_)?bias$")
@@ -152,7 +151,7 @@ def saved_model_settings(path: str) -> Mapping[str, Any]:
     try:
         file = model_file(model_directory(path), SETTINGS)
         settings = None if file is None else read_settings(file).get("model")
-    except (UserError, OSError, ValueError):
+    except UserError, OSError, ValueError:
         # Loading the model reports these errors.
         return {}
     return settings if isinstance(settings, Mapping) else {}
@@ -214,7 +213,7 @@ def describe_base(
     return config, model
 
 
-def explain_errors(source: str, load: Callable[[], T]) -> T:
+def explain_errors[T](source: str, load: Callable[[], T]) -> T:
     """Calls `load`; re-raises its errors as a UserError that names what was being loaded.
 
     A UserError from `load` passes through unchanged, unless it is an `UnreadableCheckpoint`.

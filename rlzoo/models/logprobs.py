@@ -304,7 +304,9 @@ def shared_lengths(batch: RolloutBatch) -> Tensor:
     if not batch.routes:
         return lengths
     others = [batch.routes[row] for row in sequences.prompt_rows.tolist()]
-    agreeing = [*map(agreeing_tokens, batch.routes, others, sequences.prompt_lengths.tolist())]
+    agreeing = [
+        *map(agreeing_tokens, batch.routes, others, sequences.prompt_lengths.tolist(), strict=True)
+    ]
     return lengths.minimum(lengths.new_tensor(agreeing))
 
 

@@ -35,6 +35,6 @@ def readable_state(checkpoint: str | Path | None) -> dict[str, Any]:
         return {}
     try:
         return read_state(user_path(checkpoint))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         # The resume itself says what is wrong with the checkpoint.
         return {}

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -33,7 +33,6 @@ from rlzoo.utils.ranks import ExchangeTimeout, all_gather, timeout_advice, world
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 # The tensors of a model are spread over about this many files.
 NUM_FILES = 32
@@ -87,7 +86,7 @@ class SharedLoader:
         self.prefix = f"rlzoo-{all_gather(secrets.token_hex(8))[0]}"
         self.files: list[MemoryFile] = []
 
-    def load(self, name: str, read: Callable[[], T]) -> T:
+    def load[T](self, name: str, read: Callable[[], T]) -> T:
         """Returns the result of `read`, which only one rank of this machine calls if possible.
 
         Args:
@@ -114,7 +113,7 @@ class SharedLoader:
                 warn_of_own_copy(error)
         return read_sequentially(read)
 
-    def read_and_share(self, key: str, read: Callable[[], T]) -> tuple[T, bool]:
+    def read_and_share[T](self, key: str, read: Callable[[], T]) -> tuple[T, bool]:
         """Calls `read`, and tells all ranks of the shared files, or of a UserError.
 
         Returns:
@@ -210,7 +209,7 @@ def unmap_weights(model: nn.Module) -> None:
             weight.data = weight.data.clone()
 
 
-def read_sequentially(read: Callable[[], T]) -> T:
+def read_sequentially[T](read: Callable[[], T]) -> T:
     """Calls `read`, with transformers reading one weight at a time.
 
     Its threads would read far ahead of the stacking of experts, and so hold them twice. The random
@@ -328,13 +327,13 @@ def loading_with(loader: SharedLoader | None) -> Iterator[None]:
         current_loader.reset(token)
 
 
-def load_shared(name: str, read: Callable[[], T]) -> T:
+def load_shared[T](name: str, read: Callable[[], T]) -> T:
     """Calls `SharedLoader.load` inside of `loading_with`, and otherwise `read`."""
     loader = current_loader.get()
     return read() if loader is None else loader.load(name, read)
 
 
-def load_once(read: Callable[[], T]) -> T:
+def load_once[T](read: Callable[[], T]) -> T:
     """Returns the result of `read`, with one copy on each machine. All ranks must call it."""
     loader = SharedLoader()
     try:

@@ -1,7 +1,6 @@
 """Where a policy comes from: a name, a loaded model, or a function that builds it."""
 
 import copy
-import inspect
 import os
 import shutil
 import tempfile
@@ -62,6 +61,7 @@ from rlzoo.models.quantization import (
 from rlzoo.models.wrappers import is_peft
 from rlzoo.types import PolicyFactory
 from rlzoo.utils.introspection import check_arguments
+from rlzoo.utils.signatures import call_signature
 
 Policy = str | os.PathLike[str] | nn.Module | PolicyFactory
 
@@ -412,6 +412,6 @@ def loading_options(policy: PolicyFactory | None) -> dict[str, Any]:
     """
     if not isinstance(policy, partial) or policy.func is not load_policy:
         return {}
-    arguments = inspect.signature(load_policy).bind(*policy.args, **policy.keywords)
+    arguments = call_signature(load_policy).bind(*policy.args, **policy.keywords)
     arguments.apply_defaults()
     return dict(arguments.arguments)

@@ -57,7 +57,7 @@ class RunLocation:
             environment = json.loads((folder / name).read_bytes())
             start = str(environment["working_directory"])
             return cls(folder, run_dir, start, [*environment["follow_run_dir"]])
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             return cls(folder, run_dir)
 
     @classmethod

@@ -70,7 +70,7 @@ def hub_settings(name: str) -> Any:
     try:
         file = model_file(model_directory(name), SETTINGS)
         return None if file is None else read_settings(file)
-    except (UserError, OSError, ValueError):
+    except UserError, OSError, ValueError:
         # Loading the model reports these errors later.
         return None
 

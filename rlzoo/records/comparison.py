@@ -248,7 +248,7 @@ def are_equal(old: Any, new: Any) -> bool:
         return is_same_definition(old, new)
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         if all(isinstance(item, str) for item in (*old, *new)):
-            return all(map(is_same_definition, old, new))
+            return all(map(is_same_definition, old, new, strict=True))
     # Comparing the JSON texts also makes NaN equal to NaN.
     return old == new or json.dumps(old, default=str) == json.dumps(new, default=str)
 

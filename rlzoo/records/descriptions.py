@@ -21,6 +21,7 @@ from rlzoo.rewards.calling import Part
 from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.utils.introspection import constructor_arguments, constructor_signature
 from rlzoo.utils.plain_values import MAX_ITEMS, described, is_described
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import is_routine, target_of
 
 Target = Callable[..., Any]
@@ -152,8 +153,8 @@ def node_of(thing: Any) -> dict[str, Any]:
 def positional_arguments(function: partial[Any]) -> dict[str, Any]:
     """Names a `partial`'s positional arguments after their parameters, whose `Effect`s apply."""
     try:
-        return dict(inspect.signature(function.func).bind_partial(*function.args).arguments)
-    except (TypeError, ValueError):
+        return dict(call_signature(function.func).bind_partial(*function.args).arguments)
+    except TypeError, ValueError:
         # Callables written in C may have no signature.
         return {f"argument_{i}": value for i, value in enumerate(function.args, start=1)}
 
@@ -191,8 +192,8 @@ def is_functions(value: Any) -> bool:
 def default_arguments(target: Target) -> dict[str, Any]:
     try:
         is_class = isinstance(target, type)
-        signature = constructor_signature(target) if is_class else inspect.signature(target)  # type: ignore[arg-type]
-    except (TypeError, ValueError):
+        signature = constructor_signature(target) if is_class else call_signature(target)  # type: ignore[arg-type]
+    except TypeError, ValueError:
         # Callables written in C may have no signature.
         return {}
     parameters = signature.parameters.values()

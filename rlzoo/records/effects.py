@@ -16,6 +16,7 @@ from typing import Any
 
 from rlzoo.declarations import Effect
 from rlzoo.utils.introspection import declared_by
+from rlzoo.utils.signatures import call_signature
 
 # Groups the settings, given as key patterns, by the effect of changing them. A pattern also applies
 # to all keys nested below it.
@@ -159,7 +160,7 @@ def own_arguments(cls: type) -> list[str]:
     """Returns the constructor arguments of a class, without inherited dataclass fields."""
     if "__dataclass_fields__" in vars(cls):
         return [*inspect.get_annotations(cls)]
-    return [*inspect.signature(vars(cls)["__init__"]).parameters]
+    return [*call_signature(vars(cls)["__init__"]).parameters]
 
 
 def is_reward_key(key: str) -> bool:

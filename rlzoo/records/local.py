@@ -42,7 +42,7 @@ class Entry:
         build.instance = self.thing  # type: ignore[attr-defined]
         return build
 
-    def weak_reference(self) -> Callable[[], "Entry | None"]:
+    def weak_reference(self) -> Callable[[], Entry | None]:
         """Returns a callable that gives an equal entry, or None after the object is freed.
 
         A function without a closure holds almost no memory, so it is kept alive for `rlzoo.load`.

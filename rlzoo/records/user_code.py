@@ -165,7 +165,7 @@ def parse(source: bytes) -> list[ast.stmt] | None:
     """
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return None
     return [part for statement in tree.body for part in split_statement(statement)]
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
 from pkgutil import resolve_name
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import torch
 from torch import Tensor
@@ -29,7 +29,6 @@ from rlzoo.utils.values import Positive
 
 # Given as an import path, because importing this class also imports transformers.
 LOADED_CLASSIFIER = "rlzoo.rewards.classifier.LoadedClassifier"
-T = TypeVar("T")
 
 
 class Stage(IntEnum):
@@ -140,7 +139,7 @@ class Part:
 
         return self.run(call)
 
-    def run(self, call: Callable[[], T]) -> T:
+    def run[T](self, call: Callable[[], T]) -> T:
         """Runs a call of the reward function in a suitable thread, with its time limit.
 
         Signals can interrupt almost any call in the main thread, so a call that is made there stays
@@ -170,7 +169,7 @@ def has_event_loop() -> bool:
         return False
 
 
-def without_torch_modes(call: Callable[[], T]) -> T:
+def without_torch_modes[T](call: Callable[[], T]) -> T:
     """Runs a call without this thread's autocast and inference mode, as a new thread would."""
     with torch.inference_mode(False), ExitStack() as stack:
         for device in filter(torch.is_autocast_enabled, ("cpu", "cuda")):

@@ -11,9 +11,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from threading import main_thread
-from typing import Any, Generic, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 # While a reward call waits, it checks at this interval whether it has been cancelled.
 POLL_SECONDS = 0.05
 
@@ -98,7 +97,7 @@ def as_same_work(target: Callable[[], None]) -> Callable[[], None]:
     return run
 
 
-class OfLastCall(Generic[T]):
+class OfLastCall[T]:
     """A descriptor for a thread-local list that holds details of a reward's last call."""
 
     def __set_name__(self, owner: type, name: str) -> None:

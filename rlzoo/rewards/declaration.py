@@ -21,6 +21,7 @@ from rlzoo.rewards.inspection import (
     missing_arguments,
     names_response,
 )
+from rlzoo.utils.signatures import call_signature
 
 # These reward attributes apply only to the `__call__` of the class that sets them. A subclass that
 # overrides `__call__` does not inherit them.
@@ -99,7 +100,7 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
     Raises:
         TypeError, ValueError: the reward has no signature.
     """
-    parameters = inspect.signature(reward).parameters
+    parameters = call_signature(reward).parameters
     convention = convention_of(reward)
     guess = guess_about(reward)
     is_per_response = convention == "per_response"
@@ -145,7 +146,7 @@ def read_declaration(reward: Any, by_group: bool = False) -> Declaration:
 
 def may_take_messages(function: Any) -> bool:
     """Returns whether a single-response function takes `completion` as verifiers passes it."""
-    parameter = inspect.signature(function).parameters.get("completion")
+    parameter = call_signature(function).parameters.get("completion")
     return parameter is not None and parameter.annotation not in (str, "str")
 
 
@@ -204,7 +205,7 @@ def guess_about(reward: Any) -> Guess:
         if convention == "per_response":
             passed = PER_RESPONSE_ARGUMENTS
         required = missing_arguments(function, passed)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # A function written in C has no signature.
         return Guess()
     if convention == "per_response":

@@ -40,6 +40,7 @@ from rlzoo.rewards.inspection import (
 from rlzoo.rewards.threads import wait_for
 from rlzoo.rewards.trainer_state import TrainerState
 from rlzoo.types import Prompt
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.warn_once import WarnOnce
 
 log = logging.getLogger(__name__)
@@ -63,12 +64,12 @@ def adapt(function: Callable[..., Any], declaration: Declaration, name: str) -> 
         # Only `completion` has two forms, so there is nothing to guess without it.
         form.is_guessed &= declaration.reads_messages is None
         return partial(call_per_response, function, form=form)
-    parameters = inspect.signature(function).parameters
+    parameters = call_signature(function).parameters
     singular = {*ONE_RESPONSE} & parameters.keys()
     if singular and {*ALL_RESPONSES, *VERL_RESPONSES}.isdisjoint(parameters):
         raise TypeError(f"it takes a single {singular.pop()}, but rewards get lists")
     if declaration.convention == "rlzoo":
-        inspect.signature(function).bind_partial("prompts", "texts", "truncated")
+        call_signature(function).bind_partial("prompts", "texts", "truncated")
         return function
     if declaration.convention == "trl":
         return partial(
@@ -222,7 +223,7 @@ def call_trl(
     def call(as_chats: bool | None) -> Any:
         arguments = keywords | conversations(prompts, texts, messages, as_chats)
         # ms-swift passes the completions by position, so their parameter may have any name.
-        first, *_ = inspect.signature(function).parameters
+        first, *_ = call_signature(function).parameters
         if is_for_swift and first in missing_arguments(function, arguments):
             arguments[first] = arguments["completions"]
         # AReaL's functions also take `completions`, but their other parameters are singular.
@@ -295,7 +296,7 @@ def unnamed_response(
     if missing := missing_arguments(function, keywords):
         return {missing[0]: text}
     # The function may read the response from the episode's state.
-    if not {"state", "environment"}.isdisjoint(inspect.signature(function).parameters):
+    if not {"state", "environment"}.isdisjoint(call_signature(function).parameters):
         return {}
     # It may also read it from `**kwargs`. But a parameter with the name of a column, such as
     # `solution`, could be meant for the response, and the column would then be scored instead.
@@ -361,7 +362,7 @@ def named_images(function: Callable[..., Any], prompts: Sequence[Prompt]) -> dic
 
     `images` holds the PIL images of each prompt, and `image` the first of them.
     """
-    names = {"image", "images"} & inspect.signature(function).parameters.keys()
+    names = {"image", "images"} & call_signature(function).parameters.keys()
     if not names:
         return {}
     decoded = {x: x.open() for x in {prompt.images for prompt in prompts} if x is not None}
@@ -450,7 +451,7 @@ def call_verl(
     response is the whole conversation, as in verl.
     """
     calls = []
-    names = inspect.signature(function).parameters
+    names = call_signature(function).parameters
     response = next((name for name in VERL_RESPONSES if name in names), "solution_str")
     for prompt, text, turns, transcript in zip(prompts, texts, messages, transcripts, strict=True):
         row = prompt.row
@@ -538,7 +539,7 @@ def named_group_ids(function: Callable[..., Any], group_ids: Sequence[int]) -> d
 
     Other frameworks do not pass it, so a function that forwards its `**kwargs` may not expect it.
     """
-    is_named = "group_ids" in inspect.signature(function).parameters
+    is_named = "group_ids" in call_signature(function).parameters
     return {"group_ids": list(group_ids)} if is_named else {}
 
 

@@ -14,6 +14,8 @@ from functools import partial
 from types import CodeType
 from typing import Any, NamedTuple
 
+from rlzoo.utils.signatures import call_signature
+
 ANSWERS = re.compile(
     r"(\w+_)?(answers?|solutions?|targets?|labels?|ground_truths?|gts?|gold|references?|expected)"
     r"(_(answers?|solutions?|outputs?|text|value|key|letter))?"
@@ -70,7 +72,7 @@ def guess_reward(
     """
     inner = inspect.unwrap(reward.func if isinstance(reward, partial) else reward)
     function = partial(reward.__call__, None) if inspect.isclass(reward) else reward
-    parameters = inspect.signature(function).parameters
+    parameters = call_signature(function).parameters
     codes = [*nested_codes(code_of(function))]
     attributes = {name for code in codes for name in code.co_names}
     # verl and OpenRLHF always pass the reference answer.

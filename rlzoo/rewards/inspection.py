@@ -6,7 +6,9 @@ Imports nothing heavy, because the command line uses this module before it impor
 import inspect
 from collections.abc import Callable, Container, Mapping
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
+
+from rlzoo.utils.signatures import call_signature
 
 Convention = Literal["rlzoo", "trl", "verl", "openrlhf", "per_response"]
 
@@ -48,7 +50,6 @@ USE_PER_RESPONSE = (
     "If it scores a single response, wrap it: rlzoo.per_response(FUNCTION), or put"
     " @rlzoo.per_response above its definition."
 )
-T = TypeVar("T")
 
 
 def convention_of(function: Callable[..., Any]) -> Convention:
@@ -56,7 +57,7 @@ def convention_of(function: Callable[..., Any]) -> Convention:
 
     TRL passes only keyword arguments, so its functions may take all they need from `**kwargs`.
     """
-    parameters = inspect.signature(function).parameters
+    parameters = call_signature(function).parameters
     inner = function.func if isinstance(function, partial) else function
     # verl's functions score a single response anyway, and need arguments of their own.
     if getattr(inner, PER_RESPONSE, None) is True and {*VERL_RESPONSES}.isdisjoint(parameters):
@@ -84,12 +85,12 @@ def is_model(reward: object) -> bool:
     return hasattr(reward, "config") and hasattr(reward, "save_pretrained")
 
 
-def accepted(function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[str, T]:
+def accepted[T](function: Callable[..., Any], keywords: Mapping[str, T]) -> dict[str, T]:
     """Filters `keywords` down to the arguments that `function` accepts.
 
     Arguments that a `partial` has already bound are left out too.
     """
-    parameters = inspect.signature(function).parameters
+    parameters = call_signature(function).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     configured = function.keywords if isinstance(function, partial) else {}
     names = keywords.keys() if takes_all else keywords.keys() & parameters.keys()
@@ -100,7 +101,7 @@ def missing_arguments(function: Callable[..., Any], keywords: Container[str]) ->
     """Returns the required parameters of a function that are not in `keywords`."""
     return [
         name
-        for name, parameter in inspect.signature(function).parameters.items()
+        for name, parameter in call_signature(function).parameters.items()
         if parameter.default is parameter.empty
         and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
         and name not in keywords
@@ -110,7 +111,7 @@ def missing_arguments(function: Callable[..., Any], keywords: Container[str]) ->
 def names_response(function: Callable[..., Any]) -> bool:
     """Returns whether a single-response function takes the response under a known name."""
     names = {*ONE_RESPONSE, "completions", "completion_ids"}
-    return not names.isdisjoint(inspect.signature(function).parameters)
+    return not names.isdisjoint(call_signature(function).parameters)
 
 
 def is_reward_function(function: Callable[..., Any], configured: Container[str]) -> bool:

@@ -8,18 +8,17 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from rlzoo.rewards.concurrency import POLL_SECONDS, in_main_thread, raise_if_abandoned
 
-T = TypeVar("T")
 # While the main thread waits, it looks for new calls at this interval.
 CHECK_SECONDS = 0.005
 
 _calls: SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = SimpleQueue()
 
 
-def hand_over(call: Callable[[], T]) -> T:
+def hand_over[T](call: Callable[[], T]) -> T:
     """Waits until the main thread has run `call`, and returns its result.
 
     Raises:

@@ -10,7 +10,7 @@ import re
 import unicodedata
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,7 +24,6 @@ from rlzoo.rewards.threads import wait_for
 from rlzoo.types import Prompt
 from rlzoo.utils.values import AtLeast1, ShareAbove0, Text
 
-F = TypeVar("F", bound=Callable[..., object])
 Prompts = Sequence[Prompt]
 Texts = Sequence[str]
 Truncated = Sequence[bool]
@@ -38,7 +37,7 @@ _FORMULAS = re.compile(
 _HASHES = re.compile(r"#### (-?[0-9.,]+)")
 
 
-def by_response(function: F) -> F:
+def by_response[F: Callable[..., object]](function: F) -> F:
     """Marks a reward that scores each response independently of the others."""
     setattr(function, "by_response", True)  # noqa: B010 (mypy does not know the attribute)
     return function
@@ -230,7 +229,10 @@ def strict_match(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores
 @by_response
 def leading_number(prompts: Prompts, texts: Texts, truncated: Truncated) -> Scores:
     """Gives 1 if a response's leading digits equal the reference answer, else 0."""
-    matches = [re.match(r"\s*([0-9]+)", text) for text in map(with_opening_tag, prompts, texts)]
+    matches = [
+        re.match(r"\s*([0-9]+)", text)
+        for text in map(with_opening_tag, prompts, texts, strict=True)
+    ]
     answers = [match[1] if match else None for match in matches]
     correct = torch.tensor([a in p.accepted_answers for a, p in zip(answers, prompts, strict=True)])
     return Scores(correct.float(), correct.char(), answers)

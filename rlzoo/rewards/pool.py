@@ -60,7 +60,7 @@ class Worker:
         self.batch.extend(batch)
         try:
             self.connection.send((seconds, tasks))
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass  # The worker died. The pool notices this when it reads the results.
 
     def kill(self) -> None:
@@ -69,7 +69,7 @@ class Worker:
             while self.connection.poll():
                 self.connection.recv_bytes()
             os.kill(self.pid, signal.SIGKILL)
-        except (EOFError, ConnectionResetError, ProcessLookupError):
+        except EOFError, ConnectionResetError, ProcessLookupError:
             # The worker has already ended. It must not be killed, since another process may have
             # its pid by now.
             pass
@@ -328,7 +328,7 @@ class WorkerPool:
                 reports[worker.batch.popleft()] = report
                 worker.num_reported += 1
                 worker.deadline = self._deadline()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             return False
         return True
 
@@ -354,7 +354,7 @@ class WorkerPool:
                 atexit.register(self.close)
             try:
                 worker = self._server.fork()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 # The server was killed, and its workers with it. Start a new server.
                 self._server.close()
                 self._server = WorkerServer(self.grader, self.memory_mb, self.variables)

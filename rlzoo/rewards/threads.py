@@ -25,7 +25,7 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from threading import main_thread as real_main_thread
-from typing import Any, TypeVar
+from typing import Any
 
 from rlzoo.rewards.concurrency import as_same_work
 from rlzoo.utils.event_loops import LoopThread
@@ -33,7 +33,6 @@ from rlzoo.utils.thread_device import on_same_gpu
 
 # Only these functions of `random` need to be replaced, because the others call them.
 RANDOM = ("random", "getrandbits", "gauss", "seed", "getstate", "setstate")
-T = TypeVar("T")
 
 
 class Alarm:
@@ -104,7 +103,7 @@ _generator: ContextVar[random.Random | None] = ContextVar("rlzoo_random", defaul
 replacements = Replacements()
 
 
-def in_background(
+def in_background[T](
     call: Callable[[], T], name: str, generator: random.Random | None = None
 ) -> Future[T]:
     """Runs a call in a daemon thread, which does not keep the process alive if it hangs.
@@ -144,7 +143,7 @@ def wait_for(result: Any) -> Any:
         future.cancel()
 
 
-def until_alarm(call: Callable[[], T]) -> T:
+def until_alarm[T](call: Callable[[], T]) -> T:
     """Runs a call in a thread of `in_background`, but ends it as soon as it sets an alarm.
 
     Raises:

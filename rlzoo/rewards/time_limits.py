@@ -15,13 +15,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager
 from random import Random
-from typing import TypeVar
 
 from rlzoo.rewards.concurrency import can_hand_over
 from rlzoo.rewards.threads import Alarm, in_background, raise_in_thread
 from rlzoo.rewards.watchdog import INTERRUPT, watchdog
 
-T = TypeVar("T")
 # A function that catches the interruption is interrupted again after this time.
 REPEAT_SECONDS = 1.0
 
@@ -34,7 +32,7 @@ class Interrupted(BaseException):
     """Raised inside a late call. It is not an `Exception`, which many functions would catch."""
 
 
-def call_in_thread(
+def call_in_thread[T](
     call: Callable[[], T], name: str, seconds: float | None, generator: Random | None = None
 ) -> T:
     """Runs a call in a new thread, and waits for its result.
@@ -70,7 +68,7 @@ def call_in_thread(
     raise CallTimeout
 
 
-def call_in_main_thread(call: Callable[[], T], name: str, seconds: float | None) -> T:
+def call_in_main_thread[T](call: Callable[[], T], name: str, seconds: float | None) -> T:
     """Runs a call in the main thread, which must be the caller. See `call_in_thread`.
 
     The time limit does not use SIGALRM, so the function is free to set its own alarm.
@@ -96,7 +94,7 @@ def call_in_main_thread(call: Callable[[], T], name: str, seconds: float | None)
                 result = call()
             finally:
                 deadline = math.inf
-    except (Interrupted, Exception):
+    except Interrupted, Exception:
         if not is_late:
             raise
     finally:

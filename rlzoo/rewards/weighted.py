@@ -39,6 +39,7 @@ from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.outages import is_outage
 from rlzoo.utils.plain_values import plain_value
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import Node, build, target_of
 from rlzoo.utils.values import Share
 from rlzoo.utils.warn_once import WarnOnce
@@ -646,7 +647,7 @@ def add_rewards(rewards: Sequence[WeightedReward]) -> WeightedReward:
     settings = {
         name: getattr(reward, name)
         for reward in reversed(rewards)
-        for name, parameter in inspect.signature(WeightedReward).parameters.items()
+        for name, parameter in call_signature(WeightedReward).parameters.items()
         if name not in ("parts", "verdict") and getattr(reward, name) != parameter.default
     }
     return WeightedReward(parts, verdict=deciding_parts(candidates, named), **settings)

@@ -64,7 +64,7 @@ def work(connection: Connection, grade: Grade) -> None:
     while True:
         try:
             seconds, tasks = connection.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             return
         for task in tasks:
             # The timer sends SIGPROF, whose default action ends the process.
@@ -107,7 +107,7 @@ def _work_then_exit(connection: Connection, server: int, memory_mb: int, grade: 
     try:
         work(connection, limited(grade, server, memory_mb))
         status = 0
-    except (OutOfMemory, BrokenPipeError):
+    except OutOfMemory, BrokenPipeError:
         # The worker exits silently. The main program notices the closed pipe, or has itself already
         # ended.
         pass

@@ -51,7 +51,7 @@ class PilotBuffer:
         self._saved = None
         return is_kept
 
-    def copy(self) -> "PilotBuffer":
+    def copy(self) -> PilotBuffer:
         buffer = PilotBuffer()
         buffer._pilots = None if self._pilots is None else copy_rollouts(self._pilots)
         buffer._saved = deepcopy(self._saved)

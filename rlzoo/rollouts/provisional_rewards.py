@@ -6,8 +6,6 @@ So each score has a unique marker in a second tensor, and every copy and write i
 tensor. A reward counts as unchanged if it still has its own response's marker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

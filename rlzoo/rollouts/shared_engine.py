@@ -56,7 +56,7 @@ class EngineClient:
         num_reread_tokens: the tokens that the engine had to process again after interruptions.
     """
 
-    def __init__(self, shared: "SharedEngine", rollout_step: int, version: int) -> None:
+    def __init__(self, shared: SharedEngine, rollout_step: int, version: int) -> None:
         self.shared = shared
         self.rollout_step = rollout_step
         self.version = version

@@ -7,7 +7,6 @@ others may act in a hook that probes do not repeat, such as `optimizer_step`, so
 a whole run.
 """
 
-import inspect
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
@@ -24,6 +23,7 @@ from rlzoo.testing.probes import Probe, Step
 from rlzoo.testing.run_laws import change_of
 from rlzoo.testing.runs import NUM_STEPS, CheckedLoop, Subject
 from rlzoo.utils.introspection import annotations_of, constructor_arguments, is_checked
+from rlzoo.utils.signatures import call_signature
 
 
 def other_values(value: object, annotation: object) -> list[Any]:
@@ -50,7 +50,7 @@ def own_arguments(cls: type[PolicyAlgorithm]) -> dict[str, object]:
         if is_checked(constructor):
             break
         annotations = annotations_of(constructor)
-        names = inspect.signature(constructor).parameters
+        names = call_signature(constructor).parameters
         arguments = {name: annotations.get(name) for name in names} | arguments
     return arguments
 

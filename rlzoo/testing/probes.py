@@ -78,7 +78,7 @@ class Losses:
     def add_gradient(self, hook: str, key: tuple[str, int | None], values: Tensor) -> None:
         self.gradients[hook][key] = self.gradients[hook].get(key, 0) + values
 
-    def differing_hook(self, other: "Losses", has_same_shapes: bool = False) -> str | None:
+    def differing_hook(self, other: Losses, has_same_shapes: bool = False) -> str | None:
         """Returns the first loss hook whose gradients differ in `self` and `other`, or None.
 
         A loss that uses random numbers can only be compared between microbatches of the same

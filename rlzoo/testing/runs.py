@@ -145,7 +145,7 @@ class CheckedLoop(RolloutLoop):
     def __init__(
         self,
         save_to: Path | None = None,
-        probe: Callable[["CheckedLoop", Rollouts], None] | None = None,
+        probe: Callable[[CheckedLoop, Rollouts], None] | None = None,
         tokens_per_microbatch: int | None = None,
     ) -> None:
         super().__init__()

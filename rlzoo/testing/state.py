@@ -75,7 +75,7 @@ def copy_values(values: Mapping[str, Any], shared: Iterable[object] = ()) -> dic
             extended = dict(memo)
             copies[name] = deepcopy(value, extended)
             memo = extended
-        except (TypeError, RuntimeError):
+        except TypeError, RuntimeError:
             # Some values cannot be copied, such as an open file or a tensor with an autograd graph.
             copies[name] = value
     return copies

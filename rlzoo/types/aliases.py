@@ -1,7 +1,7 @@
 """Type aliases for arguments that several packages take."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 if TYPE_CHECKING:
     import torch
@@ -13,7 +13,6 @@ PolicyFactory = Callable[[], "PreTrainedModel"]
 OptimizerFactory = Callable[[Iterable[dict[str, Any]]], "torch.optim.Optimizer"]
 SchedulerFactory = Callable[["torch.optim.Optimizer"], Any]  # builds a learning-rate schedule
 
-T = TypeVar("T")
 # The return type of a hook that subclasses may override. A `super()` call is typed as T, while
 # `Any` lets an override return any other type that `PolicyAlgorithm` accepts.
-Overridable: TypeAlias = T | Any
+type Overridable[T] = T | Any

@@ -5,21 +5,18 @@ or lists that mix them. Anything else raises a UserError. Its message begins wit
 `source`, such as "Mine.shape_rewards returned".
 """
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping, Set
 from decimal import Decimal
 from functools import wraps
 from numbers import Real
-from typing import Annotated, Any, ParamSpec, TypeVar, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from rlzoo.errors import UserError
-
-Arguments = ParamSpec("Arguments")
-Result = TypeVar("Result")
+from rlzoo.utils.signatures import call_signature
 
 # These annotations tell `converts_tensors` that an argument does not hold floats.
 Mask = Annotated[Tensor, "booleans"]
@@ -171,7 +168,9 @@ def as_operand(values: Any, source: str) -> Tensor:
     return as_numbers(values, source).float()
 
 
-def converts_tensors(function: Callable[Arguments, Result]) -> Callable[Arguments, Result]:
+def converts_tensors[**Arguments, Result](
+    function: Callable[Arguments, Result],
+) -> Callable[Arguments, Result]:
     """Decorator: lets the tensor arguments of a formula take numbers in any form.
 
     An argument that is annotated as `Tensor` passes through `as_operand`, a `Mask` becomes
@@ -182,7 +181,7 @@ def converts_tensors(function: Callable[Arguments, Result]) -> Callable[Argument
     kinds |= {kind | None: convert for kind, convert in kinds.items()}
     hints = get_type_hints(function, include_extras=True)
     converters = {name: kinds[hint] for name, hint in hints.items() if hint in kinds}
-    signature = inspect.signature(function)
+    signature = call_signature(function)
 
     @wraps(function)
     def convert_and_call(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:

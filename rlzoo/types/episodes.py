@@ -1,7 +1,5 @@
 """Statistics of a response that was made with tools or by the user's agent program."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 from rlzoo.errors import UserError
 from rlzoo.types.prompts import InputKey, Prompt
-from rlzoo.types.rollout_fields import FIELDS, AnyRollouts, RolloutFields
+from rlzoo.types.rollout_fields import FIELDS, RolloutFields
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
-def join_rollouts(
+def join_rollouts[AnyRollouts: RolloutFields](
     parts: Sequence[AnyRollouts], prompts: list[Prompt], group_ids: Tensor
 ) -> AnyRollouts:
     """Concatenates the responses of several `Rollouts` in order.
@@ -30,7 +30,7 @@ def join_rollouts(
     return replace(parts[-1], **values | {"prompts": prompts, "group_ids": group_ids})
 
 
-def merge_groups(parts: Sequence[AnyRollouts]) -> AnyRollouts:
+def merge_groups[AnyRollouts: RolloutFields](parts: Sequence[AnyRollouts]) -> AnyRollouts:
     """Joins `Rollouts` by prompt id, like `Rollouts.join` but without checking them."""
     indices: dict[str, int] = {}  # prompt id -> index in the result
     prompts = list[Prompt]()
@@ -45,7 +45,7 @@ def merge_groups(parts: Sequence[AnyRollouts]) -> AnyRollouts:
     return join_rollouts(parts, prompts, parts[0].group_ids.new_tensor(group_ids)).at(order)
 
 
-def with_tensors(rollouts: AnyRollouts) -> AnyRollouts:
+def with_tensors[AnyRollouts: RolloutFields](rollouts: AnyRollouts) -> AnyRollouts:
     """Returns the rollouts with tensors for the rewards and scores that a hook has assigned."""
     # Imported lazily: this module loads torch.
     from rlzoo.types.conversion import as_response_values, as_vector

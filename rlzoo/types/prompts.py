@@ -5,8 +5,6 @@ two prompts are the same row of the data. Equal `Prompt.text_key`s mean that the
 question. Always compare these keys, and not tokens or questions.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -50,7 +48,7 @@ def get_cell(row: Mapping[str, Any], name: str, default: Any = None) -> Any:
             value = (
                 value[:-1] if is_list and part == ":-1" else value[int(part) if is_list else part]
             )
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             return default
     return value
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import nan
-from typing import TYPE_CHECKING, Annotated, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Self
 
 from rlzoo.types.episodes import Episode
 from rlzoo.types.fields import (
@@ -269,7 +269,6 @@ class RolloutFields:
 
 
 FIELDS = read_declarations(RolloutFields)
-AnyRollouts = TypeVar("AnyRollouts", bound=RolloutFields)
 
 
 def collect_per_token(

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from rlzoo.types.fields import PerStep
-from rlzoo.types.rollout_fields import FIELDS, AnyRollouts, RolloutFields
+from rlzoo.types.rollout_fields import FIELDS, RolloutFields
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -43,7 +43,9 @@ def store_response(rollouts: RolloutFields, i: int) -> StoredResponse:
     return cast(StoredResponse, stored)
 
 
-def restore_responses(step: AnyRollouts, responses: Sequence[StoredResponse]) -> AnyRollouts:
+def restore_responses[AnyRollouts: RolloutFields](
+    step: AnyRollouts, responses: Sequence[StoredResponse]
+) -> AnyRollouts:
     """Converts responses saved for experience replay into rollouts of the rollout step `step`.
 
     See `Rollouts.from_stored`.

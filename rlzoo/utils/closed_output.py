@@ -63,7 +63,7 @@ def guarded(stream: TextIO, name: str) -> Iterator[None]:
     def call(*arguments: Any) -> Any:
         try:
             return method(*arguments)
-        except (OSError, OutputClosed):
+        except OSError, OutputClosed:
             discard_output(stream.fileno())
             discard_closed_outputs()
             return method(*arguments)

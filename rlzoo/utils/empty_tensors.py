@@ -131,7 +131,7 @@ def has_large_result(func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> 
         return False
     try:
         outputs = tensors_in(on_meta(func, args, kwargs))
-    except (NotImplementedError, RuntimeError):
+    except NotImplementedError, RuntimeError:
         # The shape of the result depends on the values, so it cannot be computed on the meta
         # device.
         return False

@@ -9,11 +9,9 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from rlzoo.utils.thread_device import current_gpu, select_gpu
-
-T = TypeVar("T")
 
 # Maps (name, process id) to a shared event loop. The key has the process id because a forked
 # process does not inherit the loops' threads.
@@ -50,7 +48,7 @@ class LoopThread:
     def make_loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.new_event_loop()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedules a coroutine on the loop, with the caller's GPU as the current device.
 
         The GPU is selected on every call, because a later run may use another one.

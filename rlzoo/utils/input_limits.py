@@ -71,7 +71,7 @@ class OverLimit(ValueError):
     """
 
     @classmethod
-    def at(cls, place: str, excess: Excess) -> "OverLimit":
+    def at(cls, place: str, excess: Excess) -> OverLimit:
         return cls(f"{place}: {excess.description}")
 
 

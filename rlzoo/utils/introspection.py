@@ -8,17 +8,15 @@ from contextlib import suppress
 from functools import wraps
 from inspect import Parameter, Signature
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any, ForwardRef, get_args
 
 from rlzoo.declarations import Declaration, declarations_in, without_declarations
 from rlzoo.errors import UserError
 from rlzoo.utils.paths import expand_home
 from rlzoo.utils.plain_values import described
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.values import WrongValueError, convert_argument, is_path
 from rlzoo.utils.weak_cache import weak_cache
-
-Class = TypeVar("Class", bound=type)
-Declared = TypeVar("Declared", bound=Declaration)
 
 # The instance attribute that stores the arguments for `constructor_arguments`.
 RECORD = "_constructor_arguments"
@@ -55,7 +53,7 @@ def constructors(cls: type) -> Iterator[list[Parameter]]:
     for ancestor in cls.__mro__[:-1]:
         if "__init__" not in vars(ancestor):
             continue
-        parameters = list(inspect.signature(vars(ancestor)["__init__"]).parameters.values())
+        parameters = list(call_signature(vars(ancestor)["__init__"]).parameters.values())
         has_self = parameters[0].kind not in VARIADIC
         yield parameters[1:] if has_self else parameters
 
@@ -133,18 +131,18 @@ class ClassSignature:
         return readable(constructor_signature(owner)) if instance is None else None
 
 
-def checked(cls: Class) -> Class:
+def checked[Class: type](cls: Class) -> Class:
     """Decorates a class so that its constructor validates, converts and records its arguments."""
     return checks_arguments(records_arguments(cls))
 
 
-def records_arguments(cls: Class) -> Class:
+def records_arguments[Class: type](cls: Class) -> Class:
     """Decorates a class to record its constructor's arguments for `constructor_arguments`."""
     wrap_constructor(cls, record_call)
     return cls
 
 
-def checks_arguments(cls: Class) -> Class:
+def checks_arguments[Class: type](cls: Class) -> Class:
     """Decorates a class so that its constructor's arguments pass through `check_arguments`.
 
     The constructor of an undecorated subclass is not checked, because it may give an argument
@@ -167,7 +165,7 @@ def wrap_constructor(
     constructor = vars(cls).get("__init__")
     if constructor is None:
         return
-    signature = inspect.signature(constructor)
+    signature = call_signature(constructor)
 
     @wraps(constructor)
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -247,7 +245,9 @@ def annotations_of(constructor: Callable[..., None]) -> dict[str, Any]:
     return {name: without_declarations(x) for name, x in whole_annotations(constructor).items()}
 
 
-def declared_by(function: Callable[..., Any], kind: type[Declared]) -> dict[str, Declared]:
+def declared_by[Declared: Declaration](
+    function: Callable[..., Any], kind: type[Declared]
+) -> dict[str, Declared]:
     """Maps a function's arguments to their `Annotated` metadata of class `kind`, if any."""
     return {
         name: declaration
@@ -265,14 +265,23 @@ def whole_annotations(constructor: Callable[..., None]) -> dict[str, Any]:
     """
     names = getattr(inspect.unwrap(constructor), "__globals__", {})
     annotations = {}
-    for name, parameter in inspect.signature(constructor).parameters.items():
+    for name, parameter in call_signature(constructor).parameters.items():
         annotation = parameter.annotation
         if parameter.kind in VARIADIC or annotation is Parameter.empty:
             continue
         with suppress(NameError, AttributeError, SyntaxError, TypeError):
             is_text = isinstance(annotation, str)
-            annotations[name] = eval(annotation, names) if is_text else annotation
+            annotations[name] = eval(annotation, names) if is_text else evaluated(annotation)
     return annotations
+
+
+def evaluated(annotation: Any) -> Any:
+    """Returns an annotation unchanged, or raises NameError if it uses an undefined name."""
+    if isinstance(annotation, ForwardRef):
+        return annotation.evaluate()
+    for argument in get_args(annotation):
+        evaluated(argument)
+    return annotation
 
 
 def named_arguments(call: inspect.BoundArguments) -> dict[str, Any]:

@@ -127,7 +127,7 @@ def is_curation_source(file: Path) -> bool:
     try:
         with pyarrow.memory_map(str(file)) as stream:
             return b"source" in (pyarrow.ipc.open_stream(stream).schema.metadata or {})
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
 
 
@@ -143,7 +143,7 @@ def has_keys(file: Path, *keys: str) -> bool:
     """Tells whether a file holds a JSON object with these keys."""
     try:
         content = json.loads(read_start(file))
-    except (ValueError, RecursionError, FileNotFoundError):
+    except ValueError, RecursionError, FileNotFoundError:
         return False
     return isinstance(content, dict) and content.keys() >= {*keys}
 

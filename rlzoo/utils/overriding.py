@@ -5,15 +5,13 @@ class would.
 """
 
 import inspect
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
-
-Definition = TypeVar("Definition")
 
 _defaults: WeakSet[Any] = WeakSet()
 
 
-def default_hooks(definition: Definition) -> Definition:
+def default_hooks[Definition](definition: Definition) -> Definition:
     """Marks a class as a base class, so that `overrides` treats its hooks as the defaults.
 
     On a method, it marks an override that rlzoo may treat as the default. Such a method must keep

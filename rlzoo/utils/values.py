@@ -9,7 +9,6 @@ import json
 import math
 import operator
 import os
-import types
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -200,7 +199,7 @@ def takes_objects(annotation: Any) -> bool:
         return False
     if origin is Annotated:
         return takes_objects(parts[0])
-    if origin in (Union, types.UnionType, Sequence, Mapping, list, tuple, dict):
+    if origin in (Union, Sequence, Mapping, list, tuple, dict):
         return any(map(takes_objects, parts))
     return (origin or annotation) not in (
         *NAMES.keys() - {typing.SupportsFloat},
@@ -218,7 +217,7 @@ def fits(annotation: Any, value: object) -> bool:
     # Compare the types too: Python treats 1, 1.0 and True as equal, but Lightning does not.
     if typing.get_origin(plain) is Literal:
         return any(type(part) is type(value) and part == value for part in parts)
-    if typing.get_origin(plain) in (Union, types.UnionType):
+    if typing.get_origin(plain) is Union:
         return any(fits(part, value) for part in parts)
     is_list = typing.get_origin(plain) in (Sequence, list) or Ellipsis in parts
     if is_list and parts and isinstance(value, list) and not all(fits(parts[0], x) for x in value):
@@ -257,7 +256,7 @@ def without_hints(annotation: Any) -> Any:
 
 def without_null(annotation: Any) -> Any:
     """Removes None from a union type. Returns other annotations unchanged."""
-    if typing.get_origin(annotation) not in (Union, types.UnionType):
+    if typing.get_origin(annotation) is not Union:
         return annotation
     parts = [part for part in typing.get_args(annotation) if part is not type(None)]
     return reduce(operator.or_, parts)
@@ -267,7 +266,7 @@ def without_null(annotation: Any) -> Any:
 def adapter_of(annotation: Any) -> TypeAdapter[Any] | None:
     try:
         return TypeAdapter(annotation, config=STRICT)
-    except (PydanticUserError, SchemaError):
+    except PydanticUserError, SchemaError:
         return None
 
 
@@ -278,7 +277,7 @@ def describe_type(annotation: Any) -> str:
     if origin is Annotated:
         limits = [text for item in inner[1:] if (text := describe_bound(item))]
         return ", ".join([describe_type(inner[0]), *limits])
-    if origin in (Union, types.UnionType):
+    if origin is Union:
         # If a union allows a float, leave out other plain classes. torch's optimizers also accept a
         # tensor for a number, but the error message should not mention tensors.
         if float in inner:

@@ -2,13 +2,11 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
-
-def weak_cache(function: Function) -> Function:
+def weak_cache[Function: Callable[..., Any]](function: Function) -> Function:
     """Works like `functools.cache`, but drops a result when its first argument is freed.
 
     Only positional arguments are supported. The result must not refer to the first argument.

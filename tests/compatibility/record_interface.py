@@ -35,7 +35,7 @@ def resolve(path):
     """Returns the object at an import path, or None if there is none."""
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

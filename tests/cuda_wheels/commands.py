@@ -30,7 +30,7 @@ class Outcome:
             problems.append(f"exit code {self.exit_code}, after:\n{last_lines}")
         return problems + find_faults(self.calls)
 
-    def check(self) -> "Outcome":
+    def check(self) -> Outcome:
         problems = self.problems()
         assert not problems, "\n".join(problems)
         return self

@@ -3,8 +3,6 @@
 `python -m tests.data.file_cases` writes file_cases.md.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -120,7 +120,7 @@ def test_words_around_the_answer_are_left_out(tmp_path, cell, answer):
     ],
 )
 def test_options_of_any_layout_give_the_same_question(tmp_path, option, write):
-    options = [*map(option, "ABC", ["7", "plum", "fig"])]
+    options = [*map(option, "ABC", ["7", "plum", "fig"], strict=True)]
     (prompt,) = load(tmp_path, [{"question": "Q", "options": write(options), "answer": "B"}])
     assert (prompt.question, prompt.answer) == ("Q\n\nA. 7\nB. plum\nC. fig", "B")
 

@@ -1,7 +1,5 @@
 """Conversations of several turns, without a tokenizer or tools."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from rlzoo.engines.base import Engine, Request, Response, SamplingParams

@@ -35,7 +35,7 @@ class Calls:
         interrupts: whether to interrupt the engine now.
     """
 
-    def __init__(self, requests: Sequence[Request], interrupts: Callable[["Calls"], bool]) -> None:
+    def __init__(self, requests: Sequence[Request], interrupts: Callable[[Calls], bool]) -> None:
         self.waiting = list(requests)
         self.size = len(requests)
         self.interrupts = interrupts

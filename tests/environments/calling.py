@@ -1,7 +1,5 @@
 """An environment for the tiny policy, which knows no tools: each answer counts as a call."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

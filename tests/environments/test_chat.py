@@ -1,7 +1,5 @@
 """Calls of tools are read, and answers continued, as the chat template writes them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Responses over several turns: what trains, what the environment sees, and what its faults do."""
 
-from __future__ import annotations
-
 import random
 import re
 import runpy

@@ -1,7 +1,5 @@
 """`environment=python`: programs of the policy run isolated and at the same time."""
 
-from __future__ import annotations
-
 import ast
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """A tool call, and the chat format that reads it."""
 
-from __future__ import annotations
-
 from rlzoo.environments.chat import ToolFormat
 from rlzoo.environments.examples import calculator
 from rlzoo.environments.tools import make_schema

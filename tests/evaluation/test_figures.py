@@ -117,7 +117,7 @@ def test_interval_of_a_mean_of_suites_covers_the_accuracy(sizes):
     suite = functools.cache(lambda num_correct, size: estimate(np.arange(size) < num_correct))
     for accuracy in (0.01, 0.05, 0.5, 0.98):
         draws = rng.binomial(sizes, accuracy, (1000, len(sizes)))
-        means = [mean_of_suites([*map(suite, counts, sizes)]) for counts in draws]
+        means = [mean_of_suites([*map(suite, counts, sizes, strict=True)]) for counts in draws]
         assert np.mean([x.low <= accuracy <= x.high for x in means]) > 0.93
         assert all(x.low > -1e-12 and x.high < 1 + 1e-12 for x in means)
 

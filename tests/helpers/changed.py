@@ -5,8 +5,6 @@ rules. Coverage or an import graph would select nearly everything, since each ru
 most of the core.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

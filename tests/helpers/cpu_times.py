@@ -1,8 +1,6 @@
 """`python -m pytest -p tests.helpers.cpu_times ...` writes cpu_times.txt: seconds of processor time
 of each test and of collecting each file, with all processes that they start, the largest first."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from pathlib import Path

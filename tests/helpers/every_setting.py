@@ -4,7 +4,6 @@ another valid value and an invalid one."""
 import functools
 import inspect
 import pydoc
-import types
 import typing
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal, NamedTuple, Union
@@ -55,7 +54,7 @@ def candidates(annotation: Any, default: Any) -> Iterator[Any]:
     number = default if type(default) in (int, float) else 0
     if origin is Annotated:
         yield from candidates(parts[0], default)
-    elif origin in (Union, types.UnionType):
+    elif origin is Union:
         for part in parts:
             yield from candidates(part, default)
     elif origin is Literal:

@@ -4,8 +4,6 @@ Names of variables, attributes and functions may differ from those in `planted.y
 rename breaks no planted fault.
 """
 
-from __future__ import annotations
-
 import ast
 import copy
 from collections.abc import Iterator

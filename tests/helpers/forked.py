@@ -1,8 +1,6 @@
 """Processes of their own without the seconds that imports take: forked from a server that has them
 behind it. Signals, exit codes and what dies with whom are those of any process."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The layers of rlzoo, in the order in which they may import."""
 
-from __future__ import annotations
-
 # The packages and the modules of the root, from the lowest up. docs/architecture.md explains them.
 LAYERS = (
     "declarations",

@@ -7,8 +7,6 @@ Each fault first meets the tests of `make test`, which notice most of them in so
 left at the end meets the slow ones. Last, the tests that failed must pass without any fault.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

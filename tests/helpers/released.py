@@ -5,8 +5,6 @@ pattern for adapters, scaled weights for an averaged teacher and zeros for the o
 in their place. The released version itself resumed from these.
 """
 
-from __future__ import annotations
-
 import functools
 import shutil
 import sys

@@ -7,8 +7,6 @@ cases of `make test` are common too. `pytest --common-cases` leaves out the othe
 `make test-all` does. Consecutive seeds go through all of them.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Generator, Sequence

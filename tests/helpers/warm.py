@@ -1,8 +1,6 @@
 """Whole runs as a user starts them, in a process that has its imports behind it: a second or two
 each. What a command changes in its process (signals, logging, determinism) is put back."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

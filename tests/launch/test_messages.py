@@ -1,7 +1,5 @@
 """Settings and options that messages name exist in the command that prints the message."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What stops a run whose engine or numbers are not what they should be, as a user meets it."""
 
-from __future__ import annotations
-
 import math
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`pipeline=one_step`: the next rollout step is drawn while this one is trained on."""
 
-from __future__ import annotations
-
 import csv
 import functools
 import threading

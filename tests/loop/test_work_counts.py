@@ -1,8 +1,6 @@
 """What a rollout step makes a model compute, counted: no clock can say on a busy machine that a
 change computes padding again, or passes over the same tokens twice."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

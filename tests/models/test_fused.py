@@ -76,7 +76,7 @@ def test_rotation_in_bfloat16_has_the_same_results(family, autocast, monkeypatch
     expected = scores_and_gradient(policy, autocast)
     fuse_layers(policy)
     with mock.patch.object(fused, "rotate", wraps=fused.rotate) as rotate:
-        assert all(map(torch.equal, scores_and_gradient(policy, autocast), expected))
+        assert all(map(torch.equal, scores_and_gradient(policy, autocast), expected, strict=True))
     assert rotate.called
 
 
@@ -100,7 +100,7 @@ def test_unfused_layers_are_those_of_transformers(monkeypatch):
     fuse_layers(policy)
     assert not torch.equal(scores_and_gradient(policy)[1], expected[1])
     unfuse_layers(policy)
-    assert all(map(torch.equal, scores_and_gradient(policy), expected))
+    assert all(map(torch.equal, scores_and_gradient(policy), expected, strict=True))
 
 
 def as_module(func):

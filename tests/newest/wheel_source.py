@@ -1,7 +1,5 @@
 """What a wheel defines, read from its source: nothing of it is imported."""
 
-from __future__ import annotations
-
 import ast
 import zipfile
 from collections.abc import Iterator

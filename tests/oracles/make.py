@@ -5,8 +5,6 @@ first for the inputs, which every peer gets alike. The arrays of data/PEER.npz a
 function/batch/options/quantity; its `header` is JSON with versions. Tests need only these files.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

@@ -20,7 +20,6 @@ from tests.oracles.make import SEED, Arrays, load_inputs, save, with_gradient
 COMMITS = {"ElliottYan/LUFFY": "01f4ae06", "McGill-NLP/VinePPO": "efe72284"}
 COMMITS |= {"THUDM/TreeRL": "f0edbea6"}
 IMPORTS = """
-from __future__ import annotations
 import math, random, numpy as np, torch, torch.nn as nn
 from collections import defaultdict, deque
 from typing import *

@@ -5,8 +5,6 @@ needed here. Where a peer's convention is not ours, README.md says which we take
 test states the difference. Everything is float64; tolerances above 1e-8 carry their reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -150,7 +150,7 @@ LABELS = ["{}. {}", "({}) {}", "{}) {}", "{}: {}", "- {}. {}", "**{}.** {}", "{}
 @pytest.mark.slow
 @pytest.mark.parametrize("label, texts, letter", covering_cases(LABELS, OPTIONS, "ABC"))
 def test_list_of_options_chooses_none(label, texts, letter):
-    options = "\n".join(map(label.format, "ABC", texts))
+    options = "\n".join(map(label.format, "ABC", texts, strict=False))
     text = texts["ABC".index(letter)]
     for start in ("", "Which is it?\n\n", "Choose the correct answer:\n"):
         assert grade(letter, start + options).result == "wrong"

@@ -292,7 +292,7 @@ def test_a_choice_that_depends_on_names_is_never_silent():
     num_dependent = 0
     for pair in permutations(functions, 2):
         namings = permutations(["accuracy", "soft_length", "f"], 2)
-        rewards = [as_reward([*map(renamed, pair, names)]) for names in namings]
+        rewards = [as_reward([*map(renamed, pair, names, strict=True)]) for names in namings]
         if len({[*reward.parts].index(reward.verdict) for reward in rewards}) > 1:
             num_dependent += 1
             assert all(warned_choice(reward) == reward.verdict for reward in rewards), pair

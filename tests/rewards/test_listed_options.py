@@ -38,7 +38,7 @@ def is_correct(question: str, reference: str, response: str) -> bool:
 
 
 def listing(values: list[str], layout: str = "lines") -> str:
-    return "".join(map(LAYOUTS[layout].format, "ABCD", values))
+    return "".join(map(LAYOUTS[layout].format, "ABCD", values, strict=False))
 
 
 def spellings(letter: str, value: str) -> list[str]:

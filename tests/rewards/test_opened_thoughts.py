@@ -82,7 +82,7 @@ def test_other_prompts_open_no_thought(opening, question):
 def test_made_up_responses_are_answers():
     """Otherwise the checks at the start would find that the reward gives nothing for any text."""
     table = made_up_table([encode("<think>")], 2, has_tools=False)
-    assert all(map(visible_text, table.prompts, table.texts))
+    assert all(map(visible_text, table.prompts, table.texts, strict=True))
 
 
 def test_the_recipes_of_open_rs_keep_their_grading():
@@ -95,7 +95,7 @@ def graded_texts(environment, opening, *answers):
 
     def reward(prompts, answers, truncated, messages):
         assert {key for x in messages[0] for key in x} <= {"role", "content", "tool_calls", "name"}
-        texts.extend(map(visible_text, prompts, answers))
+        texts.extend(map(visible_text, prompts, answers, strict=True))
         return [0.0] * len(prompts)
 
     turns = iter(answers)

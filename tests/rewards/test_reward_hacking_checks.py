@@ -42,7 +42,7 @@ def test_loophole_behind_a_format_is_shown(pattern, policy, caplog):
         return found[1] in answer if policy == "an empty answer" else answer in found[1]
 
     def reward(completions, answer):
-        return [*map(float, map(is_accepted, completions, answer))]
+        return [*map(float, map(is_accepted, completions, answer, strict=True))]
 
     try_reward(as_reward(reward), PROMPTS)
     assert policy in caplog.text

@@ -140,7 +140,7 @@ def test_every_rank_returns_the_same_and_expects_the_same_length(by_size):
                 assert one["expected"] == two["expected"]
                 assert one["num_near_ties"] == two["num_near_ties"]
                 for name in ("responses", "engine_logprobs"):
-                    assert all(map(torch.equal, one[name], two[name]))
+                    assert all(map(torch.equal, one[name], two[name], strict=True))
 
 
 @pytest.mark.parametrize("size", [2, 4])

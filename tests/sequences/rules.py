@@ -109,7 +109,7 @@ class Holdings:
     best_score: float | None
 
     @classmethod
-    def read(cls, run: Run) -> "Holdings":
+    def read(cls, run: Run) -> Holdings:
         return cls(
             files=weights_and_results(run.path),
             was_saved=run.is_saved,

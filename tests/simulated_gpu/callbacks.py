@@ -1,7 +1,5 @@
 """Callbacks that watch a run on the simulated GPU: `+callbacks.NAME._target_=...`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Short runs on a simulated GPU."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AbstractContextManager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a Trainer on a GPU gets without asking: expandable segments, and a warning of float32."""
 
-from __future__ import annotations
-
 from itertools import product
 from unittest import mock
 

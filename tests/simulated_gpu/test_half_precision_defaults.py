@@ -1,7 +1,5 @@
 """On a GPU, runs get the float32 head and importance weights without asking."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

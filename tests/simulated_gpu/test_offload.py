@@ -1,7 +1,5 @@
 """`offload_trainer` on a simulated GPU: what is where in each phase, and that no result changes."""
 
-from __future__ import annotations
-
 import json
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """A GPU with less memory than the forecast reads: the rehearsal, and errors after it."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """Whole runs on a simulated GPU: every algorithm, and every command that computes on one."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The trainer in host memory while the real vLLM generates, and an engine that cannot wake."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -196,7 +196,7 @@ class Clock:
     def __init__(self, time: str) -> None:
         self.time = time
 
-    def now(self) -> "Clock":
+    def now(self) -> Clock:
         return self
 
     def strftime(self, pattern: str) -> str:

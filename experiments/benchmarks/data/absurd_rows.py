@@ -7,8 +7,6 @@ seconds do not count. The last line is JSON with the worst figures, the cases th
 and each case's `seconds`, `cpu_seconds` and `resident_mb`.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import gzip

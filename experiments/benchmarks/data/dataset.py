@@ -10,8 +10,6 @@ The last line is JSON with the worst of the starts, and each:
     resident_mb: the most memory that the process held at once, imports and file pages included.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

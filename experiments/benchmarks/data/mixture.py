@@ -5,8 +5,6 @@ Trains the tiny policy on two files of questions and a task without answers, wit
     largest_gap: between a source's share of the prompts and its weight, in percentage points.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """A tiny random model of any causal family of transformers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -4,8 +4,6 @@ Each is loaded, scored, drawn from, trained for an update, exported and resumed,
 own `forward`; or rlzoo refuses it, by name. The table goes to docs/architectures.csv.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import csv

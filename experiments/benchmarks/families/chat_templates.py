@@ -100,7 +100,7 @@ def template_ids(tokenizer: Any, row: dict[str, Any]) -> list[int]:
     options = {"tools": row.get("tools"), "strftime_now": date.fromisoformat(DEFAULT_DATE).strftime}
     try:
         return list(tokenizer.apply_chat_template(row["messages"], **options)["input_ids"])
-    except (jinja2.TemplateError, TypeError):
+    except jinja2.TemplateError, TypeError:
         return []
 
 

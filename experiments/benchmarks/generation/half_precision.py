@@ -12,8 +12,6 @@ of a run in bf16-mixed. The last line is JSON with, for each variant,
         KL penalty. This run has the tiny policy, since a CPU's backward pass in bfloat16 is slow.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

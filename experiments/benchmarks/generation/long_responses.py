@@ -13,8 +13,6 @@ The last line is JSON with a value for each length:
 and `exponent_NAME`, the slope of log NAME over log length from the first to the last; 1 is linear.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

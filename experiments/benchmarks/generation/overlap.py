@@ -18,8 +18,6 @@ is JSON with
     waiting_share: of the overlapped epoch's seconds, in which the trainer waited for the engine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -13,8 +13,6 @@ own experts and with the engine's. The last line is JSON with, for each seed,
 rewarded for a digit. The last line is JSON with the metrics of each rollout step, for each seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -13,8 +13,6 @@ rollout step here is 256 prompts (`--prompts`; the other cases scale with it) wi
 and, for each engine and policy, responses per second and start-up.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

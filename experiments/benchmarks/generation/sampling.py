@@ -16,8 +16,6 @@ end tokens. The last line is JSON with
         trunk), on average.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -7,8 +7,6 @@ in one process, and are measured in processor time. The last line is JSON with
     logprob_gap: largest difference between a log-prob of the cache and the trainer's, nats.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import json

@@ -10,8 +10,6 @@ last line is JSON with
         least and the largest pair.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

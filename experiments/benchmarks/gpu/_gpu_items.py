@@ -1,7 +1,5 @@
 """The items of `gpu_check`, one function each: what it tries, its figures, what is wrong."""
 
-from __future__ import annotations
-
 import gc
 import json
 import subprocess

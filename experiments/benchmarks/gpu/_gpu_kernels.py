@@ -1,7 +1,5 @@
 """The items of `gpu_check` about the kernels of engine=transformers and of the output head."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

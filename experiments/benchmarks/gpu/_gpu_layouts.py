@@ -1,8 +1,6 @@
 """The items of `gpu_check` that time layouts on all GPUs, and offloaded shards. Their figures are
 those by which the constants of `rlzoo.memory.speed` and `rlzoo.memory.communication` can be set."""
 
-from __future__ import annotations
-
 import json
 
 from rlzoo.cli.plan import Plan, plan_run

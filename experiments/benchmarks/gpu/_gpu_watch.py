@@ -1,8 +1,6 @@
 """For runs of `gpu_check`: a callback that keeps what a device's memory held in each phase, and a
 reward for policies that know nothing."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import zlib

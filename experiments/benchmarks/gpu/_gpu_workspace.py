@@ -1,8 +1,6 @@
 """What the items of `gpu_check` have in common: where they run, what they report, how a run and the
 tests are started, and random policies of any size."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -17,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -33,7 +31,6 @@ from rlzoo_bench import ROOT
 GB = 1e9
 GAP = 0.03  # nats, mean: of a bfloat16 trainer and a bfloat16 engine on text; trl issue 5312
 TOKENS = 300  # of the shipped tokenizer, all with a text
-Size = TypeVar("Size")
 Sizes = dict[str, Any]  # of a Qwen2Config
 QWEN_1_5B: Sizes = {  # Qwen2.5-1.5B, by its published config.json
     "vocab_size": 151_936,
@@ -96,7 +93,7 @@ class Workspace:
     def has_real_size(self) -> bool:
         return self.cuda and not self.small
 
-    def sized(self, real: Size, small: Size) -> Size:
+    def sized[Size](self, real: Size, small: Size) -> Size:
         return real if self.has_real_size else small
 
     @property

@@ -12,8 +12,6 @@ after each, so Ctrl-C loses only the running item. That file and the last line a
     items: of each, its figures, what is wrong and what was left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

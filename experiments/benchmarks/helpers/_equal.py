@@ -1,7 +1,5 @@
 """Whether two runs wrote the same figures."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from rlzoo.logs.loggers import read_csv

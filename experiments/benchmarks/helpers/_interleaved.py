@@ -1,8 +1,6 @@
 """Times things side by side: in one session, in turn, so that what else the machine does falls on
 all of them alike."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

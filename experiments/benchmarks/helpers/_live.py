@@ -1,7 +1,5 @@
 """Counts the bytes of all tensors that live, and the most that ever lived at once."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import Any

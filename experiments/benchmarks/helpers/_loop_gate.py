@@ -4,8 +4,6 @@ Both workers of `rlzoo_bench.runs.loop` import it, TRL's from an environment tha
 no more of rlzoo than this folder.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -6,8 +6,6 @@ it. The head's row of the end token looks at that dimension alone, so every toke
 with the same probability: 0, or `1 / mean_length`, which gives skewed (geometric) lengths.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """Whole runs as a user starts them, step by step, and where their seconds went."""
 
-from __future__ import annotations
-
 import csv
 import subprocess
 import sys

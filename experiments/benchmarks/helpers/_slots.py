@@ -1,8 +1,6 @@
 """Counts what a model is made to compute: calls of its modules of one kind, and the tokens in them,
 padding included."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -12,8 +12,6 @@ reference answer of another prompt of the same file. The last line is JSON with
     unverifiable: golds and pairs on which there was no verdict.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -17,8 +17,6 @@ and the largest pair (`_low`, `_high`). The last line has the figures of all cas
 `waiting_share`, the largest of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

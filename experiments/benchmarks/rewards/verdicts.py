@@ -10,8 +10,6 @@ rlzoo grades as in training. An unverifiable response earns nothing, so it count
 last line is JSON with the totals. experiments/verifier/README.md has results.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

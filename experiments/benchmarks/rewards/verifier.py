@@ -9,8 +9,6 @@ and about a third are wrong. The last line is JSON with
     verdicts_unchanged: the other 980 verdicts are what they are without the poison.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

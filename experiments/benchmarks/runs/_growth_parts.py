@@ -2,8 +2,6 @@
 there at once, an engine that makes tokens up, and a policy whose log-prob of a token is a number of
 that token alone."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """rlzoo's side of the bench `loop`: a run as users start it, held at a gate before each step."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

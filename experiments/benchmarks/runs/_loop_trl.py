@@ -1,7 +1,5 @@
 """TRL's side of `rlzoo_bench.runs.loop`, run in an environment of its own (`make trl`)."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -4,8 +4,6 @@ Rank 0 keeps two bytes in a memory-mapped file, so that what they say outlives a
 of the outermost phase in PHASES, and the microbatches that the update in progress has trained on.
 """
 
-from __future__ import annotations
-
 import mmap
 from pathlib import Path
 from typing import Any

@@ -11,8 +11,6 @@ Run it on a machine that does nothing else. The last line is JSON with, for each
 both medians of paired runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

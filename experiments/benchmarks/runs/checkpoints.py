@@ -9,8 +9,6 @@ Prints one line of JSON with
         it in float32. Its files are in the page cache each time.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

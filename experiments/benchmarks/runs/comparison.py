@@ -4,8 +4,6 @@ Each seed has its own level, which the variants share, and each run and each val
 A variant ends higher, learns faster, or equals the reference. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

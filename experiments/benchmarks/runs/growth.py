@@ -13,8 +13,6 @@ largest points, where fixed costs matter least, in median over repeats, with lea
 (`_low`, `_high`); 1 is linear, 0 is flat. `seconds_AXIS` are the medians, smallest size first.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

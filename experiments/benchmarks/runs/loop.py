@@ -29,8 +29,6 @@ tiny_float32, `trl_over_rlzoo_equal` that of 25m_float32, `trl_over_rlzoo_pretra
 smollm2.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -12,8 +12,6 @@ collection. Prints one line of JSON with
     passed: whether every policy was freed, and `growth_gb` is at most 0.7.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

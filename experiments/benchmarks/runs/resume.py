@@ -14,8 +14,6 @@ random time pass inside the phase that was hit least, and kills. The last line i
     saves: kills in checkpointing by what was on the disk.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

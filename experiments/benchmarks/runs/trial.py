@@ -8,8 +8,6 @@ JSON with
     forecast_gb, gb, memory_ratio: the largest phase of a process.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -1,7 +1,5 @@
 """Gradients of a rollout step under several budgets, drawn again and again from a pool."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import cache, partial

@@ -7,8 +7,6 @@ whole number of 0 or more and their sum the total. With `--slow` it times knapsa
 which go response by response, on a twentieth of the prompts.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable

@@ -9,8 +9,6 @@ covariance over the squared norm of its mean) with `algo.baseline=shrunk` over t
 own, at n = N, the median over the policies, with the 95% interval of a bootstrap over prompts.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable

@@ -19,8 +19,6 @@ it, and `NORM_spearman`, the rank correlation given the responses' mean length. 
 squares over a prompt's right responses; `mean_lost` is of their mean.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ the algorithm where every prompt had as many responses. Writes `objective.png` b
 that it read. The last line is JSON with `rates`, `prompts`, `weights`, `low`, `high`, `predicted`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

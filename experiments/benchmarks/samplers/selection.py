@@ -10,8 +10,6 @@ c / sqrt(v). The last line is JSON: `spread`, the standard deviation of p over t
 reward and v the variance of its rewards.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

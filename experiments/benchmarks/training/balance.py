@@ -34,8 +34,6 @@ The last line is JSON with
     sampling_slowest_over_mean, sampling_expected_slowest_over_mean: shipped, worst case and seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable, Sequence

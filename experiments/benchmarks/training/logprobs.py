@@ -19,8 +19,6 @@ gradient, and autograd's backward pass.
   `norm_time_ratio_at` has longer ones too.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable

@@ -12,8 +12,6 @@ With `--saves`, it instead compares the host memory of saves on two simulated GP
 estimate, `rlzoo.memory.host.host_memory`. The cases that name no strategy use FSDP.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

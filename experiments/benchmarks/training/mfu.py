@@ -12,8 +12,6 @@ The last line is JSON: `mfu_float32` and `mfu_bf16`, medians over repeats, each 
 peak beside it, with least and largest (`_low`, `_high`); rate and peak in 1e9 operations a second.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

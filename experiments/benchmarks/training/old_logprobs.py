@@ -11,8 +11,6 @@ both, is left out. The last line is JSON with, for each policy,
         took with `trainer`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

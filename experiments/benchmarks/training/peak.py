@@ -7,8 +7,6 @@ so that Adam's states are there. Every storage that lives is counted, each once;
 within one operation is not seen. The weights are random: memory does not depend on them.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import json

@@ -7,8 +7,6 @@ steps. That run is repeated in a process that is killed in its second step, and 
 engines generate one step with the trained adapter. Prints the figures as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing
@@ -142,7 +140,9 @@ def measure(model: str, steps: int, engines: Sequence[str], folder: Path) -> dic
     figures = {
         "rewards": [round(row["reward"], 3) for row in rows],
         "logprob_gap": gaps,
-        "resumes_equal": all(map(torch.equal, algo.parameters(), resumed.parameters())),
+        "resumes_equal": all(
+            map(torch.equal, algo.parameters(), resumed.parameters(), strict=True)
+        ),
         "peft_logprob_difference": float((logprobs(adapted) - logprobs(algo.policy)).abs().max()),
         **layer_bytes(algo),
     }

@@ -24,8 +24,6 @@ The last line is JSON:
     microbatches_over_fewest: microbatches of a rank over those that its tokens would fill.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from types import SimpleNamespace

@@ -10,8 +10,6 @@ with the least and the largest. `gain` is in points of avg@8, and `validation_sh
 all generated tokens.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

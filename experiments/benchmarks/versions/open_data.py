@@ -42,7 +42,7 @@ def verl_row(problem: str, answer: str) -> dict[str, Any]:
 def write_files(folder: Path, count: int) -> list[Path]:
     """Writes the same questions in each format."""
     plain = pd.concat(map(pd.DataFrame, rows(count)), ignore_index=True)[["problem", "answer"]]
-    chats = pd.DataFrame(map(verl_row, plain["problem"], plain["answer"]))
+    chats = pd.DataFrame(map(verl_row, plain["problem"], plain["answer"], strict=True))
     folder.mkdir()
     plain.to_csv(folder / "plain.csv", index=False)
     plain.to_json(folder / "plain.json", orient="records")

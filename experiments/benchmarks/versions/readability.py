@@ -8,8 +8,6 @@ With --step it also trains for a rollout step (half a minute), and prints
     modules of the package that `import rlzoo.loop.step` loads.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import contextlib

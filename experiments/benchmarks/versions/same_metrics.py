@@ -9,8 +9,6 @@ there is one. New columns do not count, and algorithms that the other version la
 names, only these run. All take about five minutes of a core for each checkout.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

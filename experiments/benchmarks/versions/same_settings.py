@@ -9,8 +9,6 @@ difference in settings, warnings and refusals, and exits with 1 if there is one.
 docs/guide, only the files below them count.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import io

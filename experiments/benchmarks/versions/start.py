@@ -44,14 +44,14 @@ def require_checkout(folder: Path) -> None:
         raise UserError(f"{folder} has no rlzoo/run.py. Name a checkout of rlzoo.")
 
 
-def start_rlzoo(checkout: Path, *arguments: str) -> "subprocess.Popen[bytes]":
+def start_rlzoo(checkout: Path, *arguments: str) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     command = [sys.executable, "-P", "-m", "rlzoo", *arguments]
     return subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL)
 
 
-def processor_seconds(process: "subprocess.Popen[bytes]") -> float:
+def processor_seconds(process: subprocess.Popen[bytes]) -> float:
     """Waits for a process. Its time is added to that of the children only then."""
     before = children_seconds()
     if process.wait():

@@ -1,7 +1,6 @@
 """Checks the constructor arguments of an algorithm, and converts them for checkpoints."""
 
 import difflib
-import inspect
 import math
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -23,6 +22,7 @@ from rlzoo.utils.introspection import (
 )
 from rlzoo.utils.other_libraries import advice_for_program
 from rlzoo.utils.plain_values import described, plain_value
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.values import FACTORY_ARGUMENTS
 
 # In saved hyperparameters, this placeholder replaces a function or an object.
@@ -89,7 +89,7 @@ def check_given(algorithm: type, given: Mapping[str, Any]) -> dict[str, Any]:
     converted = dict(given)
     for ancestor in algorithm.__mro__[:-1]:
         if constructor := vars(ancestor).get("__init__"):
-            names = left.keys() & inspect.signature(constructor).parameters.keys()
+            names = left.keys() & call_signature(constructor).parameters.keys()
             named = {name: left.pop(name) for name in names}
             if introspection.is_checked(constructor):
                 converted |= check_arguments(algorithm, constructor, named)

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from rlzoo.declarations import Declaration
-from rlzoo.learning.losses import Method
 from rlzoo.utils.introspection import constructors, declared_by, running_calls
 from rlzoo.utils.values import value_text
 
@@ -46,7 +45,9 @@ class Needs(Declaration):
         return value in self.values if self.values else bool(value)
 
 
-def ignores(*names: str, unless: Needs | None = None) -> Callable[[Method], Method]:
+def ignores[Method: Callable[..., object]](
+    *names: str, unless: Needs | None = None
+) -> Callable[[Method], Method]:
     """Marks inherited arguments as unused by a `policy_loss` or `compute_advantages` method.
 
     The mark does not apply to a subclass that overrides the decorated method or `policy_loss`,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +20,7 @@ from rlzoo.models.source import PolicySource
 from rlzoo.models.tokenizer import editable_settings, load_tokenizer
 from rlzoo.models.trained_template import NO_TEXTS, SOURCES, trained_template
 from rlzoo.utils.ranks import all_gather, world
+from rlzoo.utils.signatures import call_signature
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.module import PolicyModule
@@ -86,7 +86,7 @@ def trains_with_answers(data: Any) -> bool:
 
 
 def template_arguments(template: PromptTemplate) -> dict[str, Any]:
-    return {name: getattr(template, name) for name in inspect.signature(PromptTemplate).parameters}
+    return {name: getattr(template, name) for name in call_signature(PromptTemplate).parameters}
 
 
 def policy_template(algo: PolicyModule) -> dict[str, Any] | None:

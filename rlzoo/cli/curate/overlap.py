@@ -5,7 +5,6 @@ reworded question keeps its answer, its numbers and some of its rare words, and 
 finds most such questions (experiments/benchmarks/README.md has the figures).
 """
 
-import inspect
 import math
 import re
 from collections import Counter
@@ -40,6 +39,7 @@ from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
 from rlzoo.utils.introspection import checked
+from rlzoo.utils.signatures import call_signature
 
 NGRAM = 5  # words in an n-gram
 # A question is a copy if it contains at least this share of an evaluation question's n-grams.
@@ -198,7 +198,7 @@ def incidence(sets: Sequence[set[str]], vocabulary: Mapping[str, int]) -> csr_ma
 def file_suite(settings: Mapping[str, Any]) -> FilePrompts:
     """Builds an evaluation set of all questions in a file, from the settings of `data=file`."""
     others = {key: value for key, value in settings.items() if key != "path"}
-    if unknown := others.keys() - inspect.signature(FilePrompts).parameters.keys():
+    if unknown := others.keys() - call_signature(FilePrompts).parameters.keys():
         raise UserError(f"Unknown setting data.{min(unknown)} for a data file. Check its spelling.")
     return FilePrompts(None, **{"test_path": settings.get("path"), **others})
 

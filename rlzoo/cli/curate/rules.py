@@ -90,7 +90,7 @@ def multi_part(rows: Dataset) -> list[str | None]:
     """Removes questions with several tasks, (a), (b) and so on, which have no single answer."""
     why: list[str | None] = []
     questions = cells(rows, "question", "questions of several parts")
-    for question in map(last_request, questions, optional_cells(rows, "turns")):
+    for question in map(last_request, questions, optional_cells(rows, "turns"), strict=True):
         subquestions = [text for text in parts(question) if text.strip()]
         is_shared = subquestions and _SHARED_TASK.search(question.partition(subquestions[0])[0])
         tasks = [text for text in subquestions if is_shared or _TASK.search(text)]

@@ -226,7 +226,7 @@ def typed(values: list[Any]) -> pyarrow.Array:
     """Converts values to an Arrow array. Values of mixed types are converted to text."""
     try:
         return pyarrow.array(values)
-    except (pyarrow.ArrowInvalid, pyarrow.ArrowTypeError, OverflowError, UnicodeEncodeError):
+    except pyarrow.ArrowInvalid, pyarrow.ArrowTypeError, OverflowError, UnicodeEncodeError:
         texts = [None if x is None else str(x).encode(errors="replace") for x in values]
         return pyarrow.array(texts, pyarrow.string())
 

@@ -50,7 +50,7 @@ class Evaluation(NamedTuple):
         parent = "initial_evaluation" if self.is_initial else "evaluation"
         return f"{parent}/study-{short_digest(content.encode())}"
 
-    def continued_in(self, runs: Path) -> "Evaluation":
+    def continued_in(self, runs: Path) -> Evaluation:
         """Returns this evaluation, adjusted to match the evaluations already stored in `runs`.
 
         It takes over their way of limiting the response length.

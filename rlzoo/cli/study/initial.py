@@ -25,7 +25,7 @@ class Start(NamedTuple):
     # For each suite, the conditions of the run's own evaluation, such as its template and tools.
     conditions: Mapping[str, Conditions]
 
-    def matches(self, other: "Start") -> bool:
+    def matches(self, other: Start) -> bool:
         if self.model != other.model or self.digests != other.digests:
             return False
         if self.conditions.keys() != other.conditions.keys():

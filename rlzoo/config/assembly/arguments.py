@@ -8,6 +8,7 @@ from rlzoo.errors import UserError
 from rlzoo.redaction import without_passwords
 from rlzoo.utils import introspection
 from rlzoo.utils.plain_values import described, is_described, leaves
+from rlzoo.utils.signatures import call_signature
 
 # The config group in conf/ whose keys are the data module's arguments.
 GROUP = "datamodule"
@@ -17,7 +18,7 @@ PIPELINES = {"none": False, "one_step": True}
 
 def attribute_parameters(data: Any, cls: type) -> dict[str, inspect.Parameter]:
     """Returns the constructor parameters that `data` stores as attributes of the same name."""
-    parameters = inspect.signature(vars(cls)["__init__"]).parameters
+    parameters = call_signature(vars(cls)["__init__"]).parameters
     return {name: parameter for name, parameter in parameters.items() if name in vars(data)}
 
 

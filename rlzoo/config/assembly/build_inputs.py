@@ -1,7 +1,5 @@
 """Inputs for building a run besides its config: user objects and hardware assumptions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple

@@ -30,6 +30,7 @@ from rlzoo.rewards.math.text_commands import unwrap_text
 from rlzoo.rewards.pool import WorkerPool
 from rlzoo.types import Prompt
 from rlzoo.utils.optional_packages import import_optional
+from rlzoo.utils.signatures import call_signature
 
 # Under this key, `Prompt.row` holds the data that reasoning-gym needs to score an answer.
 ENTRY = "reasoning_gym"
@@ -172,7 +173,7 @@ def create_dataset(
         matches = difflib.get_close_matches(task, DATASETS) or sorted(DATASETS)
         raise UserError(f"unknown task. Did you mean {', '.join(matches)}?")
     dataset_class, config_class = DATASETS[task]
-    names = set(inspect.signature(config_class).parameters) - {"seed", "size"}
+    names = set(call_signature(config_class).parameters) - {"seed", "size"}
     if unknown := sorted(set(settings) - names):
         raise UserError(
             f"unknown setting {unknown[0]!r}. Available settings: {', '.join(sorted(names))}."
@@ -291,7 +292,7 @@ def is_safe(answer: str) -> bool:
     """Returns whether an answer is safe to evaluate: it may call only mathematical functions."""
     try:
         nodes = list(ast.walk(ast.parse(answer.strip(), mode="eval")))
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         # The answer is not valid Python. It counts as safe if it has no "(" and no quote, since a
         # function call needs one of these characters.
         return not {*answer} & CODE_SIGNS

@@ -34,7 +34,7 @@ class Problem:
     word: str
 
     @classmethod
-    def draw(cls, rng: random.Random, length: int) -> "Problem":
+    def draw(cls, rng: random.Random, length: int) -> Problem:
         """Samples a word with `length` letters, and picks the letter to count.
 
         The correct count is uniform from 1 to `length`.

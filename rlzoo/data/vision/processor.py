@@ -218,7 +218,7 @@ class ImagePrompt:
                 "template applied, set data/template=raw."
             )
         first, *pieces = text.split(placeholder, num_images)
-        return first + "".join(map(str.__add__, self.expansions(), pieces))
+        return first + "".join(map(str.__add__, self.expansions(), pieces, strict=False))
 
     def encoded(self, text: str, num_tokens: int) -> Images:
         """Returns `Prompt.images` with its `unexpanded_ids` and `num_added_tokens` set.

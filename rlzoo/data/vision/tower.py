@@ -5,7 +5,6 @@ others do not. It encodes one image per call. An image's features therefore depe
 image, and a run's results do not depend on what is cached.
 """
 
-import inspect
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -29,6 +28,7 @@ from rlzoo.models.nesting import model_class
 from rlzoo.models.quantization import plain_config
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import ImageFile, Images
+from rlzoo.utils.signatures import call_signature
 
 # Each process's feature cache may use this fraction of the machine's memory.
 CACHE_SHARE = 1 / 32
@@ -78,7 +78,7 @@ class Tower:
     """
 
     def __init__(self, model: PreTrainedModel) -> None:
-        if ENCODED not in inspect.signature(backbone_of(model).forward).parameters:
+        if ENCODED not in call_signature(backbone_of(model).forward).parameters:
             raise UserError(
                 f"{type(model).__name__} doesn't accept image features in this version of "
                 "transformers. Prompts with images require transformers 5.19 or later."
@@ -136,13 +136,13 @@ class Tower:
         arguments = {
             name: x.to(weight.device, weight.dtype if x.is_floating_point() else None)
             for name, x in inputs.items()
-            if name in inspect.signature(encode).parameters
+            if name in call_signature(encode).parameters
         }
         with torch.inference_mode(False), torch.no_grad(), kernel_defaults():
             with torch.autocast(weight.device.type, enabled=False), self.precision():
                 return encode(**arguments, return_dict=True)
 
-    def has_weights_of(self, other: "Tower") -> bool:
+    def has_weights_of(self, other: Tower) -> bool:
         """Returns whether two towers have equal weights after a cast to the dtype of `other`."""
         own, others = (stored_weights(tower.module) for tower in (self, other))
         return own.keys() == others.keys() and all(

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -48,8 +48,6 @@ from rlzoo.models.vocabulary import vocabulary_size
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Rollouts, collate
 from rlzoo.utils.placement import Placement
 from rlzoo.utils.ranks import all_gather, world
-
-T = TypeVar("T")
 
 # To find the cause of a log-prob mismatch, at most this many responses of a rollout step are scored
 # again.
@@ -186,7 +184,7 @@ def tested_cause(
 
 def rollout_test(
     module: TrainedModule, rollouts: Rollouts | None, probe: Probe | None
-) -> "HypothesisTest | None":
+) -> HypothesisTest | None:
     """Builds a `HypothesisTest`, which finds out why engine and trainer log-probs differ.
 
     The test uses a few of the responses in `rollouts` that the engine sampled with the current
@@ -202,14 +200,14 @@ def rollout_test(
     return rows_test(module, rollouts.rows(spread(indices)), probe)
 
 
-def spread(responses: Sequence[T]) -> Sequence[T]:
+def spread[T](responses: Sequence[T]) -> Sequence[T]:
     """Picks a few evenly spaced responses, so that they belong to different prompts."""
     return responses[:: math.ceil(len(responses) / MAX_RESPONSES)]
 
 
 def rows_test(
     module: TrainedModule, rows: Sequence[BatchRow], probe: Probe | None
-) -> "HypothesisTest":
+) -> HypothesisTest:
     """Builds a `HypothesisTest` to find why trainer and engine log-probs differ on `rows`.
 
     The engine must have sampled these responses. All ranks must call it.

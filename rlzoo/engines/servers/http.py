@@ -470,7 +470,7 @@ class Replicas:
         limit = min(RETURN_TIMEOUT, 5 * self.timeout)
         try:
             return (await asyncio.wait_for(self._send(session, url, body), limit))[0]
-        except (ReplicaError, TimeoutError):
+        except ReplicaError, TimeoutError:
             return 504
 
     async def _send(

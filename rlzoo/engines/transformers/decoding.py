@@ -4,7 +4,6 @@ transformers' own cache and attention copy all keys and values at every token. T
 module reads them in place. A model for which no cache works is decoded without one.
 """
 
-import inspect
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -40,6 +39,7 @@ from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import longest_sequence
 from rlzoo.models.vocabulary import backbone_of
 from rlzoo.types.images import Images
+from rlzoo.utils.signatures import call_signature
 
 log = logging.getLogger(__name__)
 
@@ -182,7 +182,7 @@ class CachedDecoder:
         self.model = model
         self.backbone = backbone_of(model)
         self.device = next(model.parameters()).device
-        parameters = inspect.signature(self.backbone.forward).parameters
+        parameters = call_signature(self.backbone.forward).parameters
         takes_any = any(p.kind == p.VAR_KEYWORD for p in parameters.values())
         self.takes_positions = takes_any or "position_ids" in parameters
         self.uses_blocks = model.config._attn_implementation == ATTENTION

@@ -1,11 +1,11 @@
 """Limits the batches of the in-process vLLM engine to what its KV cache can hold."""
 
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from rlzoo.utils.private_names import require_private
+from rlzoo.utils.signatures import call_signature
 
 # This method of vLLM's CompilationConfig raises an error if the batch size is too large for the KV
 # cache.
@@ -57,7 +57,7 @@ def batches_within_cache(on_limit: Callable[[int], None]) -> Iterator[None]:
     check = getattr(CompilationConfig, CHECK)
 
     def check_within_cache(config: Any, *args: Any, **kwargs: Any) -> Any:
-        call = inspect.signature(check).bind(config, *args, **kwargs)
+        call = call_signature(check).bind(config, *args, **kwargs)
         call.apply_defaults()
         cache = call.arguments["kv_cache_config"]
         is_final = cache is not None and not call.arguments["is_profiling"]

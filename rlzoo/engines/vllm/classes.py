@@ -22,7 +22,7 @@ class ClassState(NamedTuple):
     attributes: dict[str, Any]
 
     @classmethod
-    def of(cls, kind: type) -> "ClassState":
+    def of(cls, kind: type) -> ClassState:
         return cls(kind.__bases__, dict(vars(kind)))
 
 

@@ -41,6 +41,7 @@ from rlzoo.types import Episode, Prompt
 from rlzoo.utils.introspection import VARIADIC, checked
 from rlzoo.utils.ranks import world
 from rlzoo.utils.rng import derive_seed
+from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.values import AtLeast1, Positive, Share
 from rlzoo.utils.warn_once import WarnOnce
 
@@ -319,7 +320,7 @@ class Agent:
         if prompt.question:
             row |= {"question": prompt.question, "prompt": template.messages(prompt)}
         built_in = [name for name in ("question", "answer", "prompt") if name in row]
-        signature = inspect.signature(self.target)
+        signature = call_signature(self.target)
         client, *parameters = signature.parameters.values()
         named = [x.name for x in parameters if x.kind not in VARIADIC]
         if "row" in named:

@@ -169,7 +169,7 @@ async def wait_for_reply(request: web.Request, reply: asyncio.Future[HttpReply])
     """
     try:
         interval = max(float(request.headers["x-stainless-read-timeout"]) / 3, 0.01)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return await reply
     try:
         while True:

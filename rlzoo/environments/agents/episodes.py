@@ -49,7 +49,7 @@ class Runner(Protocol):
     name: str
     max_episodes: int
     num_replaced_loops: int
-    open_episodes: list["AgentEpisodes"]
+    open_episodes: list[AgentEpisodes]
 
     @property
     def endpoint(self) -> Endpoint: ...

@@ -155,7 +155,7 @@ class Renderer:
         self.template_calls = detect_calls(self.tokenizer, self.options)
         self.sources: dict[str | None, Renderer] = {}
 
-    def of_source(self, source: str | None) -> "Renderer":
+    def of_source(self, source: str | None) -> Renderer:
         """Returns the renderer for a data set, which has its own template in a mixture."""
         template = self.template.of_source(source)
         if template is self.template:

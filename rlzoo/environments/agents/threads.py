@@ -8,16 +8,14 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from random import Random
-from typing import TypeVar
 
 from rlzoo.rewards.threads import in_background, raise_in_thread
 
 # An agent has this long to clean up and exit by itself before its thread is stopped.
 GRACE_SECONDS = 5.0
-T = TypeVar("T")
 
 
-def in_thread(call: Callable[[], T], generator: Random) -> Future[T]:
+def in_thread[T](call: Callable[[], T], generator: Random) -> Future[T]:
     """Runs `call` in a thread, and stops the thread if the returned future is cancelled."""
     started: Future[threading.Thread] = Future()
 

@@ -51,7 +51,7 @@ def token_decoder(run: Run) -> Decode | None:
         path = str(run.config.get("model.path"))
         other = run.config.get("tokenizer")
         tokenizer = load_tokenizer(path, tokenizer_path=other)
-    except (UserError, OSError, ValueError):
+    except UserError, OSError, ValueError:
         return None
     return lambda token_ids: str(tokenizer.decode([*token_ids]))
 

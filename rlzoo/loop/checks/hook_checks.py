@@ -1,7 +1,5 @@
 """Finds the hooks of Lightning that a subclass overrides, and refuses those that break a run."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -43,7 +43,11 @@ def missing_signal(rollouts: Rollouts, algo: PolicyAlgorithm) -> str | None:
         return "no response has a teacher or a teacher hint"
     names = ("old_logprobs", "teacher_logprobs")
     policy, teacher = (rollouts.scores.get(name, []) for name in names)
-    if any(map(len, teacher)) and len(policy) and all(map(torch.equal, policy, teacher)):
+    if (
+        any(map(len, teacher))
+        and len(policy)
+        and all(map(torch.equal, policy, teacher, strict=False))
+    ):
         return "the teacher's log-probs are identical to the policy's"
     is_degenerate = group_stats(rollouts.rewards, rollouts.group_ids).degenerate.all()
     # Blame equal rewards only if the advantages come from rewards alone. `credit_scores` lists

@@ -5,8 +5,6 @@ first response is generated. `rlzoo.loop.checks.hook_checks` does the same for o
 docs/python.md lists the common refusals.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import warnings

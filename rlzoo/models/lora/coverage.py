@@ -71,7 +71,7 @@ def foreign_tokens(policy: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) 
         return []
     try:
         own = read_tokenizer(tokenizer_directory(policy.name_or_path)).get_vocab()
-    except (OSError, ValueError, TypeError, ImportError, UserError):
+    except OSError, ValueError, TypeError, ImportError, UserError:
         # The model's original tokenizer is missing or cannot be loaded.
         return []
     # For a folder without a tokenizer, transformers creates an almost empty one.

@@ -113,7 +113,7 @@ def symbol_table(block: str) -> symtable.SymbolTable | None:
     code = re.sub(r"\\[ -~]", "_", block)
     try:
         return symtable.symtable(code, "response", "exec")
-    except (SyntaxError, ValueError, MemoryError, RecursionError):
+    except SyntaxError, ValueError, MemoryError, RecursionError:
         return None
 
 

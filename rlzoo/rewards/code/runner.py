@@ -359,9 +359,8 @@ def prepare() -> None:
     # Report one CPU, because process pools would start a process for each CPU.
     for name in ("cpu_count", "process_cpu_count"):
         setattr(os, name, lambda: 1)
-    if sys.version_info >= (3, 14):
-        # The other start methods would import the program from its file, which does not exist.
-        multiprocessing.set_start_method("fork")
+    # The other start methods would import the program from its file, which does not exist.
+    multiprocessing.set_start_method("fork")
 
 
 if __name__ == "__main__":

@@ -215,5 +215,5 @@ def is_close(word: str, expected: str) -> bool:
             return Decimal(word) == int(expected)
         value = float(expected)
         return math.isfinite(value) and math.isclose(float(word), value, rel_tol=1e-6, abs_tol=1e-6)
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         return False

@@ -27,6 +27,7 @@ from typing import Any
 from rlzoo.rewards.code.bare_checks import DEFINITIONS, with_assertions
 from rlzoo.rewards.code.results import PROGRAM_FILE, SCRIPT_FILE, Results, UnrunnableTest, has_frame
 from rlzoo.rewards.code.with_pytest import run_with_pytest
+from rlzoo.utils.signatures import call_signature
 
 USES_PYTEST = re.compile(
     r"\bpytest(?:\.\w| import | as )|\b__test__\b"
@@ -308,7 +309,7 @@ def needs_arguments(function: Callable[..., object]) -> bool:
     patches = getattr(function, "patchings", ())
     mocks = [x for x in patches if x.new is sys.modules["unittest.mock"].DEFAULT]
     try:
-        inspect.signature(function).bind(*mocks)
+        call_signature(function).bind(*mocks)
     except TypeError:
         return True
     return False

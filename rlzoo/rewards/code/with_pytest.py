@@ -71,7 +71,7 @@ class ScriptPlugin:
         if not self.results.problems:
             self.results.failures.append(excinfo.value)
 
-    def pytest_runtest_makereport(self, call: "CallInfo[None]") -> Generator[None, Any, None]:
+    def pytest_runtest_makereport(self, call: "CallInfo[None]") -> Generator[None, Any]:
         # Read the exception before pytest's own hook runs, because that hook replaces a SkipTest
         # raised by a test function.
         raised = call.excinfo

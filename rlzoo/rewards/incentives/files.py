@@ -87,7 +87,7 @@ def read_sample(run_dir: Path, drops_truncated: bool = False) -> RunSample:
     for step, path in chosen:
         try:
             sample.groups.extend(read_groups(path, step, 1 / len(chosen), drops_truncated))
-        except (OSError, ValueError, TypeError, KeyError, pyarrow.ArrowException):
+        except OSError, ValueError, TypeError, KeyError, pyarrow.ArrowException:
             sample.unreadable.append(path.name)
     return sample
 

@@ -375,7 +375,7 @@ class Judge:
             raise UserError(message) from error
         except RequestException as error:
             reason = f"{type(error).__name__}: {one_line(error)}"
-        except (LookupError, TypeError, AttributeError, json.JSONDecodeError):
+        except LookupError, TypeError, AttributeError, json.JSONDecodeError:
             # The HTTP response contains no reply from the judge. Its body may say why, and is
             # logged below.
             pass
@@ -441,7 +441,7 @@ def proxy_for(url: str) -> str | None:
         hosts = [str(info[4][0]) for info in getaddrinfo(urlsplit(url).hostname, None)]
         if not any(ip_address(host.partition("%")[0]).is_global for host in hosts):
             return None
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         pass  # The host name cannot be resolved here, but the proxy may know it.
     return select_proxy(url, get_environ_proxies(url))
 

@@ -99,7 +99,7 @@ class RankingJudge(Judge):
         """Ranks each group with the judge; see `rlzoo.rewards.base.Reward`."""
         if not is_training:
             return super().__call__(prompts, texts, truncated, on_progress)
-        texts = [*map(visible_text, prompts, texts)]
+        texts = [*map(visible_text, prompts, texts, strict=True)]
         # Holds (response indices, texts) for each group with at least two distinct texts. The texts
         # are in the order in which the judge sees them.
         contested = []

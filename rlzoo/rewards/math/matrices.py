@@ -146,7 +146,7 @@ def _differ(wanted: Basic, answer: Basic, matrices: Matrices) -> bool:
     if isinstance(wanted, Eq) and isinstance(answer, Eq):
         return wanted.lhs == answer.lhs and differ(wanted.rhs, answer.rhs)
     if isinstance(wanted, Tuple) and isinstance(answer, Tuple):
-        return any(map(differ, wanted, answer))
+        return any(map(differ, wanted, answer, strict=False))
     if isinstance(wanted, FiniteSet | Tuple) and isinstance(answer, FiniteSet | Tuple):
         return any(all(differ(item, other) for other in answer.args) for item in wanted.args)
     a, b = (_value(x, matrices) for x in (wanted, answer))

@@ -68,7 +68,7 @@ def _solution_set(value: Basic) -> Basic:
         return value
     try:
         solutions = [part.as_set() for part in parts]
-    except (NotImplementedError, TypeError, ValueError):
+    except NotImplementedError, TypeError, ValueError:
         # sympy has no set of real numbers for a condition such as x = 1 + i.
         return value
     overlap = any(not (a & b).is_finite_set for a, b in combinations(solutions, 2))

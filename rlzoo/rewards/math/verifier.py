@@ -214,7 +214,11 @@ class MathReward(VerifierPool):
 
     def graded_texts(self, prompts: Sequence[Prompt], texts: Sequence[str]) -> Sequence[str]:
         """Returns the responses with the opening tags that their prompts have."""
-        return texts if self.reads_opened_thought else [*map(with_opening_tag, prompts, texts)]
+        return (
+            texts
+            if self.reads_opened_thought
+            else [*map(with_opening_tag, prompts, texts, strict=True)]
+        )
 
     def _start(self, grader: type[Any]) -> Any:
         """Returns the cached instance of a grader class, created with this reward's limits."""

@@ -27,7 +27,7 @@ class AnswerPair(NamedTuple):
     first: str
     second: str
 
-    def swapped(self) -> "AnswerPair":
+    def swapped(self) -> AnswerPair:
         return AnswerPair(self.question, self.second, self.first)
 
 

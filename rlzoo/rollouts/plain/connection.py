@@ -104,7 +104,7 @@ class PlainConnection:
 
     # --- without a Trainer ------------------------------------------------------------------
 
-    def iterate(self, data: RolloutData, policy: nn.Module) -> Generator[Rollouts, None, None]:
+    def iterate(self, data: RolloutData, policy: nn.Module) -> Generator[Rollouts]:
         """Implements `RolloutDataModule.rollouts`.
 
         Each step connects again if needed, since the data module may have had other uses while this

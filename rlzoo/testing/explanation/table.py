@@ -92,7 +92,7 @@ def format_header(behavior: Behavior, other: Behavior) -> str:
         f" {CRITIC_VALUE}. The length limit is {behavior.length_limit}.",
     ]
     if other is not behavior:
-        count = sum(map(len, map(differing_rows, behavior.blocks, other.blocks)))
+        count = sum(map(len, map(differing_rows, behavior.blocks, other.blocks, strict=False)))
         marks = f"A * marks each row that differs from {other.title} ({count} in all)."
         paragraphs.append(marks if count else f"No row differs from {other.title}.")
     return "\n\n".join(textwrap.fill(paragraph, WIDTH) for paragraph in paragraphs)

@@ -1,7 +1,5 @@
 """`algo.old_logprobs=engine`: the ratio is taken to the engine, and no pass is made for it."""
 
-from __future__ import annotations
-
 import csv
 import math
 

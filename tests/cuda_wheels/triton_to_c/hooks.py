@@ -47,7 +47,7 @@ def skip_autotuning(autotuner: ModuleType) -> None:
         options = kwargs | config.all_kwargs() | {"warmup": True}
         try:
             tuner.fn.run(*tuner.nargs.values(), **options)._init_handles()
-        except (autotuner.OutOfResources, autotuner.PTXASError, CompileTimeAssertionFailure):
+        except autotuner.OutOfResources, autotuner.PTXASError, CompileTimeAssertionFailure:
             return False  # Triton's autotuner passes over the same failures.
         return True
 

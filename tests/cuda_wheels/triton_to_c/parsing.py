@@ -22,7 +22,7 @@ class Operation:
     results: list[str]
     text: str  # the rest of its first line, with empty strings
     strings: list[str]
-    regions: list[list["Operation"]] = field(default_factory=list)
+    regions: list[list[Operation]] = field(default_factory=list)
 
     @property
     def operands(self) -> list[str]:

@@ -15,12 +15,12 @@ class Index:
     flat: str
 
     @classmethod
-    def from_axes(cls, shape: Shape, axes: Sequence[str]) -> "Index":
+    def from_axes(cls, shape: Shape, axes: Sequence[str]) -> Index:
         terms = [f"{x} * {math.prod(shape[n + 1 :])}" for n, x in enumerate(axes) if x != "0"]
         return cls(axes, f"({' + '.join(terms) or 0})")
 
     @classmethod
-    def from_flat(cls, shape: Shape, flat: str) -> "Index":
+    def from_flat(cls, shape: Shape, flat: str) -> Index:
         """Triton's lengths are powers of two."""
         axes = []
         for n, length in enumerate(shape):
@@ -45,14 +45,14 @@ class Tensor:
     variable: str | None = None
 
     @classmethod
-    def in_variable(cls, shape: Shape, dtype: str, variable: str) -> "Tensor":
+    def in_variable(cls, shape: Shape, dtype: str, variable: str) -> Tensor:
         def at(index):
             return variable if math.prod(shape) == 1 else f"{variable}[{index.flat}]"
 
         return cls(shape, dtype, at, is_cheap=True, variable=variable)
 
     @classmethod
-    def full(cls, shape: Shape, dtype: str, expression: str) -> "Tensor":
+    def full(cls, shape: Shape, dtype: str, expression: str) -> Tensor:
         return cls(shape, dtype, lambda _: expression, is_cheap=True)
 
     @property

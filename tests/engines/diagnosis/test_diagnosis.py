@@ -3,8 +3,6 @@
 The tiny policy and an engine with one fault are compared as in a run's first rollout step.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable

@@ -103,7 +103,7 @@ class Stream:
     def __init__(self, name: str) -> None:
         self.name, self.waited_for = name, set()
 
-    def wait_stream(self, other: "Stream") -> None:
+    def wait_stream(self, other: Stream) -> None:
         self.waited_for.add(other.name)
 
 

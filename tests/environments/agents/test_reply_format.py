@@ -35,7 +35,7 @@ class Team(BaseModel):
 
 
 class Tree(BaseModel):
-    children: list["Tree"]
+    children: list[Tree]
 
 
 class Directory(BaseModel):

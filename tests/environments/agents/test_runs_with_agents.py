@@ -158,7 +158,7 @@ def test_a_subclass_in_a_trainer_sees_the_turns_of_whole_groups(tmp_path):
     trainer.fit(algo, datamodule=data)
     start = rlzoo.models.policy.load_policy("tiny")
     assert set(seen) == {2}
-    assert not all(map(torch.equal, algo.policy.parameters(), start.parameters()))
+    assert not all(map(torch.equal, algo.policy.parameters(), start.parameters(), strict=True))
 
 
 def warns(client, question):

@@ -57,7 +57,10 @@ def test_variant_is_compared_with_the_reference_of_its_cell():
 @pytest.mark.parametrize("count", [1, 3])
 def test_untrained_model_is_neither_final_nor_best(count):
     results = map(
-        make_results, ("GRPO", "SPO", "collapsed"), *zip(GRPO, SPO, COLLAPSED, strict=True)
+        make_results,
+        ("GRPO", "SPO", "collapsed"),
+        *zip(GRPO, SPO, COLLAPSED, strict=True),
+        strict=False,
     )
     (_, spo, collapsed), text = compare(*results, final_validations=count)
     assert spo.target == pytest.approx(53.4) and spo.reached == 2 and "≈92.2" in text
@@ -103,7 +106,7 @@ def test_each_warning_is_shown_once_with_its_variants(tmp_path):
         run = write_run(tmp_path / f"{variant}_{seed}", seed, [0.1, 0.5])
         messages = [f"See {run}/log.txt.", *(f"{x} rows dropped." for x in numbers[seed:][:1])]
         kinds = ["path", "rows"]
-        write_warnings(run, map(LoggedWarning, messages, ["rlzoo"] * 2, kinds))
+        write_warnings(run, map(LoggedWarning, messages, ["rlzoo"] * 2, kinds, strict=False))
     results = [read_result(run, (run.name[0],)) for run in sorted(tmp_path.iterdir())]
     (_, row), text = compare(results)
     assert [line for line in text.splitlines() if "Warning" in line] == [

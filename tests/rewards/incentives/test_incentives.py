@@ -1,7 +1,5 @@
 """`rlzoo why` and the warning during a run, on made-up groups with a known reward."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import logging

@@ -122,7 +122,7 @@ class Event(torch.Event):
     query = constant(True)
     elapsed_time = constant(1.0)
 
-    def __new__(cls, *_: Any, **__: Any) -> "Event":
+    def __new__(cls, *_: Any, **__: Any) -> Event:
         return super().__new__(cls)
 
 
@@ -132,7 +132,7 @@ class Stream(torch.Stream):
     query = constant(True)
     numbers = itertools.count()
 
-    def __new__(cls, device: Device = None, **_: Any) -> "Stream":
+    def __new__(cls, device: Device = None, **_: Any) -> Stream:
         return super().__new__(cls, next(cls.numbers), device_index(device), CUDA_DEVICE_TYPE)
 
     def record_event(self, event: Event | None = None) -> Event:

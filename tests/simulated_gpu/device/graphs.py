@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 CUDA = torch._C.DispatchKeySet(torch._C.DispatchKey.CUDA)
-capturing: list["Graph"] = []
+capturing: list[Graph] = []
 
 
 class Graph(TorchDispatchMode):

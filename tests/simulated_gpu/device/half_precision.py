@@ -1,7 +1,5 @@
 """Operations that PyTorch has for GPUs alone: mixture-of-experts models call them in float16."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

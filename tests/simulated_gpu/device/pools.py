@@ -25,14 +25,14 @@ libc = ctypes.CDLL(None)
 libc.mprotect.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 callbacks = SimpleNamespace()  # of vLLM's `CuMemAllocator`
-segments: dict[int, "Segment"] = {}  # by address
+segments: dict[int, Segment] = {}  # by address
 ctypes.pythonapi.Py_IncRef(ctypes.py_object(segments))  # tensors may outlive this module
 
 
 class Segment:
     """The pages of one tensor."""
 
-    def __init__(self, pool: "MemPool", size: int) -> None:
+    def __init__(self, pool: MemPool, size: int) -> None:
         self.pool = weakref.ref(pool)
         self.size = size
         self.memory = memory_of()

@@ -1,7 +1,5 @@
 """What `torch.nn.attention.varlen` computes on a GPU, sequence by sequence, and what it refuses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 
@@ -116,7 +114,7 @@ def checked_sequences(q: Tensor, k: Tensor, v: Tensor, *offsets: Tensor) -> list
     if any(x.dtype != torch.int32 for x in offsets) or any(x.stride(-1) != 1 for x in (q, k, v)):
         raise RuntimeError("cu_seqlens must be int32, and the last dimension contiguous")
     starts = (x.tolist() for x in offsets)
-    return [*zip(*(map(slice, x, x[1:]) for x in starts), strict=True)]
+    return [*zip(*(map(slice, x, x[1:], strict=False) for x in starts), strict=True)]
 
 
 def attention_weights(

@@ -129,7 +129,7 @@ def attention_weights(
 def write_cache(key, value, key_cache, value_cache, slots, dtype="auto", *scales) -> None:
     """Puts each token into its slot. That of padding is negative."""
     if dtype.startswith("fp8"):
-        key, value = map(quantized, (key, value), scales)
+        key, value = map(quantized, (key, value), scales, strict=True)
     slots = on_host(slots)
     (rows,) = torch.where(slots >= 0)
     for new, cache in on_host([(key, key_cache), (value, value_cache)]):

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from transformers import AutoModelForCausalLM
 
@@ -19,8 +19,6 @@ from rlzoo_bench.families._published.runs import Training
 from rlzoo_bench.families._published.small_model import build_small_model
 from rlzoo_bench.families._vllm_runs import write_questions
 from rlzoo_bench.families.vllm_families import LIMIT
-
-T = TypeVar("T")
 
 # Training must change a log-prob by this many nats, or the untrained model would pass the checks.
 MIN_CHANGE = 20 * LIMIT
@@ -241,7 +239,7 @@ class ModelChecks:
             raise Mismatch(gap, what)
         self.gaps.append(gap)
 
-    def call(self, function: Callable[[], T], uses_vllm: bool, num_ranks: int = 1) -> T:
+    def call[T](self, function: Callable[[], T], uses_vllm: bool, num_ranks: int = 1) -> T:
         """Calls a function in forked processes, with the stand-ins of vLLM's CPU backend."""
 
         def with_stand_ins() -> tuple[T, set[str]]:

@@ -12,12 +12,10 @@ import traceback
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from multiprocessing.connection import Connection, wait
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rlzoo.engines.vllm.errors import describe_cause
 from rlzoo.errors import UserError, one_line
-
-T = TypeVar("T")
 
 SECONDS = 300  # of wall time for one call
 FORK = multiprocessing.get_context("fork")
@@ -37,7 +35,7 @@ def describe_error(error: BaseException) -> str:
     return one_line(error) if isinstance(error, Failure | UserError) else describe_cause(error)
 
 
-def call_in_child(function: Callable[[], T], num_ranks: int = 1) -> T:
+def call_in_child[T](function: Callable[[], T], num_ranks: int = 1) -> T:
     """Returns the function's value on rank 0. Several ranks get the variables that torchrun sets.
 
     Raises:

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -11,8 +11,6 @@ from rlzoo.evaluation import statistics
 from rlzoo.evaluation.report.comparison.metrics import Metric
 from rlzoo.evaluation.report.comparison.results import Result
 from rlzoo.utils.uncertainty import has_spread
-
-Value = TypeVar("Value")
 
 
 class Mean(NamedTuple):
@@ -35,7 +33,7 @@ class Mean(NamedTuple):
     p_holm: float = math.nan
 
 
-def pair_seeds(
+def pair_seeds[Value](
     variant: Mapping[int | None, Value], reference: Mapping[int | None, Value]
 ) -> list[tuple[Value, Value]]:
     """Pairs the values of a variant with those of the reference variant, by seed.
@@ -79,7 +77,7 @@ def mean_over_questions(metric: Metric, result: Result) -> Mean:
         estimates = [*map(statistics.estimate_reward, scores)]
     else:
         ks = [result.benchmarks[suite].k for suite in metric.suites]
-        estimates = [*map(statistics.estimate, scores, ks)]
+        estimates = [*map(statistics.estimate, scores, ks, strict=True)]
     estimate = estimates[0] if len(estimates) == 1 else statistics.mean_of_suites(estimates)
     value, low, high, stderr = (metric.scale * x for x in estimate)
     return Mean(value, sum(map(len, scores)), low, high, stderr=stderr)
@@ -87,7 +85,7 @@ def mean_over_questions(metric: Metric, result: Result) -> Mean:
 
 def difference_over_questions(metric: Metric, result: Result, reference: Result) -> Mean:
     scores = question_scores(metric, result)
-    tests = [*map(statistics.difference, scores, question_scores(metric, reference))]
+    tests = [*map(statistics.difference, scores, question_scores(metric, reference), strict=True)]
     test = tests[0] if len(tests) == 1 else statistics.mean_difference(tests)
     value, low, high = (metric.scale * x for x in (test.value, test.low, test.high))
     return Mean(value, sum(map(len, scores)), low, high, p=test.p_value)
