@@ -419,7 +419,7 @@
 - [a user's baseline counts responses that pods drops, select_and_weigh, "mask_of(indices, len(rollouts))", "~rollouts.excluded", tests/rollouts/plain/test_own_loop.py -k gradients]
 - [a user's loop trains on stale pilots, pilot_reuse, "getattr(data, 'has_plain_training', False)", "False", tests/rollouts/plain/test_own_loop.py -k every_sampler]
 - [a user's resumed loop loses its pilots, PlainSteps.open, "self.stream.load_state_dict(saved)\nself.mismatch.first = saved['first_gap']", "self.mismatch.first = saved['first_gap']", tests/rollouts/plain/test_own_loop.py -k state_dict]
-- [a user's interrupted step is lost, PlainSteps.close, "self.is_open = False\nself.stream.abandon_step()", "self.is_open = False", tests/rollouts/plain/test_own_loop.py -k interrupted]
+- [a user's interrupted step is lost, PlainSteps.close, "self.stream.abandon_step()", pass, tests/rollouts/plain/test_own_loop.py -k interrupted]
 - [a user's later steps are not checked, PlainSteps.next, "self.learner.check_step(rollouts)", pass, tests/rollouts/plain/test_own_loop.py -k other_weights]
 - [pilots that train come on top of the budgets, take_prompts, "n - pilots[prompt.id]", n, tests/samplers/test_samplers.py]
 - [a step is drawn ahead that a limit leaves untrained, may_generate_ahead, self.is_within_limits(horizon), "True", tests/loop/test_staleness.py -k limit]
