@@ -62,7 +62,7 @@ def read_config(
     if path not in SIZES:
         return load_config(path, trust_remote_code, key)
     sizes = dict(zip(KEYS, SIZES[path], strict=True)) | MIXTURES.get(path, {})
-    family = sizes.pop("model_type")
+    family = str(sizes.pop("model_type"))
     if path in TOWERS:
         is_tied = sizes["tie_word_embeddings"]
         sizes = {

@@ -432,7 +432,8 @@ def table_rollouts(
     if "turns" in names:
         check_turns(path, table)
     group_of = {prompt_id: group for group, prompt_id in enumerate(prompts)}
-    values = {"policy_version": 0} | read_fields(table) | {"rollout_step": rollout_step}
+    values: dict[str, Any] = {"policy_version": 0, **read_fields(table)}
+    values["rollout_step"] = rollout_step
     return Rollouts(
         prompts=list(prompts.values()),
         group_ids=torch.tensor([group_of[row["prompt_id"]] for row in rows], dtype=torch.long),

@@ -166,7 +166,8 @@ class ToolFormat:
             log.info(message)
 
     def _render(self, messages: Sequence[Mapping[str, Any]], opens_answer: bool) -> str:
-        options = {"add_generation_prompt": opens_answer, "tokenize": False} | self.options
+        options: dict[str, Any] = {"add_generation_prompt": opens_answer, "tokenize": False}
+        options |= self.options
         return str(self.tokenizer.apply_chat_template([dict(m) for m in messages], **options))
 
     def parse(self, text: str) -> list[Call]:

@@ -623,10 +623,10 @@ def on_first_rank[T](function: Callable[[], T]) -> T:
             result = function()
         except UserError as error:
             result = error
-    (result, *_) = all_gather(result)
-    if isinstance(result, UserError):
-        raise result
-    return result
+    shared: T | UserError = all_gather(result)[0]
+    if isinstance(shared, UserError):
+        raise shared
+    return shared
 
 
 def answer_prompts(rollouts: Rollouts, tokenizer: PreTrainedTokenizerBase) -> list[Prompt]:

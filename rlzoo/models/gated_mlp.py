@@ -5,7 +5,7 @@ dense layer's activations, and gives the same results.
 """
 
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
@@ -40,14 +40,11 @@ def is_llama_mlp(module: nn.Module) -> bool:
 
 def gated_mlp(mlp: Any, x: Tensor) -> Tensor:
     """Replaces the `forward` of Llama's MLP."""
-    output: Tensor
     # A decoding step is so small that calling a compiled function takes longer than it saves.
     if x.shape[-2:-1] == (1,) and not torch.is_grad_enabled():
-        output = type(mlp).forward(mlp, x)
-    else:
-        activation = GatedActivation.apply(mlp.gate_proj(x), mlp.up_proj(x))  # type: ignore[no-untyped-call]
-        output = mlp.down_proj(activation)
-    return output
+        return cast(Tensor, type(mlp).forward(mlp, x))
+    activation = GatedActivation.apply(mlp.gate_proj(x), mlp.up_proj(x))  # type: ignore[no-untyped-call]
+    return cast(Tensor, mlp.down_proj(activation))
 
 
 class GatedActivation(torch.autograd.Function):

@@ -598,7 +598,8 @@ def make_part(name: str, part: Any) -> Part:
     node = part if isinstance(part, dict) else plain_value(part)
     # Pass plain lists and dicts, because the reward's code may not handle OmegaConf containers.
     node = {"_convert_": "all"} | node
-    settings = {key: node.pop(key) for key in ("weight", "seconds", "by_group") if key in node}
+    own_keys = ("weight", "seconds", "by_group")
+    settings: dict[str, Any] = {key: node.pop(key) for key in own_keys if key in node}
     return Part(make_reward(node), **settings)
 
 

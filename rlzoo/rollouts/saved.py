@@ -26,4 +26,5 @@ def restore_rollouts(state: dict[str, Any], prompts: Sequence[Prompt]) -> Rollou
     state = move_data_to_device(state, torch.device("cpu"))
     values = {name: FIELDS[name].load(saved) for name, saved in state.items() if saved is not None}
     by_id = {prompt.id: prompt for prompt in prompts}
-    return Rollouts(**values | {"prompts": [by_id[i] for i in state["prompts"]]})
+    values["prompts"] = [by_id[i] for i in state["prompts"]]
+    return Rollouts(**values)

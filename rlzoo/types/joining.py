@@ -23,11 +23,12 @@ def join_rollouts[AnyRollouts: RolloutFields](
         group_ids: [N] index of each response's prompt in `prompts`.
     """
     sizes = [part.sizes for part in parts]
-    values = {
+    values: dict[str, Any] = {
         name: declared.join([getattr(part, name) for part in parts], sizes)
         for name, declared in FIELDS.items()
     }
-    return replace(parts[-1], **values | {"prompts": prompts, "group_ids": group_ids})
+    values.update(prompts=prompts, group_ids=group_ids)
+    return replace(parts[-1], **values)
 
 
 def merge_groups[AnyRollouts: RolloutFields](parts: Sequence[AnyRollouts]) -> AnyRollouts:

@@ -108,7 +108,7 @@ def job_name(number: int, overrides: str) -> str:
 
     If they are not a valid folder name, they are cleaned up and prefixed with the job's number.
     """
-    overrides = without_passwords(overrides)
+    overrides = str(without_passwords(overrides))
     if overrides and "/" not in overrides and len(overrides.encode()) <= MAX_JOB_NAME:
         return overrides
     varied = overrides.replace("/", "-").encode()[:MAX_JOB_NAME].decode(errors="ignore")

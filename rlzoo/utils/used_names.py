@@ -70,7 +70,7 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 def attributes_of_self(code: CodeType) -> Iterator[str]:
     for load, read in pairwise(dis.get_instructions(code)):
-        # Since Python 3.13, one bytecode instruction may load two variables.
+        # One bytecode instruction may load two variables.
         variable = load.argval[-1:] if isinstance(load.argval, tuple) else (load.argval,)
         if variable == ("self",) and read.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             yield read.argval

@@ -15,7 +15,7 @@ def test_reward_may_be_annotated_with_an_undefined_name():
         return [float(text == "7") for text in completions]
 
     prompts = [Prompt(id="0", question="3 + 4", answer="7")] * 2
-    scores = as_reward(is_seven).score(prompts, ["7", "8"], [False, False])
+    scores = as_reward(is_seven)(prompts, ["7", "8"], [False, False])
     assert scores.rewards.tolist() == [1.0, 0.0]
 
 

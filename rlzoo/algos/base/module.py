@@ -481,7 +481,8 @@ class PolicyModule(lightning.LightningModule):
         if metrics is not None and metrics.is_active:
             metrics.record(name, value, **settings)
         elif metrics is not None and metrics.has_rows and has_logger:
-            super().log(name, value, **settings | {"logger": False})
+            without_logger: dict[str, Any] = settings | {"logger": False}
+            super().log(name, value, **without_logger)
             metrics.hook_values.record(self, name, value, settings)
         else:
             super().log(name, value, **settings)
@@ -494,7 +495,7 @@ class PolicyModule(lightning.LightningModule):
         self._restore_weights()
         self.frozen.prepare_fit(self.trainer)
         for model in self.frozen.values():
-            model.to(self.device)  # type: ignore[arg-type]
+            model.to(self.device)
         self._switch_bfloat16_norms()
         if self.device.type == "cpu" and is_wide(self.policy):
             # `configure_callbacks` normally registers the end-of-run cleanup. Register it again, in

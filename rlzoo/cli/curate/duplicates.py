@@ -200,7 +200,7 @@ def exact_duplicates(rows: Dataset) -> list[str | None]:
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["prompt_id"] if len(repeated) else ()
-    for i, original in zip(repeated, originals, strict=True):
+    for i, original in zip(repeated.tolist(), originals, strict=True):
         but = "" if answers[i] == answers[first[i]] else ", with another answer"
         why[i] = f"repeats a question{but}: that of {original}"
     return why
@@ -254,7 +254,7 @@ def near_duplicates(
     repeated = np.flatnonzero(first != np.arange(len(rows)))
     why: list[str | None] = [None] * len(rows)
     originals = rows[first[repeated].tolist()]["question"] if len(repeated) else ()
-    for i, original in zip(repeated, originals, strict=True):
+    for i, original in zip(repeated.tolist(), originals, strict=True):
         why[i] = f"nearly repeats a question: {short(original)}"
     return why
 

@@ -339,7 +339,7 @@ class PassRate:
             raise UserError(
                 f"Remove {taken[0]} from curate.NAME.evaluate. The stage sets it automatically."
             )
-        settings = self.settings | fixed
+        settings: dict[str, Any] = self.settings | fixed
         overrides = [f"{key}={texts.text(value)}" for key, value in settings.items()]
         process = subprocess.run([sys.executable, "-m", "rlzoo.cli.evaluate", *overrides])
         if process.returncode:

@@ -37,7 +37,7 @@ from rlzoo.data.templates import PromptSource
 from rlzoo.declarations import Effect
 from rlzoo.errors import UserError
 from rlzoo.learning.microbatching import group_size, pack
-from rlzoo.logs.ledger import Limits
+from rlzoo.logs.limits import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
 from rlzoo.migration.component_states import add_supervised_seed

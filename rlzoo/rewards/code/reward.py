@@ -49,8 +49,8 @@ VARIABLES = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH")
 # it runs.
 SPARE_SECONDS = 5.0
 
-# Only one thread parses tests at a time. Parsing lifts Python's process-wide limit on the number of
-# digits in an integer, and `ast.parse` of Python 3.11 may fail if two threads call it at once.
+# Only one thread parses tests at a time, because parsing lifts Python's process-wide limit on the
+# number of digits in an integer.
 _parsing = threading.Lock()
 
 
