@@ -1,10 +1,10 @@
 # rlzoo with the versions of requirements/cuda.txt: see docs/installation.md.
-FROM debian:12-slim
+FROM python:3.14-slim-bookworm
 
-# Triton and PyTorch's compiler build small modules at run time, with a compiler and Python's
-# headers. CUDA's libraries come as wheels, so the image needs no CUDA toolkit.
+# Triton and PyTorch's compiler build small modules at run time, which needs a compiler.
+# CUDA's libraries come as wheels, so the image needs no CUDA toolkit.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates g++ make python3-dev python3-venv \
+    && apt-get install --yes --no-install-recommends ca-certificates g++ make \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/rlzoo

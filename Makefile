@@ -1,4 +1,4 @@
-# Two commands on a fresh machine with Python 3.11 to 3.14, or uv: `make run` and `make test`.
+# Two commands on a fresh machine with Python 3.14 or uv: `make run` and `make test`.
 #
 #   ARGS      Hydra overrides of `make run`:  make run ARGS="seed=1 run_dir=outputs/mine"
 #   PIP_ARGS  options for uv and pip, such as the index or the folder to take packages from
@@ -46,7 +46,7 @@ ADD_TO_PATH := for site in .venv/lib/python*/site-packages; do pwd -P > $$site/r
 stage = @echo "$(1)"; output=$$({ $(2); } 2>&1) || { echo "$$output" >&2; exit 1; }
 
 .PHONY: help venv run lint docs test test-slow test-all test-ci test-changed test-browser gpu-check lock lock-cuda oracles trl clean
-.PHONY: newest test-newest test-python test-editor test-like-macos test-arm
+.PHONY: newest test-newest test-editor test-like-macos test-arm
 .PHONY: test-oldest test-cuda-wheels test-dockerfile test-integrations
 
 help:
@@ -63,7 +63,6 @@ help:
 	@echo "make test-cuda-wheels [ARGS=...] install as the README says, and run on a stand-in for NVIDIA's driver"
 	@echo "make test-integrations           test the verifiers example and the recipes for Harbor and LiteLLM"
 	@echo "make test-dockerfile             run the Dockerfile's commands in a Debian root; needs root and debootstrap"
-	@echo "make test-python PYTHON=...      train, resume and export with FSDP, ZeRO-2 and vLLM in that Python"
 	@echo "make test-browser                test the pages of rlzoo report in Chromium"
 	@echo "make test-editor                 check the examples of the manual with pyright"
 	@echo "make test-like-macos             run the quick tests under an imitation of macOS"
@@ -147,7 +146,7 @@ test-like-macos: $(TEST_STAMP)
 test-arm: $(RUN_STAMP)
 	tests/platforms/emulate_arm.sh build/arm
 
-test-dockerfile:
+test-dockerfile: .venv/.created
 	tests/platforms/dockerfile_in_debootstrap.sh build/dockerfile
 
 test-slow: venv
@@ -214,18 +213,6 @@ test-cuda-wheels: venv
 	.venv/bin/python -m tests.cuda_wheels.install $(PIP_ARGS)
 	.venv/bin/python -m pytest -n 0 -v -m "" tests/cuda_wheels $(ARGS)
 
-# A copy of the checkout gets a .venv of its own, which stays for the next call.
-PYTHON_COPY = build/python-$(shell '$(PYTHON)' -c 'import platform; print(platform.python_version())')
-
-test-python:
-	$(if $(PYTHON),,$(error Name the interpreter: make test-python PYTHON=python3.13))
-	@'$(PYTHON)' --version
-	@mkdir -p $(PYTHON_COPY)
-	@find $(PYTHON_COPY) -mindepth 1 -maxdepth 1 ! -name .venv -exec rm -rf {} +
-	@git ls-files -z --cached --others --exclude-standard | tar -c --null -T - | tar -x -C $(PYTHON_COPY)
-	$(MAKE) -C $(PYTHON_COPY) venv PYTHON="$$('$(PYTHON)' -c 'import sys; print(sys.executable)')"
-	cd $(PYTHON_COPY) && .venv/bin/python -m pytest -n 0 -v -m "" tests/platforms/test_python.py
-
 # The pages of rlzoo report in a real browser: Chromium has to be on PATH.
 test-browser: venv
 	.venv/bin/python -m pip install $(PIP_ARGS) -e '.[browser]'
@@ -242,7 +229,7 @@ gpu-check: venv
 	.venv/bin/python -m rlzoo bench gpu_check $(ARGS)
 
 # Changes the pins that setup.cfg no longer allows; UPGRADE=--upgrade takes the newest versions. The
-# Python and the glibc are the oldest that work.
+# glibc is the oldest that works.
 UPGRADE ?=
 compile = .venv/bin/uv pip compile --quiet --no-annotate $(UPGRADE) $(PIP_ARGS) \
 	--python-version $(shell cat .python-version) $(WHEELS_ONLY) \
@@ -284,7 +271,6 @@ trl: build/oracles/trl/.installed
 # The libraries of docs/published_environments.md. Their pins conflict with the locks, so each has
 # an environment of its own that sees .venv's packages, as the peers do.
 INTEGRATIONS := build/integrations
-HARBOR_PYTHON ?= python3.12
 
 $(INTEGRATIONS)/%/.installed: tests/integrations/requirements/%.txt $(STAMP)
 	rm -rf $(@D) && .venv/bin/python -m venv --without-pip $(@D)
@@ -295,9 +281,9 @@ $(INTEGRATIONS)/%/.installed: tests/integrations/requirements/%.txt $(STAMP)
 
 $(INTEGRATIONS)/verifiers/.installed: examples/verifiers_env/requirements.txt
 
-# Harbor runs as a subprocess and needs a newer Python, so it shares no packages with .venv.
+# Harbor runs as a subprocess, so it shares no packages with .venv.
 $(INTEGRATIONS)/harbor/.installed: tests/integrations/requirements/harbor.txt
-	rm -rf $(@D) && $(HARBOR_PYTHON) -m venv $(@D)
+	rm -rf $(@D) && .venv/bin/python -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --no-compile -r $< $(PIP_ARGS)
 	@touch $@
 

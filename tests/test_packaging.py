@@ -12,13 +12,11 @@ from types import ModuleType
 
 import pytest
 from packaging.requirements import Requirement
-from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from tests.helpers.wheels import build_unpacked_wheel
 
 ROOT = Path(__file__).resolve().parents[1]
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")  # that are supported
 
 
 @pytest.fixture(scope="module")
@@ -85,15 +83,14 @@ def unmet(requirement: Requirement, locked: dict[str, str]) -> bool:
     return not any(requirement.specifier.contains(build, prereleases=True) for build in builds)
 
 
-def requirements_of(package: str, extras: set[str], python: str) -> list[Requirement]:
-    """What the installed `package` needs under that Python version, `extras` included."""
+def requirements_of(package: str, extras: set[str]) -> list[Requirement]:
+    """What the installed `package` needs, `extras` included."""
     requirements = [Requirement(text) for text in metadata.requires(package) or []]
-    versions = {"python_version": python, "python_full_version": f"{python}.2"}
     return [
         requirement
         for requirement in requirements
         if requirement.marker is None
-        or any(requirement.marker.evaluate({"extra": e, **versions}) for e in {"", *extras})
+        or any(requirement.marker.evaluate({"extra": e}) for e in {"", *extras})
     ]
 
 
@@ -114,8 +111,7 @@ def test_lock_meets_all_requirements(lock: str, extras: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.locked
-@pytest.mark.parametrize("python", PYTHONS)
-def test_the_lock_is_complete(check: ModuleType, python: str) -> None:
+def test_the_lock_is_complete(check: ModuleType) -> None:
     """It is installed with --no-deps, so that whatever it leaves out is missing."""
     locked = pins("cpu.txt") | pins("build.txt")
     extras = {"math-verify": {"antlr4_9_3"}, "fsspec": {"http"}}
@@ -125,26 +121,12 @@ def test_the_lock_is_complete(check: ModuleType, python: str) -> None:
     for package in pins("cpu.txt"):
         if package == "torch" and not metadata.version("torch").endswith("+cpu"):
             continue  # the CUDA build asks for libraries that a CPU lock has no use for
-        for requirement in requirements_of(package, extras.get(package, set()), python):
+        for requirement in requirements_of(package, extras.get(package, set())):
             if (package, requirement.name) in check.OVERRIDDEN:
                 continue
             if requirement.name not in left_out and unmet(requirement, locked):
                 missing.append(f"{package} needs {requirement}")
     assert missing == []
-
-
-@pytest.mark.slow
-@pytest.mark.locked
-def test_every_locked_package_allows_every_supported_python() -> None:
-    """Debian 12 has Python 3.11.2."""
-    refusing = {
-        (package, allowed)
-        for package in pins("cpu.txt")
-        if (allowed := metadata.metadata(package).get("Requires-Python"))
-        for python in ("3.11.2", *(f"{version}.0" for version in PYTHONS[1:]))
-        if not SpecifierSet(allowed).contains(python)
-    }
-    assert refusing == set()
 
 
 @pytest.mark.slow

@@ -22,6 +22,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - run: make lint PYTHON=python3.11
+          python-version-file: .python-version
+      - run: make lint
       - run: make test

@@ -2,7 +2,7 @@
 # Runs the Dockerfile's commands without Docker, in a fresh Debian root: `make test-dockerfile`.
 #   dockerfile_in_debootstrap.sh FOLDER             makes the root anew in FOLDER/root
 #   dockerfile_in_debootstrap.sh FOLDER COMMAND...  runs a command there; the checkout is /checkout
-# Run it as root in a checkout on Debian 12, with debootstrap. It writes only to FOLDER.
+# Run it as root in a checkout on Debian 12, with debootstrap and a .venv. It writes only to FOLDER.
 set -euo pipefail
 # Mounts exist only in this namespace, and end with it.
 [ -n "${HAS_OWN_MOUNTS:-}" ] || HAS_OWN_MOUNTS=1 exec unshare --mount --propagation private "$0" "$@"
@@ -24,10 +24,14 @@ mount_system() {
 }
 
 from() {
-    [ "$1" = debian:12-slim ] || { echo "This script makes Debian 12, not $1." >&2; exit 1; }
+    [ "$1" = python:3.14-slim-bookworm ] || { echo "This script cannot imitate $1." >&2; exit 1; }
     rm -rf --one-file-system "$ROOT"
     mkdir -p "$ROOT"
     debootstrap --variant=minbase bookworm "$ROOT" > "$ROOT/../debootstrap.log"
+    # The interpreter that made .venv stands in for the image's.
+    python=$(.venv/bin/python -c 'import os, sys; print(os.path.realpath(sys.base_prefix))')
+    cp -a --parents "$python" "$ROOT"
+    ln -s "$python/bin/python3.14" "$ROOT/usr/local/bin/python3.14"
     # The root reaches the package indexes as this machine does.
     rm "$ROOT/etc/apt/sources.list"
     for path in /etc/{apt/sources.list.d/debian.sources,hosts,pip.conf} /usr/local/share/ca-certificates; do

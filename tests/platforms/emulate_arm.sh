@@ -7,11 +7,13 @@ UV=${UV:-.venv/bin/uv}
 D=$(realpath -m "$1")
 mkdir -p "$D"/{apt/lists/partial,apt/archives/partial,root,venv/bin}
 touch "$D/apt/status"
+# Debian 12 has no Python 3.14, so the emulated system's packages come from Debian 14.
+sed '/^$/q' /etc/apt/sources.list.d/debian.sources | sed 's/^Suites:.*/Suites: forky/' > "$D/apt/arm.sources"
 apt=(apt-get -qq -o APT::Architecture=arm64 -o APT::Architectures=arm64 -o Dir::State="$D/apt"
     -o Dir::State::status="$D/apt/status" -o Dir::Cache="$D/apt" -o Dir::Etc::sourceparts=-
-    -o Dir::Etc::sourcelist=/etc/apt/sources.list.d/debian.sources)
+    -o Dir::Etc::sourcelist="$D/apt/arm.sources")
 "${apt[@]}" update
-"${apt[@]}" install --download-only --no-install-recommends python3.11 libstdc++6 libgomp1 libnuma1
+"${apt[@]}" install --download-only --no-install-recommends python3.14 libstdc++6 libgomp1 libnuma1
 for deb in "$D"/apt/archives/*.deb; do dpkg-deb -x "$deb" "$D/root"; done
 (cd "$D" && rm -f qemu-user-static_*.deb && apt-get -qq download qemu-user-static &&  # unpacked: installing it registers binfmt
     dpkg-deb --fsys-tarfile qemu-user-static_*.deb | tar x ./usr/bin/qemu-aarch64-static)
@@ -33,18 +35,18 @@ echo "include-system-site-packages = false" >> "$D/venv/pyvenv.cfg"
 cat > "$D/venv/bin/python" <<END
 #!/bin/sh
 exec "$D/usr/bin/qemu-aarch64-static" -cpu "\${QEMU_CPU:-neoverse-n1}" -L "$D/root" \\
-    -0 "$D/venv/bin/python" "$D/root/usr/bin/python3.11" "\$@"
+    -0 "$D/venv/bin/python" "$D/root/usr/bin/python3.14" "\$@"
 END
 chmod +x "$D/venv/bin/python"
 
 # PyPI's aarch64 torch is a CUDA build, which brings libraries that cpu.txt does not name.
-"$UV" pip install --quiet --python python3.11 --python-platform aarch64-manylinux_2_36 \
-    --target "$D/venv/lib/python3.11/site-packages" --constraints requirements/cpu.txt -e .
+"$UV" pip install --quiet --python .venv --python-platform aarch64-manylinux_2_36 \
+    --target "$D/venv/lib/python3.14/site-packages" --constraints requirements/cpu.txt -e .
 
 # Compiling is slow under qemu: the host compiles the modules that its own runs have imported.
-(cd "${UV%/bin/uv}" && find lib -name '*.cpython-311.pyc') |
-    sed "s|__pycache__/||; s|cpython-311.pyc$|py|; s|^|$D/venv/|" |
-    python3.11 -m compileall -qq -i - "$D/root/usr/lib/python3.11" > /dev/null || true
+(cd "${UV%/bin/uv}" && find lib -name '*.cpython-314.pyc') |
+    sed "s|__pycache__/||; s|cpython-314.pyc$|py|; s|^|$D/venv/|" |
+    .venv/bin/python -m compileall -qq -i - "$D/root/usr/lib/python3.14" > /dev/null || true
 
 run=("$D/venv/bin/python" -m rlzoo.run algo=grpo sampler=gvm run_dir="$D/run" report=false
     responses_per_step=32 prompts_per_epoch=4 num_val=4 val_responses=1 max_response_tokens=24)

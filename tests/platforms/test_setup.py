@@ -14,29 +14,24 @@ from tests.helpers.doc_pages import ROOT
 PYTHON = """#!/bin/sh
 if [ "$1" = -m ]; then echo "made by ${{0#*/on_path/}}"; exit; fi
 exec "{python}" -S -c "import sys; sys.version_info = (3, {minor}, 0)
-import sysconfig; sysconfig.get_path = lambda _: '${{0%/*}}'; sys.base_prefix = '{prefix}'
 sys.modules['ensurepip'] = {ensurepip}; $2"
 """
 UV = '#!/bin/sh\necho "made by uv $*"\n'
 
 
-def python(minor: int, has_venv: bool = True, prefix: str = "/pyenv") -> str:
+def python(minor: int, has_venv: bool = True) -> str:
     ensurepip = "sys" if has_venv else None
-    return PYTHON.format(python=sys.executable, minor=minor, ensurepip=ensurepip, prefix=prefix)
+    return PYTHON.format(python=sys.executable, minor=minor, ensurepip=ensurepip)
 
 
-PYENV_FIRST = {"python3.11": python(11), "usr/python3.11": python(11, prefix="/usr")}
 MACHINES = {  # the programs on PATH, the variable PYTHON, and the output
-    "beside an older one": ({"python3": python(10), "python3.12": python(12)}, "", "by python3.12"),
-    "named": ({"python3.11": python(11), "mine": python(14)}, "mine", "by mine"),
-    "named and old": ({"mine": python(9), "uv": UV}, "mine", "PYTHON=mine is not"),
-    "the system's": (PYENV_FIRST | {"usr/Python.h": ""}, "", "by usr/python3.11"),
-    "the system's without headers": (PYENV_FIRST, "", "by python3.11"),
-    "named beside the system's": (PYENV_FIRST | {"usr/Python.h": ""}, "python3.11", "by python3"),
-    "too new": ({"python3": python(15)}, "", "needs Python 3.11 to 3.14"),
+    "beside a newer one": ({"python3": python(15), "python3.14": python(14)}, "", "by python3.14"),
+    "named": ({"python3.14": python(14), "mine": python(14)}, "mine", "by mine"),
+    "named and old": ({"mine": python(13), "uv": UV}, "mine", "PYTHON=mine is not"),
+    "too new": ({"python3": python(15)}, "", "needs Python 3.14"),
     "only uv": ({"uv": UV}, "", "by uv"),
-    "no venv": ({"python3": python(12, False)}, "", "python3-venv"),
-    "no venv but uv": ({"python3": python(12, False), "uv": UV}, "", "by uv"),
+    "no venv": ({"python3": python(14, False)}, "", "python3-venv"),
+    "no venv but uv": ({"python3": python(14, False), "uv": UV}, "", "by uv"),
 }
 
 
@@ -45,12 +40,12 @@ MACHINES = {  # the programs on PATH, the variable PYTHON, and the output
 def test_a_suitable_python_makes_the_environment(machine, tmp_path):
     programs, chosen, expected = MACHINES[machine]
     folder = tmp_path / "on_path"
-    (folder / "usr").mkdir(parents=True)
+    folder.mkdir()
     for name, text in programs.items():
         (folder / name).write_text(text)
         (folder / name).chmod(0o755)
     command = [shutil.which("bash"), ROOT / "requirements/create_venv.sh", chosen]
-    variables = os.environ | {"PATH": f"{folder}:{folder / 'usr'}"}
+    variables = os.environ | {"PATH": str(folder)}
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert expected in done.stdout + done.stderr
     assert (done.returncode == 0) == expected.startswith("by ")
