@@ -15,10 +15,22 @@ from typing import Any
 REFERENCE = "${oc.env:"
 # Replaces the password of a URL.
 MASK = "***"
-# A web address may have a token in place of the user's name and password.
-TOKEN_START = r"""https?://(?=[^\s/:@'",]+@)"""
 INTERPOLATION = r"\$\W?\{[^{}]*\}"
-PASSWORD = re.compile(rf"(://(?:{INTERPOLATION}|[^\s/:@${{}}])*:|{TOKEN_START})([^\s/]+)(?=@)")
+# In both patterns, the second group is the password.
+IN_AUTHORITY = re.compile(
+    rf"""
+    (
+        https?://(?=[^\s/:@?'",]+:?@)  # A token may replace the user's name and password.
+        | ://(?:{INTERPOLATION}|[^\s/:?\[${{}}])*+:  # The user's name may be an email address.
+        (?!(?:\d+|{INTERPOLATION})(?:[/'"]|\?\w+=|,\w+://))  # After a host, this is the port.
+    )
+    ([^\s@]*+[^\s/]*)  # Database clients accept an unescaped / or @ in a password.
+    (?=@(?!sha256:))  # docker://IMAGE:TAG@sha256:DIGEST has no password.
+    """,
+    re.VERBOSE,
+)
+IN_QUERY = re.compile(r"""([?&]password=)([^\s&'"]+)""")
+PASSWORDS = (IN_AUTHORITY, IN_QUERY)
 # Shorter values, such as "1" or "train", would also match ordinary words of a message.
 MIN_LENGTH = 8
 
@@ -33,7 +45,10 @@ def without_passwords(value: Any) -> Any:
         return {name: without_passwords(item) for name, item in value.items()}
     if type(value) in (list, tuple):
         return type(value)(map(without_passwords, value))
-    return PASSWORD.sub(mask_password, value) if isinstance(value, str) else value
+    if isinstance(value, str):
+        for pattern in PASSWORDS:
+            value = pattern.sub(mask_password, value)
+    return value
 
 
 def has_password(value: Any) -> bool:
@@ -43,7 +58,8 @@ def has_password(value: Any) -> bool:
 
 
 def mask_password(match: re.Match[str]) -> str:
-    return match[0] if re.fullmatch(INTERPOLATION, match[2]) else match[1] + MASK
+    is_secret = match[2] and not re.fullmatch(INTERPOLATION, match[2])
+    return match[1] + MASK if is_secret else match[0]
 
 
 def is_withheld(value: Any) -> bool:
@@ -59,7 +75,7 @@ def is_reference(text: str) -> bool:
 
 
 def is_masked(text: str) -> bool:
-    return any(match[2] == MASK for match in PASSWORD.finditer(text))
+    return any(match[2] == MASK for pattern in PASSWORDS for match in pattern.finditer(text))
 
 
 def hide_variables(names: Iterable[str]) -> None:
@@ -73,7 +89,7 @@ def redact(text: str) -> str:
     """Returns a message without the passwords of URLs and the values of secret variables."""
     for value in sorted(_variables, key=len, reverse=True):
         text = text.replace(value, f"<{_variables[value]}>")
-    return PASSWORD.sub(mask_password, text)
+    return str(without_passwords(text))
 
 
 @contextmanager

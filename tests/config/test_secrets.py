@@ -11,7 +11,7 @@ from rlzoo.errors import UserError, one_line
 from rlzoo.logs.shared_settings import shared_settings
 from rlzoo.records.comparison import compare, uncompared_keys
 from rlzoo.records.record import Record
-from rlzoo.redaction import redacted_logs, without_passwords
+from rlzoo.redaction import is_masked, redacted_logs, without_passwords
 from rlzoo.rewards.judges.judge import Judge
 
 KEY = "sk-made-up-5d0c7e11"
@@ -86,11 +86,35 @@ def test_reference_survives_the_conversion_of_its_value():
         ("https://token@host/x", "https://***@host/x"),
         ("a=[http://one:1,http://me:pw@two]", "a=[http://one:1,http://me:***@two]"),
         ("https://${oc.env:USER}:pw@host", "https://${oc.env:USER}:***@host"),
-        *[(x, x) for x in ("http://host:80/a@b", "hf://datasets/a/b@main", "ssh://git@host")],
+        ("https://token:@host", "https://***@host"),
+        ("postgresql://me:a/b+c=@host/db", "postgresql://me:***@host/db"),
+        ("postgresql://me:1234@host/db", "postgresql://me:***@host/db"),
+        ("smtp://me@example.org:pw@host:25", "smtp://me@example.org:***@host:25"),
+        ("redis://host?db=1&password=pw&ssl=1", "redis://host?db=1&password=***&ssl=1"),
     ],
 )
 def test_password_of_a_url_is_masked(text, expected):
-    assert without_passwords(text) == expected
+    assert without_passwords(text) == expected == without_passwords(expected)
+    assert is_masked(expected) and not is_masked(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "http://host:80/a@b",
+        "http://[::1]:80/a@b",
+        "http://host:${port}/a@b",
+        "http://host:80?mailto=me@example.org",
+        "https://host?mailto=me@example.org",
+        '{"url":"http://host:80","user":"me@example.org"}',
+        "hf://datasets/a/b@main",
+        "ssh://git@host:22/a@main",
+        "docker://python:3.14@sha256:0f3a",
+        "postgresql://me:@host",
+    ],
+)
+def test_url_without_a_password_is_kept(text):
+    assert without_passwords(text) == text
 
 
 def test_prompt_text_keeps_its_url():
