@@ -41,7 +41,8 @@ from rlzoo.config.source_overrides import with_sources_listed
 from rlzoo.config.texts import text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
-from rlzoo.migration.settings import migrate_settings
+from rlzoo.migration import SCHEMA_KEY
+from rlzoo.migration.settings import migrate_defaults, migrate_settings
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.records.effects import REWARDS
 from rlzoo.rewards.correctness_source import deciding_parts
@@ -274,7 +275,9 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
     config.yaml of a run has whole nodes, which replace those in conf/. Its `run_dir` is left out.
     """
     settings = read_settings(file)
+    schema = settings.pop(SCHEMA_KEY, None)
     if all(is_node(settings.get(x)) for x in ("algo", "model", "trainer")):
+        migrate_defaults(settings, schema)
         return with_saved_settings(repeated_settings(settings, file.expanduser()), arguments)
     settings = locate_inputs(with_sources_listed(settings), file.expanduser().parent)
     locate_modules(settings, file.expanduser())

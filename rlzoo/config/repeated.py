@@ -12,7 +12,14 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
-from rlzoo.config.secrets import STORED, dotted, positions, with_references, written_settings
+from rlzoo.config.secrets import (
+    STORED,
+    Position,
+    dotted,
+    positions,
+    with_references,
+    written_settings,
+)
 from rlzoo.config.settings import Settings
 from rlzoo.config.texts import text
 from rlzoo.errors import UserError
@@ -24,6 +31,7 @@ TRUST = "model.trust_remote_code"
 GUARDED = {
     "trust_remote_code": False,
     "address": None,
+    "addresses": [],
     "api_key_variable": None,
     "isolation": "full",
 }
@@ -52,6 +60,11 @@ class NotRepeated(UserError):
 
 def is_guarded(name: Any, value: Any) -> bool:
     return name in GUARDED and value not in (None, GUARDED[name])
+
+
+def argument_name(position: Position) -> str:
+    """Returns the last name in a position, which may end with list indices or a dotted key."""
+    return next(x for x in reversed(position) if isinstance(x, str)).rpartition(".")[2]
 
 
 def as_overrides(repeated: Mapping[str, Any]) -> list[str]:
@@ -103,7 +116,7 @@ def check_repeated_arguments(stored: Mapping[str, Any], given: Mapping[str, Any]
         str(position[0]): stored[position[0]]
         for position, value in positions(stored)
         if position[0] not in given
-        if is_guarded(str(position[-1]).rpartition(".")[2], value) or is_withheld(value)
+        if is_guarded(argument_name(position), value) or is_withheld(value)
     }
     if missing:
         raise UserError(

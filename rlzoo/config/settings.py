@@ -10,6 +10,8 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from rlzoo.migration import SCHEMA, SCHEMA_KEY
+
 Settings = DictConfig
 
 
@@ -44,6 +46,9 @@ def editable_copy(cfg: Settings) -> Settings:
     return editable
 
 
-def to_yaml(settings: Mapping[str, Any]) -> str:
-    """Returns settings as YAML for `--config`. Unlike PyYAML, it quotes strings such as "1e5"."""
-    return OmegaConf.to_yaml(settings)
+def to_yaml(settings: dict[str, Any]) -> str:
+    """Returns settings as YAML for `--config`, followed by the number of their format.
+
+    Unlike PyYAML, it quotes strings such as "1e5".
+    """
+    return OmegaConf.to_yaml({**settings, SCHEMA_KEY: SCHEMA})

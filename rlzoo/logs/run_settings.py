@@ -17,7 +17,8 @@ from typing import Any
 import yaml
 
 from rlzoo.errors import UserError, one_line
-from rlzoo.migration.settings import migrate_settings
+from rlzoo.migration import SCHEMA_KEY
+from rlzoo.migration.settings import migrate_defaults, migrate_settings
 from rlzoo.utils.plain_values import ESCAPED
 
 # These settings control how a process starts, such as from which checkpoint. They are not training
@@ -74,7 +75,9 @@ def read_settings(file: Path) -> dict[str, Any]:
         content = parse_yaml(file.read_bytes())
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         raise damaged(file, one_line(error)) from error
-    return stored_settings(content, file)
+    settings = stored_settings(content, file)
+    migrate_defaults(settings, settings.pop(SCHEMA_KEY, None))
+    return settings
 
 
 @functools.lru_cache(maxsize=8)

@@ -4,7 +4,13 @@ import copy
 from collections.abc import Mapping
 from typing import Any
 
-from rlzoo.migration.settings import class_name, migrate_settings, node_at, nodes_in
+from rlzoo.migration.settings import (
+    class_name,
+    migrate_defaults,
+    migrate_settings,
+    node_at,
+    nodes_in,
+)
 
 Fields = dict[str, Any]
 
@@ -37,6 +43,8 @@ def migrate_record(record: Fields) -> list[str]:
     """
     settings = record.get("settings") or {}
     changes = migrate_settings(settings) + migrate_settings(record.get("config") or {})
+    for config in (settings, record.get("config") or {}):
+        migrate_defaults(config, record.get("schema"))
     for node in nodes_in(settings):
         if class_name(node) in VERIFIERS:
             node.setdefault("rounded_references", False)

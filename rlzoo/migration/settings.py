@@ -63,7 +63,6 @@ def migrate_settings(config: Node) -> list[str]:
     wrap_math_reward(config)
     merge_sampler(config)
     move_keys(config)
-    unset_default_judge_key(config)
     add_missing_settings(config)
     return [] if parsers <= {LAST_PARSER} else [OTHER_PARSER]
 
@@ -76,11 +75,13 @@ def pop_parser_version(node: Node) -> Any:
     return node.pop("parser_version", implied)
 
 
-def unset_default_judge_key(config: Node) -> None:
-    """Unsets a judge's `api_key_variable: OPENAI_API_KEY`, the default up to rlzoo 0.11.0."""
-    model = node_at(config, "model")
-    # Later runs have `model.ignore_adapter`, and name the variable only if their user did.
-    if model is None or "ignore_adapter" in model:
+def migrate_defaults(config: Node, schema: Any) -> None:
+    """Unsets a judge's `api_key_variable: OPENAI_API_KEY` if it was the default, as up to 0.11.0.
+
+    Args:
+        schema: the number that was stored with the settings, or None if there is none.
+    """
+    if schema:
         return
     for parent in nodes_in(config):
         for name, node in parent.items():

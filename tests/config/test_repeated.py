@@ -9,11 +9,14 @@ import yaml
 
 import rlzoo
 from rlzoo.cli.evaluate import configuration
+from rlzoo.config.config_file import expand_config_file
 from rlzoo.config.import_guard import StoredRun, parse_with_untrusted
 from rlzoo.config.repeated import NotRepeated, check_repeated_arguments, repeated_in_evaluation
+from rlzoo.config.settings import to_yaml
 from rlzoo.errors import UserError
-from rlzoo.logs.run_settings import stored_settings
-from rlzoo.utils.conf_folder import conf_dir
+from rlzoo.logs.run_settings import read_settings
+from rlzoo.migration import SCHEMA, SCHEMA_KEY
+from rlzoo.migration.records import migrated_record
 
 JUDGE = {"_target_": "rlzoo.rewards.judges.judge.Judge", "address": "http://127.0.0.1:1/v1"}
 OWN = {"_target_": f"{__name__}.graded"}
@@ -79,14 +82,27 @@ def test_checkpoint_of_a_data_module_chooses_no_judge():
     check_repeated_arguments(stored, stored)
 
 
+def test_checkpoint_of_a_data_module_chooses_no_inference_server():
+    stored = {"engine": "vllm_server", "engine.addresses": ["127.0.0.1:1"]}
+    with pytest.raises(UserError, match="load_from_checkpoint.*engine.addresses"):
+        check_repeated_arguments(stored, {})
+    check_repeated_arguments(stored | {"engine.addresses": []}, {})
+
+
 @pytest.mark.parametrize("target", [JUDGE["_target_"], "mine.Grader"])
 @pytest.mark.parametrize("variable", ["OPENAI_API_KEY", "JUDGE_KEY"])
-def test_former_default_key_variable_counts_as_unset(target, variable):
-    def migrated(model):
-        judge = JUDGE | {"_target_": target, "api_key_variable": variable}
-        settings = stored_settings({"model": model, "reward": {"parts": {"judge": judge}}}, "")
-        return settings["reward"]["parts"]["judge"]["api_key_variable"]
-
-    assert migrated({"path": "tiny"}) == (None if variable == "OPENAI_API_KEY" else variable)
-    for file in ("model/hf.yaml", "model/tiny.yaml"):
-        assert migrated(yaml.safe_load((conf_dir() / file).read_text())["model"]) == variable
+@pytest.mark.parametrize("is_old", [False, True])
+def test_former_default_key_variable_counts_as_unset(target, variable, is_old, tmp_path):
+    """The settings alone don't tell their age, since `--config` copies those of an old run."""
+    judge = JUDGE | {"_target_": target, "api_key_variable": variable}
+    settings = {name: {"_target_": "mine.Class"} for name in ("algo", "model", "trainer")}
+    settings["reward"] = {"parts": {"judge": judge}}
+    expected = None if is_old and variable == "OPENAI_API_KEY" else variable
+    file = tmp_path / "config.yaml"
+    file.write_text(yaml.safe_dump(settings) if is_old else to_yaml(settings))
+    record = migrated_record({"config": settings} | ({} if is_old else {"schema": SCHEMA}))
+    for read in (read_settings(file), record["config"]):
+        assert read.keys() == settings.keys()
+        assert read["reward"]["parts"]["judge"]["api_key_variable"] == expected
+    overrides = str(expand_config_file(["--config", str(file)]))
+    assert (variable in overrides) == bool(expected) and SCHEMA_KEY not in overrides

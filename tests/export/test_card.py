@@ -11,6 +11,7 @@ from rlzoo.export import model_card, run_config, write_card
 from rlzoo.export.card import summary_at
 from rlzoo.logs.loggers import AVG, restart_columns
 from rlzoo.logs.run_settings import escaped
+from rlzoo.migration import SCHEMA, SCHEMA_KEY
 from rlzoo.models.loading import TINY
 
 SETTINGS = {
@@ -30,7 +31,7 @@ def test_card_names_the_run_and_its_settings_are_read_back(kind, tmp_path):
     assert "| data | sums, poems |" in card
     assert "| training responses | 1,200 |" in card
     assert "| sampler |" not in card
-    assert OmegaConf.load(tmp_path / "rlzoo_config.yaml") == SETTINGS
+    assert OmegaConf.load(tmp_path / "rlzoo_config.yaml") == SETTINGS | {SCHEMA_KEY: SCHEMA}
 
 
 @pytest.mark.slow
