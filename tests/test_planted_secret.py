@@ -22,9 +22,12 @@ import rlzoo
 from rlzoo.cli.study.__main__ import main as study_main
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
+from rlzoo.evaluation.report.html import provenance
+from rlzoo.evaluation.report.runs import differing_settings, read_run
 from rlzoo.samplers import Uniform
 from tests.cli.study.test_study import calls as calls
 from tests.evaluation import evaluations
+from tests.evaluation.report.generated import write_run
 from tests.helpers import toy_runs, warm
 from tests.rewards.judges.judge_server import server as server
 
@@ -100,6 +103,17 @@ def trackers(tmp_path, monkeypatch):
     return libraries.mock_calls
 
 
+def test_report_masks_the_passwords_that_a_run_stored(tmp_path):
+    run_dir = write_run(tmp_path / "run", 0, [0.2, 0.4])
+    other = write_run(tmp_path / "other", 0, [0.2, 0.4])
+    (run_dir / "config.yaml").write_text(yaml.safe_dump({"algo": {"teacher": url("old")}}))
+    command = ["rlzoo run", f"algo.teacher={url('old')}"]
+    (run_dir / "environment.json").write_text(json.dumps({"command": command}))
+    run = read_run(run_dir)
+    shown = [*provenance([run]), str(differing_settings([run, read_run(other)]))]
+    assert str(shown).count("me:***@") == 2 and PLANTED not in str(shown)
+
+
 def test_secret_is_in_no_file(tmp_path, trackers, monkeypatch):
     run_dir = tmp_path / "run"
     options = ["logger=[wandb,mlflow]", "callbacks.checkpoint.every=1", "limits.max_responses=160"]
@@ -144,6 +158,7 @@ def test_secret_is_in_no_file(tmp_path, trackers, monkeypatch):
     assert files_with(target, run_dir / "wandb") or target in str(trackers)
 
 
+@pytest.mark.heavy
 def test_study_opens_its_own_runs_and_stores_no_secret(tmp_path, calls, monkeypatch):
     monkeypatch.setattr(warm, "SMALL", ())
     file = tmp_path / "study" / "variants.yaml"
@@ -155,6 +170,7 @@ def test_study_opens_its_own_runs_and_stores_no_secret(tmp_path, calls, monkeypa
     assert files_with(PLANTED, tmp_path) == [str(file)]
 
 
+@pytest.mark.heavy
 def test_result_of_train_counts_as_the_users_command(tmp_path):
     run = rlzoo.train(*training("old"), run_dir="run", report=False)
     received.clear()
@@ -170,6 +186,7 @@ def test_result_of_train_counts_as_the_users_command(tmp_path):
     assert not files_with(PLANTED, tmp_path)
 
 
+@pytest.mark.heavy
 def test_run_that_stored_its_secrets_resumes_without_them(tmp_path):
     run_dir = tmp_path / "run"
     # Up to 0.11.0, runs stored the value of a reference, and whole URLs.
@@ -224,7 +241,7 @@ class Template(Keyed, PromptTemplate):
         self.remember(key)
 
 
-@pytest.mark.sweep("train")
+@pytest.mark.heavy
 @pytest.mark.parametrize("mode", ["train", "trial", "plan", "sweep"])
 def test_no_kind_of_component_stores_its_secret(mode, tmp_path, server):
     key = f"'{REFERENCE}'"

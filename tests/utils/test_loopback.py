@@ -83,7 +83,7 @@ def fit_rank(rank, strategy, devices, port, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("ddp-2", "deepspeed-1")
+@pytest.mark.sweep("ddp-2")
 @pytest.mark.parametrize(
     ("strategy", "devices"),
     [

@@ -27,6 +27,7 @@ from rlzoo.logs.part_settings import PART_KEY, part_settings
 from rlzoo.logs.run_settings import latest_settings
 from rlzoo.logs.scores import ScoreHistory, score_history
 from rlzoo.logs.status import has_ended, read_json, read_summary
+from rlzoo.redaction import without_passwords
 from rlzoo.utils import parquet
 from rlzoo.utils.plain_values import leaves
 
@@ -245,8 +246,8 @@ def read_run(folder: Path) -> Run:
     config = latest_settings(folder)
     return Run(
         folder,
-        dict(leaves(config)),
-        read_json(folder / "environment.json"),
+        without_passwords(dict(leaves(config))),
+        without_passwords(read_json(folder / "environment.json")),
         read_summary(folder) if has_ended(folder) else {},
         {
             name: [x if math.isfinite(x) else None for x in values.tolist()]
