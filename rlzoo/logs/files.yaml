@@ -29,7 +29,7 @@ Run directory:
       pilot rollouts and validation (`token_fate`), and [how many prompts trained, and how
       often](output.md#see-which-prompts-trained) (`prompts`)
     status.json: the [progress and state](output.md#follow-a-running-job) of the run
-    config.yaml: all settings; `rlzoo run --config` repeats the run from it
+    config.yaml: all settings, and the number of their format (`rlzoo_schema`); `rlzoo run --config` repeats the run from it
     environment.json: >-
       package versions, rlzoo's commit, devices and command. For a branch of another run, `fork`
       names the checkpoint that it started from. `staleness_obstacle` says why a run cannot have
