@@ -28,7 +28,7 @@ from rlzoo.utils.plain_values import leaves
 
 TRUST = "model.trust_remote_code"
 # Maps each argument that the user has to repeat to the value that needs no permission.
-GUARDED = {
+GUARDED: dict[str, Any] = {
     "trust_remote_code": False,
     "address": None,
     "addresses": [],
