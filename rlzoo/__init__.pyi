@@ -28,6 +28,7 @@ from rlzoo.config.assembly.rewards import as_reward as as_reward
 from rlzoo.datamodule import RolloutDataModule as RolloutDataModule
 from rlzoo.learning.accuracy import AvgAtK as AvgAtK
 from rlzoo.learning.accuracy import PassAtK as PassAtK
+from rlzoo.loop.plain.microbatches import microbatched_loss as microbatched_loss
 from rlzoo.rewards.incentives.runs import why as why
 from rlzoo.rewards.single_response import per_response as per_response
 from rlzoo.samplers import GRESO as GRESO

@@ -14,6 +14,7 @@ from torch import nn
 from transformers import PreTrainedTokenizerBase
 
 from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
+from rlzoo.algos.base.pretrained import save_plain_policy
 from rlzoo.config.assembly.arguments import (
     attribute_parameters,
     check_arguments,
@@ -49,6 +50,7 @@ from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
 from rlzoo.logs.limits import Limits, allocation_steps
 from rlzoo.loop.checks.parts import check_parts
+from rlzoo.loop.plain.run import wrap_plain_run
 from rlzoo.memory.workload import Trainee, trainer_hardware
 from rlzoo.models.from_checkpoint import loading_safely
 from rlzoo.models.lora.notices import warn_of_missing_tokenizer
@@ -304,6 +306,18 @@ class RolloutDataModule(RolloutData):
             self.hparams.update(plain_arguments(self, RolloutDataModule, components | settings))
 
     @property
+    def trainer(self) -> lightning.Trainer | None:
+        """The Trainer that uses this data module."""
+        return cast(lightning.Trainer | None, vars(self)["trainer"])
+
+    @trainer.setter
+    def trainer(self, trainer: lightning.Trainer | None) -> None:
+        # Lightning sets this just before a run. Any hook would come after the ranks have connected.
+        vars(self)["trainer"] = trainer
+        if isinstance(trainer, lightning.Trainer):
+            wrap_plain_run(trainer, self, self._plain)
+
+    @property
     def has_remote_servers(self) -> bool:
         """Whether the engine may send weights to another machine. It is known before `setup`."""
         if self.engine is not None:
@@ -486,15 +500,19 @@ class RolloutDataModule(RolloutData):
     @property
     def rollout_stream(self) -> RolloutStream:
         """The stream of whatever trains: the user's own code, or else rlzoo's loop."""
-        owner: Any = self._plain.steps or check_has_trainer(self).lightning_module.loop
-        return cast(RolloutStream, owner.stream)
+        if self._plain.steps is not None and self.trainer is None:
+            return self._plain.steps.stream
+        if self.has_plain_training:
+            return self._plain.open_for_module(self).stream
+        loop: Any = check_has_trainer(self).lightning_module.loop
+        return cast(RolloutStream, loop.stream)
 
     def rollouts(self, policy: nn.Module) -> Generator[Rollouts]:
         """Yields scored, on-policy rollout steps for your own PyTorch loop, without end.
 
         Each step is generated with the weights that `policy` has when you ask for it. It carries
         the sampler's `selected`, `weights` and `baseline_mask`. Leaving the loop releases the
-        engine, and a later call continues with the next step.
+        engine, and a later call continues with the next step, even with a reloaded policy.
 
         Args:
             policy: a transformers model, or a peft model with LoRA, on the CPU or on one GPU. Like
@@ -505,6 +523,22 @@ class RolloutDataModule(RolloutData):
         """
         check_is_model(policy)
         return self._plain.iterate(self, policy)
+
+    def save_policy(self, directory: str | os.PathLike[str]) -> None:
+        """Writes the policy that your own code trains as a Hugging Face directory.
+
+        The directory also gets the tokenizer and the prompt template. LoRA adapters are merged into
+        the weights, and also written to `directory/adapter`. Call it on all ranks: they gather the
+        weights, and rank 0 writes them.
+        """
+        if self._plain.steps is None:
+            raise UserError(
+                "RolloutDataModule.save_policy has no policy to save. Call it after fitting your"
+                " own LightningModule in this process, or after a step of data.rollouts(policy)."
+                " For an rlzoo algorithm, call its save_pretrained."
+            )
+        source = self._plain.steps.training.policy_source
+        save_plain_policy(source, self, Path(directory).expanduser())
 
     @property
     def has_plain_training(self) -> bool:
@@ -527,7 +561,7 @@ class RolloutDataModule(RolloutData):
         `Rollouts` of one rollout step as a batch.
         """
         if self.has_plain_training:
-            return self._plain.open_for_module(self).train_loader()
+            return self._plain.train_loader(self)
         loop: Any = check_has_trainer(self).lightning_module.loop
         return UpdateLoader(loop.updates, loop.updates_per_epoch)
 
@@ -538,13 +572,13 @@ class RolloutDataModule(RolloutData):
         """
         if not self.has_plain_training:
             return placeholder_loader()
-        return self._plain.open_for_module(self).held_out_loader(self.val_prompts)
+        return self._plain.held_out_loader(self, lambda: self.val_prompts)
 
     def test_dataloader(self) -> Iterable[str] | Iterable[Rollouts]:
         """Returns a single batch for all test prompts, like `val_dataloader`."""
         if not self.has_plain_training:
             return placeholder_loader()
-        return self._plain.open_for_module(self).held_out_loader(self.required_test_prompts())
+        return self._plain.held_out_loader(self, self.required_test_prompts)
 
     def teardown(self, stage: str) -> None:
         """Stops the engine and the worker processes of reward and tools."""

@@ -16,7 +16,7 @@ WIDTH = 100  # of a signature on one line
 # The names below `rlzoo`, by heading. Each name of rlzoo/__init__.pyi that is not here joins the
 # section of its package.
 SECTIONS = {
-    "Training and results": "train load TrainedRun compare why",
+    "Training and results": "train load TrainedRun compare why microbatched_loss",
     "Data": "RolloutDataModule Source loop.supervised.SFTDataModule types.Prompt",
     "Writing an algorithm": "PolicyAlgorithm types.Rollouts types.RolloutBatch types.Credit"
     " types.collate"
@@ -63,7 +63,7 @@ MEMBERS = {  # the methods and properties that users call or override
     "Explanation": "pushes differences figure save",
     "Rollouts": "correct lengths masks excluded is_stored is_added is_given sources prompt_ids at"
     " join without_added store rows",
-    "RolloutDataModule": "rollouts rollout_metrics",
+    "RolloutDataModule": "rollouts rollout_metrics save_policy",
     "Sampler": "choose allocate observe done keep weigh estimates metrics bounds state_dict"
     " load_state_dict",
     "Observation": "num_correct num_responses variances",

@@ -21,7 +21,7 @@ from transformers.integrations import hub_kernels
 
 from rlzoo.errors import UserError, one_line
 from rlzoo.models.attention import PACKED, SHARED_PROMPTS, set_attention, use_flash_attention
-from rlzoo.models.gather import as_forward, trial_passes
+from rlzoo.models.gather import as_forward, run_as_forward, trial_passes
 from rlzoo.models.images import has_image_blocks, reads_images
 from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.loading import explain_errors, longest_sequence
@@ -96,7 +96,7 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
 
     Both forward passes have the same shape, so that a GPU uses the same kernels. Their inputs
     differ after the compared tokens, which reveals attention to later tokens. All ranks must call
-    this function if ZeRO-3 shards the model.
+    this function if the model is sharded.
 
     If the model scales or caps its logits in a way that rlzoo cannot read from its config, the
     transform is measured and stored on the model.
@@ -126,7 +126,7 @@ def check_policy(policy: PreTrainedModel, source: str) -> None:
 
     def find_mismatch() -> str | None:
         with training_mode(policy, training=True):
-            actual = rlzoo_logprobs(policy, other_end)[:size]
+            actual = run_as_forward(policy, rlzoo_logprobs, policy, other_end)[:size]
         return expected.mismatch(actual)
 
     mismatch = explain_errors(source, find_mismatch)

@@ -93,6 +93,12 @@ def advance_average(
     return average
 
 
+def frozen_models(module: object) -> list[PreTrainedModel]:
+    """Returns an algorithm's frozen models. A user's own `frozen` attribute is left alone."""
+    frozen = getattr(module, "frozen", None)
+    return list(frozen.values()) if isinstance(frozen, FrozenModels) else []
+
+
 class FrozenModels(dict[str, PreTrainedModel]):
     """Maps names to models that are not trained, such as the reference or a teacher.
 

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from lightning import Trainer
+from lightning import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
@@ -20,9 +21,11 @@ from torch.optim import Optimizer
 from transformers import PreTrainedModel
 
 from rlzoo.memory.host_shards import HostShards
+from rlzoo.models.frozen import frozen_models
 from rlzoo.models.gather import DTYPES, local_shard, move_buffers
 from rlzoo.models.malloc import return_freed_memory
 from rlzoo.models.shared_loading import SharedLoader, loading_with
+from rlzoo.models.wrappers import inner_model, is_peft, without_compile
 from rlzoo.strategies.single_files import load_file_weights, read_single_file
 from rlzoo.utils.introspection import check_arguments, checked
 from rlzoo.utils.private_names import set_private
@@ -100,12 +103,14 @@ class FSDP(ModelParallelStrategy):
         mesh = self.device_mesh["data_parallel"]
         trained_dtype = torch.bfloat16 if trainer.precision == "bf16-true" else None
         for model in module.children():
-            shard(model, mesh, policy, self.root_device, trained_dtype)
+            shard(inner_model(model), mesh, policy, self.root_device, trained_dtype)
+            call_with_hooks(without_compile(model))
         # A frozen model needs no weights that are more exact than its passes.
         frozen_dtype = DTYPES.get(trainer.precision.partition("-")[0])
-        for model in getattr(module, "frozen", {}).values():
+        for model in frozen_models(module):
             shard(model, mesh, policy, self.root_device, frozen_dtype)
-        super().setup(trainer)
+        with implied_configure_model(module):
+            super().setup(trainer)
         # FSDP does not shard parameters that sit directly on the LightningModule or in a container,
         # and so does not average their gradients. Register a hook that averages them.
         for parameter in unsharded_parameters(module):
@@ -161,6 +166,25 @@ class FSDP(ModelParallelStrategy):
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         load_file_weights(self.lightning_module, checkpoint, strict)
+
+
+@contextmanager
+def implied_configure_model(module: LightningModule) -> Iterator[None]:
+    """Gives a module the hook `configure_model`, in which Lightning expects it to shard itself."""
+    if is_overridden("configure_model", module):
+        yield
+        return
+    vars(module)["configure_model"] = lambda: None
+    try:
+        yield
+    finally:
+        del vars(module)["configure_model"]
+
+
+def call_with_hooks(model: Any) -> None:
+    """Makes a peft model call the model inside it. Its `forward` would skip FSDP's hooks."""
+    if is_peft(model, "PeftModel"):
+        vars(model.base_model)["forward"] = inner_model(model).__call__
 
 
 def unsharded_parameters(module: nn.Module) -> Iterator[nn.Parameter]:

@@ -18,11 +18,14 @@ from lightning.pytorch.utilities.types import STEP_OUTPUT
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from rlzoo.errors import UserError
 from rlzoo.learning.clipping import clipping_norms, group_name, norms_by_name
 from rlzoo.learning.optimization import clip_limit
 from rlzoo.logs.machine import IS_LINUX
 from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights, without_wildcards
-from rlzoo.models.gather import is_partitioned
+from rlzoo.models.frozen import frozen_models
+from rlzoo.models.gather import is_partitioned, replaced_forward
+from rlzoo.rollouts.plain.connection import is_plain_module
 from rlzoo.strategies.optimizer_check import check_optimizer
 from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
 from rlzoo.strategies.zero3_hooks import NO_LEAF_MODULES, adapt_hooks, allowing_no_leaf_modules
@@ -30,7 +33,7 @@ from rlzoo.types import Update
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.optional_packages import import_optional
 from rlzoo.utils.plain_values import plain_value
-from rlzoo.utils.private_names import changed_library, require_private
+from rlzoo.utils.private_names import changed_library, require_private, set_private
 from rlzoo.utils.ranks import all_gather, sharing_errors
 from rlzoo.utils.values import AtLeast0, Positive
 
@@ -50,7 +53,8 @@ class DeepSpeed(DeepSpeedStrategy):
 
     It differs from Lightning's strategy in five ways: it also runs on CPUs (with gloo), a batch is
     an update of several microbatches, each parameter group is clipped by its own norm, updates with
-    an empty gradient are skipped, and transformers models are sharded while they load.
+    an empty gradient are skipped, and transformers models are sharded while they load. Your own
+    LightningModule keeps Lightning's batches and clipping, and none of its updates are skipped.
 
     ZeRO flattens the parameters. An optimizer whose update depends on their shapes, such as Muon or
     LAMB, raises an error at startup.
@@ -93,6 +97,8 @@ class DeepSpeed(DeepSpeedStrategy):
             # DeepSpeed's clipping is off, since `group_updates` clips each parameter group.
             "gradient_clipping": 0.0,
             "steps_per_print": None,
+            # Without this, Lightning would ask for the data loader before the policy exists.
+            "train_micro_batch_size_per_gpu": 1,
         }
         # In ZeRO stages 2 and 3, accumulate gradients in float32. Stage 1 is left out: with
         # `grad_accum_dtype`, DeepSpeed would choose an optimizer class that `group_updates` cannot
@@ -103,6 +109,13 @@ class DeepSpeed(DeepSpeedStrategy):
         super().__init__(config=config, timeout=self.timeout)
         self.stage = stage
         self._side_engines: list[Any] = []
+        # Whether a backward pass has completed the gradient of the next optimizer step.
+        self.has_whole_gradient = False
+
+    @property
+    def handles_gradient_accumulation(self) -> bool:
+        """False, since DeepSpeed would divide the loss by `accumulate_grad_batches` once more."""
+        return False
 
     @property
     def on_cpu(self) -> bool:
@@ -148,7 +161,7 @@ class DeepSpeed(DeepSpeedStrategy):
         engine, zero_optimizer, _, _ = deepspeed.initialize(
             # Lightning would pass the device index, but a CPU has none, so pass the local rank.
             args=Namespace(device_rank=self.local_rank),
-            config=self.config,
+            config=(self.config or {}) | {"gradient_accumulation_steps": 1},
             model=model,
             model_parameters=parameters,
             optimizer=optimizer,
@@ -157,7 +170,9 @@ class DeepSpeed(DeepSpeedStrategy):
         )
         # Set the timeout again, since DeepSpeed drops it when it copies the default process group.
         zero_optimizer.dp_process_group.set_timeout(self.timeout)
-        group_updates(zero_optimizer, self)
+        self.has_whole_gradient = False
+        if not is_plain_module(self.lightning_module):
+            group_updates(zero_optimizer, self)
         return engine, zero_optimizer
 
     @contextmanager
@@ -190,7 +205,7 @@ class DeepSpeed(DeepSpeedStrategy):
         config.pop("gradient_accumulation_steps", None)
         zero = dict(config["zero_optimization"])
         zero.pop("offload_optimizer", None)
-        for side_model in getattr(self.lightning_module, "frozen", {}).values():
+        for side_model in frozen_models(self.lightning_module):
             # Each frozen model needs its own DeepSpeed engine to gather its sharded weights. This
             # engine has no optimizer.
             engine = deepspeed.initialize(
@@ -230,7 +245,13 @@ class DeepSpeed(DeepSpeedStrategy):
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
         load_file_weights(self.lightning_module, checkpoint, strict)
 
-    def training_step(self, update: Update, batch_idx: int) -> STEP_OUTPUT:
+    def training_step(self, batch: Any, *args: Any, **kwargs: Any) -> STEP_OUTPUT:
+        if isinstance(batch, Update):
+            return self.train_on_update(batch, *args, **kwargs)
+        self.deepspeed_engine.set_gradient_accumulation_boundary(self.steps_after_batch)
+        return super().training_step(batch, *args, **kwargs)
+
+    def train_on_update(self, update: Update, batch_idx: int) -> STEP_OUTPUT:
         """Runs DeepSpeed's forward and backward pass for each microbatch of an update.
 
         The last backward pass is left to Lightning.
@@ -244,6 +265,60 @@ class DeepSpeed(DeepSpeedStrategy):
             self.backward(loss, None)
         engine.set_gradient_accumulation_boundary(True)
         return super().training_step(last, batch_idx)
+
+    # --- a user's own LightningModule -------------------------------------------------------
+
+    @property
+    def steps_after_batch(self) -> bool:
+        """False if `accumulate_grad_batches` postpones the optimizer step to a later batch."""
+        assert self.lightning_module is not None
+        return not self.lightning_module.trainer.fit_loop._should_accumulate()
+
+    def forward_microbatch(self, compute_loss: Callable[[], Tensor], is_last: bool) -> Tensor:
+        """Computes a microbatch's loss within `training_step`, as a forward pass of the engine.
+
+        ZeRO adds a gradient to the previous one only if such a pass lies between them.
+        """
+        module = self.lightning_module
+        assert module is not None
+        engine = self.deepspeed_engine
+        engine.set_gradient_accumulation_boundary(is_last and self.steps_after_batch)
+        own_forward = module.forward
+        # The engine hooks into the backward pass of its output. A loss that `training_step` returns
+        # gets these hooks from the outer pass, and must not get them twice.
+        is_returned = is_last and module.automatic_optimization
+        losses: list[Tensor] = []
+
+        def forward() -> Tensor | None:
+            with replaced_forward(module, own_forward):
+                losses.append(compute_loss())
+            return None if is_returned else losses[0]
+
+        with replaced_forward(module, forward):
+            output: Tensor = engine()
+        return losses[0] if is_returned else output
+
+    def pre_backward(self, closure_loss: Tensor) -> None:
+        """Raises a UserError for a manual backward pass that could replace an earlier gradient."""
+        assert self.lightning_module is not None
+        if self.has_whole_gradient and not self.lightning_module.automatic_optimization:
+            raise UserError(
+                "manual_backward was called twice before an optimizer step, but DeepSpeed may keep"
+                " only the last gradient. Add up the losses, or accumulate their gradients in one"
+                " call of rlzoo.microbatched_loss."
+            )
+        self.has_whole_gradient = self.deepspeed_engine.is_gradient_accumulation_boundary()
+
+    def clip_next_step(self, limit: float) -> None:
+        """Makes the next optimizer step clip the joint norm of all gradients to `limit`."""
+        set_private(self.optimizers[0], "clip_grad", limit, "DeepSpeed")
+
+    def optimizer_step(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().optimizer_step(*args, **kwargs)
+        self.has_whole_gradient = False
+        # To DeepSpeed, a limit of 0 means no clipping.
+        self.clip_next_step(0.0)
+        return result
 
 
 def match_sharded_dtype(parameters: Sequence[nn.Parameter]) -> None:

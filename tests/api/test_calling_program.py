@@ -22,6 +22,7 @@ import rlzoo
 from rlzoo.errors import UserError
 from tests.helpers import warm
 from tests.helpers.heap import maps_large_blocks
+from tests.rollouts.plain.small_training import make_data, make_policy, step_loss
 
 ROWS = [{"question": f"What is {i} + 1?", "answer": str(i + 1)} for i in range(3)]
 SHORT = {"k": 1, "max_response_tokens": 2, "seed": 1, "num_threads": 2}
@@ -72,6 +73,11 @@ def refused_evaluation(run: rlzoo.TrainedRun) -> None:
         run.evaluate([{"question": "No answer?"}], **SHORT)
 
 
+def loss_of_a_step(run: rlzoo.TrainedRun) -> None:
+    policy = make_policy()
+    step_loss(policy, next(make_data().rollouts(policy))).backward()
+
+
 CALLS: dict[str, Callable[[rlzoo.TrainedRun], object]] = {
     "train": lambda run: train(run.path.parent / "second"),
     "load": lambda run: rlzoo.load(run.path),
@@ -79,6 +85,7 @@ CALLS: dict[str, Callable[[rlzoo.TrainedRun], object]] = {
     "why": lambda run: rlzoo.why(run, "1"),
     "as_reward": lambda run: rlzoo.as_reward(lambda prompts, texts, truncated: []).close(),
     "per_response": lambda run: rlzoo.as_reward(rlzoo.per_response(lambda response: 1.0)).close(),
+    "microbatched_loss": loss_of_a_step,
     "config": lambda run: run.config,
     "metrics": lambda run: run.metrics,
     "rollouts": lambda run: run.rollouts,

@@ -1,10 +1,13 @@
 """The programs of docs/own_training.md do what the page says."""
 
+from functools import partial
+
 import pytest
 import torch
 
-from examples import own_training
+from rlzoo import microbatched_loss
 from tests.helpers.manual import follow_page
+from tests.rollouts.plain.small_training import step_loss
 
 pytestmark = pytest.mark.slow
 FEW = "num_train=16, num_val=1, max_response_tokens=32"
@@ -23,5 +26,8 @@ def test_both_programs_train_with_the_loss_of_the_example(tmp_path):
     assert {"val/accuracy", "pilot/accept_rate"} <= scope["trainer"].callback_metrics.keys()
     rollouts = scope["rollouts"]
     rollouts.rewards = torch.arange(len(rollouts)) % 3.0
-    expected = own_training.policy_gradient_loss(scope["policy"], rollouts)
-    assert scope["policy_gradient_loss"](scope["policy"], rollouts) == expected != 0
+    advantages = scope["grpo_advantages"](rollouts)
+    loss_fn = partial(scope["policy_gradient_loss"], scope["policy"])
+    loss = microbatched_loss(scope["policy"], rollouts, loss_fn, advantages=advantages)
+    assert loss == step_loss(scope["policy"], rollouts) != 0
+    assert (tmp_path / "outputs/own_policy/config.json").is_file()

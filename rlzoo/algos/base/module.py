@@ -14,7 +14,6 @@ from lightning import Callback
 from lightning.fabric.utilities.data import AttributeDict
 from lightning.pytorch.core.hooks import ModelHooks
 from lightning.pytorch.core.optimizer import LightningOptimizer
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.types import OptimizerLRScheduler
 from torch import Tensor
@@ -26,7 +25,12 @@ from rlzoo.algos.base.half_precision import compute_dtype_of, keeps_bfloat16
 from rlzoo.algos.base.hyperparameters import HyperparameterRecord, for_loggers
 from rlzoo.algos.base.learning_rate import LRChoice
 from rlzoo.algos.base.protocols import LoopData, TrainingLoop
-from rlzoo.algos.base.trainer_patches import release_at_end, wrap_run
+from rlzoo.algos.base.trainer_patches import (
+    allow_unused_towers,
+    choose_network_interface,
+    release_at_end,
+    wrap_run,
+)
 from rlzoo.errors import UserError
 from rlzoo.learning.auto_lr import AutoLR
 from rlzoo.learning.clipping import clip_gradients
@@ -60,7 +64,6 @@ from rlzoo.models.gather import (
 )
 from rlzoo.models.images import expect_images
 from rlzoo.models.initial_critic import warn_of_dropped_critic
-from rlzoo.models.loading import has_trainable_tower
 from rlzoo.models.lora.adapters import count_base_parameters
 from rlzoo.models.lora.frozen_weights import FROZEN_WEIGHTS, with_frozen_weights
 from rlzoo.models.malloc import keep_freed_memory
@@ -77,7 +80,6 @@ from rlzoo.models.shared_loading import load_once
 from rlzoo.models.source import Policy, PolicySource
 from rlzoo.types import OptimizerFactory, SchedulerFactory
 from rlzoo.utils.introspection import ClassSignature
-from rlzoo.utils.network import set_gloo_interface
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import LearningRate
 
@@ -329,9 +331,7 @@ class PolicyModule(lightning.LightningModule):
                 " To score the test split, use trainer.test(). To generate text, call"
                 " save_pretrained(DIR) and generate with transformers or vLLM."
             )
-        environment = getattr(self.trainer.strategy, "cluster_environment", None)
-        if environment is not None and self.trainer.num_nodes > 1:
-            set_gloo_interface(environment.main_address)
+        choose_network_interface(self.trainer)
         if not self.is_built:
             source = self.policy_source
             source.use_precision(compute_dtype_of(self.trainer), keeps_bfloat16(self.trainer))
@@ -382,7 +382,7 @@ class PolicyModule(lightning.LightningModule):
         # data module was known.
         if self.policy_source.reads_images:
             expect_images(self.policy, "The policy")
-        self._allow_unused_towers()
+        allow_unused_towers(getattr(self._trainer, "strategy", None), self.policy)
         choice = self.lr_choice
         # Choose the final default learning rate only if rlzoo's training loop is in use. The
         # default may be "auto", which only that loop can adjust.
@@ -394,14 +394,6 @@ class PolicyModule(lightning.LightningModule):
         for name, buffer in self.named_buffers():
             if name in self.float_buffers and buffer.dtype == self.float_buffers[name].dtype:
                 self.float_buffers[name] = buffer.clone()
-
-    def _allow_unused_towers(self) -> None:
-        """Tells DDP not to wait for gradients of a vision or audio encoder unused by text."""
-        strategy = getattr(self._trainer, "strategy", None)
-        if not isinstance(strategy, DDPStrategy) or isinstance(strategy, DeepSpeedStrategy):
-            return
-        if has_trainable_tower(self.policy):
-            strategy._ddp_kwargs.setdefault("find_unused_parameters", True)
 
     def _build_and_restore(self) -> None:
         self._may_build_early = False

@@ -1,13 +1,14 @@
-"""Saves an algorithm's policy, tokenizer and prompt template as a Hugging Face directory."""
+"""Saves a trained policy, tokenizer and prompt template as a Hugging Face directory."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
-from transformers import PreTrainedTokenizerBase
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from rlzoo.data.mixture import TemplateBySource
 from rlzoo.data.templates import PromptTemplate, has_answers
@@ -124,15 +125,27 @@ def write_policy(
     tokenizer: PreTrainedTokenizerBase,
     adapter_folder: Path | None = None,
 ) -> Exception | None:
-    """Calls `save_policy` for an algorithm. All ranks must call it.
+    """Calls `try_to_save` for an algorithm."""
+    policy = algo.policy if algo.is_built else algo.policy_source.initial_model()
+    origin = algo.policy_origin | {"template": policy_template(algo)}
+    return try_to_save(policy, algo.device, origin, folder, tokenizer, adapter_folder)
+
+
+def try_to_save(
+    policy: PreTrainedModel,
+    device: torch.device,
+    origin: Origin,
+    folder: Path,
+    tokenizer: PreTrainedTokenizerBase,
+    adapter_folder: Path | None = None,
+) -> Exception | None:
+    """Gathers a policy's weights, and writes them on rank 0. All ranks must call it.
 
     Returns:
         The exception if writing failed, or None. It is not raised, since it occurs on one rank
         only.
     """
-    policy = algo.policy if algo.is_built else algo.policy_source.initial_model()
-    weights = PolicyWeights.of(policy, algo.device)
-    origin = algo.policy_origin | {"template": policy_template(algo)}
+    weights = PolicyWeights.of(policy, device)
     try:
         save_policy(policy, tokenizer, folder, weights, origin, adapter_folder, is_first_process())
     except Exception as error:
@@ -144,15 +157,32 @@ def save_algorithm(
     algo: PolicyModule, folder: Path, tokenizer: PreTrainedTokenizerBase | None
 ) -> None:
     """Implements `PolicyModule.save_pretrained`."""
-    if folder.is_file():
-        raise UserError(f"save_pretrained() needs a directory, but {folder} is a file.")
+    refuse_file(folder, "save_pretrained")
     source = algo.policy_source
     data = getattr(algo._trainer, "datamodule", None)
     tokenizer = tokenizer or getattr(data, "tokenizer", None)
     if tokenizer is None:
         path = source.find_path()
         tokenizer = trained_tokenizer(algo.policy_origin, path, source.options["trust_remote_code"])
-    error = write_policy(algo, folder, tokenizer)
+    raise_on_all_ranks(write_policy(algo, folder, tokenizer), folder)
+
+
+def save_plain_policy(source: PolicySource, data: Any, folder: Path) -> None:
+    """Implements `RolloutDataModule.save_policy`, for a policy that the user's own code trains."""
+    refuse_file(folder, "save_policy")
+    policy = source.initial_model()
+    origin = policy_origin(source, data)
+    origin["template"] = origin["template"] or trained_template(source.path)
+    device = policy.device if data.trainer is None else data.trainer.lightning_module.device
+    raise_on_all_ranks(try_to_save(policy, device, origin, folder, data.tokenizer), folder)
+
+
+def refuse_file(folder: Path, method: str) -> None:
+    if folder.is_file():
+        raise UserError(f"{method}() needs a directory, but {folder} is a file.")
+
+
+def raise_on_all_ranks(error: Exception | None, folder: Path) -> None:
     # This exchange also makes all ranks wait until rank 0 has written the files.
     message = all_gather(error and one_line(error))[0]
     if error is not None:

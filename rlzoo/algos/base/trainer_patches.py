@@ -1,28 +1,32 @@
-"""All of rlzoo's patches to Lightning's Trainer and its parts, each with its reason.
+"""rlzoo's patches to Lightning's Trainer and its parts, each with its reason.
 
 A method is replaced only where Lightning has no hook for the job. It is replaced on the instance,
 never on its class, and the replacement calls Lightning's own method. Replacements are partials, not
-closures, since the Trainer is pickled for spawned ranks.
+closures, since the Trainer is pickled for spawned ranks. `rlzoo.loop.plain.run` uses these tools
+for a user's own LightningModule.
 """
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 from lightning import Trainer
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, ModelParallelStrategy
+from transformers import PreTrainedModel
 
 from rlzoo.algos.base.checkpointing import dump_checkpoint, read_checkpoint
 from rlzoo.logs.logger_outages import OutageGuard
 from rlzoo.logs.loggers import CSVLogger
 from rlzoo.models.kernel_defaults import kernel_defaults
+from rlzoo.models.loading import has_trainable_tower
 from rlzoo.models.malloc import restored_malloc
 from rlzoo.models.resumed_run import CKPT_PATH, resuming
 from rlzoo.models.serialization.saving import CheckpointPreparer
 from rlzoo.utils.closed_output import output_may_close
 from rlzoo.utils.loopback import on_loopback
-from rlzoo.utils.private_names import require_private
+from rlzoo.utils.network import set_gloo_interface
+from rlzoo.utils.private_names import require_private, set_private
 from rlzoo.utils.ranks import explaining_timeouts, raise_errors_of_others, world
 
 Method = Callable[..., Any]
@@ -38,6 +42,16 @@ def wrap_method(owner: object, name: str, wrapper: Callable[..., Any], *argument
 
 def unwrap_method(owner: object, name: str) -> None:
     vars(owner).pop(name, None)
+
+
+@contextmanager
+def wrapped_method(owner: object, name: str, wrapper: Method, *arguments: Any) -> Iterator[None]:
+    """Applies `wrap_method` within a block."""
+    wrap_method(owner, name, wrapper, *arguments)
+    try:
+        yield
+    finally:
+        unwrap_method(owner, name)
 
 
 def call_hook_first(method: Method, hook: TrainerHook, trainer: Trainer) -> None:
@@ -87,13 +101,38 @@ def run_wrapped(
     wrap_method(connector, "resume_start", read_checkpoint, trainer, kwargs.get("weights_only"))
     vars(trainer)[CKPT_PATH] = kwargs.get("ckpt_path")
     guard_loggers(trainer)
+    with resuming(kwargs.get("ckpt_path")), run_environment(trainer):
+        return run(*args, **kwargs)
+
+
+# --- processes and devices ------------------------------------------------------------------------
+
+
+@contextmanager
+def run_environment(trainer: Trainer) -> Iterator[None]:
+    """Sets up the process for a Trainer's run: its output, kernels, timeout errors and sockets."""
     strategy = trainer.strategy
     timeout = None
     if isinstance(strategy, DDPStrategy | ModelParallelStrategy):
         timeout = strategy._timeout
-    with output_may_close(), kernel_defaults(), resuming(kwargs.get("ckpt_path")):
+    with output_may_close(), kernel_defaults():
         with explaining_timeouts(timeout), loopback_if_single_node(trainer):
-            return run(*args, **kwargs)
+            yield
+
+
+def choose_network_interface(trainer: Trainer) -> None:
+    """Lets gloo reach the other nodes, if there are any. Call it before the ranks connect."""
+    environment = getattr(trainer.strategy, "cluster_environment", None)
+    if environment is not None and trainer.num_nodes > 1:
+        set_gloo_interface(environment.main_address)
+
+
+def allow_unused_towers(strategy: object, policy: PreTrainedModel) -> None:
+    """Tells DDP not to wait for gradients of a vision or audio encoder unused by text."""
+    if not isinstance(strategy, DDPStrategy) or isinstance(strategy, DeepSpeedStrategy):
+        return
+    if has_trainable_tower(policy):
+        strategy._ddp_kwargs.setdefault("find_unused_parameters", True)
 
 
 def loopback_if_single_node(trainer: Trainer) -> AbstractContextManager[None]:
@@ -104,6 +143,36 @@ def loopback_if_single_node(trainer: Trainer) -> AbstractContextManager[None]:
     environment = getattr(trainer.strategy, "cluster_environment", None)
     data = vars(trainer).get("datamodule")
     return on_loopback(environment, remote_nccl=getattr(data, "has_remote_servers", False))
+
+
+# --- gradients ------------------------------------------------------------------------------------
+
+
+@contextmanager
+def tracking_closures(trainer: Trainer) -> Iterator[None]:
+    """Keeps the closure of each automatic optimization step, for `zero_grad_early`."""
+    loop = trainer.fit_loop.epoch_loop.automatic_optimization
+    try:
+        with wrapped_method(loop, "_make_closure", keep_closure, loop):
+            yield
+    finally:
+        vars(loop).pop("closure", None)
+
+
+def keep_closure(make_closure: Method, loop: object, *args: Any, **kwargs: Any) -> Any:
+    vars(loop)["closure"] = make_closure(*args, **kwargs)
+    return vars(loop)["closure"]
+
+
+def zero_grad_early(trainer: Trainer) -> None:
+    """Clears the gradients at once if Lightning would do so after the current `training_step`.
+
+    Lightning's order would erase the gradients of backward passes within `training_step`.
+    """
+    closure = vars(trainer.fit_loop.epoch_loop.automatic_optimization).get("closure")
+    if closure is not None and closure._zero_grad_fn is not None:
+        closure._zero_grad_fn()
+        set_private(closure, "_zero_grad_fn", None, "Lightning")
 
 
 # --- loggers --------------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, NoReturn
 import torch
 from lightning import Trainer
 from lightning.pytorch.loops import fetchers
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.errors import UserError
@@ -19,7 +18,7 @@ from rlzoo.utils.ranks import world
 if TYPE_CHECKING:
     from rlzoo.rollouts.data import RolloutData
 
-# The other precisions make Lightning convert the batch, or need a loss scaler.
+# The other precisions make Lightning convert the weights, or need a loss scaler.
 PRECISIONS = ("32-true", "bf16-mixed")
 
 
@@ -34,8 +33,12 @@ def check_settings(data: RolloutData) -> None:
     """Runs the checks that need neither the prompts nor the engine."""
     # A launcher's processes may not have formed a process group yet.
     num_processes = max(world()[1], int(os.environ.get("WORLD_SIZE", 1)))
-    if num_processes > 1:
-        needs_algorithm(f"Training in {num_processes} processes", "Use one process and one device")
+    if num_processes > 1 and (data.trainer is None or data.trainer.world_size == 1):
+        raise UserError(
+            f"Training in {num_processes} processes is not supported without a Trainer that uses"
+            " all of them. Put your loss in a LightningModule, and fit it with"
+            " Trainer(devices=..., num_nodes=...)."
+        )
     settings = {
         f"max_staleness={data.max_staleness}": data.max_staleness > 0,
         "Prefetching (pipeline=one_step)": data.prefetch,
@@ -63,12 +66,6 @@ def check_parts(data: RolloutData) -> None:
 
 
 def check_trainer(trainer: Trainer) -> None:
-    if trainer.world_size > 1:
-        needs_algorithm(f"A Trainer with {trainer.world_size} devices", "Set Trainer(devices=1)")
-    strategy = trainer.strategy
-    is_unsharded = isinstance(strategy, SingleDeviceStrategy | DDPStrategy)
-    if not is_unsharded or isinstance(strategy, DeepSpeedStrategy):
-        needs_algorithm(f"The strategy {type(strategy).__name__}", 'Set strategy="auto"')
     if trainer.precision not in PRECISIONS:
         needs_algorithm(
             f'Trainer(precision="{trainer.precision}")', 'Set precision="bf16-mixed" or "32-true"'

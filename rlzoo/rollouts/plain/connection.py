@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from lightning import LightningModule, Trainer
 from torch import nn
 
 from rlzoo.errors import UserError
+from rlzoo.models.allocator import use_expandable_segments
 from rlzoo.models.source import PolicySource
+from rlzoo.rollouts.loader import UpdateLoader
 from rlzoo.rollouts.plain import checks
 from rlzoo.rollouts.plain.steps import PlainSteps
 
 if TYPE_CHECKING:
     from rlzoo.rollouts.data import RolloutData
-    from rlzoo.types import Rollouts
+    from rlzoo.types import Prompt, Rollouts
 
 
 def is_plain_module(module: object) -> bool:
@@ -43,9 +45,10 @@ class PlainConnection:
         return self.steps is not None or self.waits_for_policy
 
     def use_policy(self, policy: nn.Module) -> PlainSteps:
-        if self.steps is None or self.steps.policy is not policy:
-            self.close()
+        if self.steps is None:
             self.steps = PlainSteps(policy)
+        elif self.steps.policy is not policy:
+            self.steps.replace_policy(policy)
         return self.steps
 
     def set_up(self, data: RolloutData, policy: nn.Module) -> None:
@@ -53,8 +56,11 @@ class PlainConnection:
         self.close()
         self.waits_for_policy = False
         checks.check_settings(data)
-        data.set_up_for(self.use_policy(policy).training)
+        steps = self.use_policy(policy)
+        data.set_up_for(steps.training)
         checks.check_parts(data)
+        # The model is prepared in place, which must happen before a strategy wraps or shards it.
+        steps.training.policy_source.initial_model()
 
     def open(self, data: RolloutData, steps: PlainSteps) -> PlainSteps:
         if not steps.is_open or self.saved_stream is not None:
@@ -82,6 +88,7 @@ class PlainConnection:
 
     def set_up_module(self, data: RolloutData, trainer: Trainer) -> None:
         checks.check_trainer(trainer)
+        use_expandable_segments(trainer.strategy.root_device)
         policy = getattr(trainer.lightning_module, "policy", None)
         if policy is None:
             # The module may build its policy later, in its own `setup` or in `configure_model`.
@@ -89,8 +96,8 @@ class PlainConnection:
         else:
             self.set_up(data, policy)
 
-    def open_for_module(self, data: RolloutData) -> PlainSteps:
-        """Returns the open steps of the Trainer's module, whose policy must exist by now."""
+    def steps_for_module(self, data: RolloutData) -> PlainSteps:
+        """Returns the steps of the Trainer's module, whose policy must exist by now."""
         module = checks.check_has_trainer(data).lightning_module
         policy = getattr(module, "policy", None)
         if policy is None:
@@ -100,7 +107,30 @@ class PlainConnection:
             )
         if self.waits_for_policy or self.steps is None or self.steps.policy is not policy:
             self.set_up(data, policy)
-        return self.open(data, self.use_policy(policy))
+        return self.use_policy(policy)
+
+    def open_for_module(self, data: RolloutData) -> PlainSteps:
+        return self.open(data, self.steps_for_module(data))
+
+    def train_loader(self, data: RolloutData) -> UpdateLoader:
+        """Returns a loader whose batches are the rollout steps of an epoch.
+
+        The stream opens with the first batch. A module may ask for the loader's length before the
+        strategy has placed the policy or restored a checkpoint.
+        """
+        self.steps_for_module(data)
+        num_steps = data.steps_per_epoch
+        return UpdateLoader(
+            lambda: (self.open_for_module(data).next() for _ in range(num_steps)), num_steps
+        )
+
+    def held_out_loader(
+        self, data: RolloutData, get_prompts: Callable[[], Sequence[Prompt]]
+    ) -> UpdateLoader:
+        """Returns a loader whose one batch is generated with the weights of that moment."""
+        self.steps_for_module(data)
+        splits = [get_prompts()]
+        return UpdateLoader(lambda: (self.open_for_module(data).held_out(x) for x in splits), 1)
 
     # --- without a Trainer ------------------------------------------------------------------
 

@@ -45,6 +45,7 @@ class PlainLearner:
 
     Args:
         trainer: supplies the precision of the policy's forward passes.
+        device: where these passes run. Sharded weights may be stored elsewhere.
         mismatch: tracks the log-prob difference between the engine and the policy.
     """
 
@@ -54,6 +55,7 @@ class PlainLearner:
         self,
         policy: PreTrainedModel,
         trainer: Placement,
+        device: torch.device,
         data: RolloutData,
         generator: RolloutGenerator,
         weight_sync: WeightSync,
@@ -61,6 +63,7 @@ class PlainLearner:
     ) -> None:
         self.policy = policy
         self.trainer = trainer
+        self.device = device
         self.data = data
         self.generator = generator
         self.engine = generator.engine
@@ -72,10 +75,6 @@ class PlainLearner:
         self.mismatch = mismatch
         mismatch.truncation = data.params if is_truncated(data.params) else None
         self.has_started = False
-
-    @property
-    def device(self) -> torch.device:
-        return self.policy.device
 
     def begin_step(self, rollout_step: int) -> None:
         """Does nothing, since the user's code reads the step's index from its rollouts."""

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from lightning import Trainer
 from torch import nn
-from torch.utils.hooks import RemovableHandle
+from transformers import PreTrainedModel
 
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.mismatch import MismatchMonitor
@@ -19,9 +20,11 @@ from rlzoo.engines.torch_modes import plain_torch_mode
 from rlzoo.learning.requirements import record_requirements
 from rlzoo.logs.ledger import Ledger
 from rlzoo.logs.progress import ProgressBars
+from rlzoo.models.allocator import use_expandable_segments
+from rlzoo.models.checks import check_after_placement
+from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.rewards.trainer_state import RunLength
 from rlzoo.rollouts.learner import Horizon
-from rlzoo.rollouts.loader import UpdateLoader
 from rlzoo.rollouts.plain.checks import check_device
 from rlzoo.rollouts.plain.learner import PlainLearner, PlainLog
 from rlzoo.rollouts.plain.lost_updates import check_first_update
@@ -30,6 +33,7 @@ from rlzoo.rollouts.stream import RolloutStream
 from rlzoo.rollouts.weight_sync import WeightSync
 from rlzoo.samplers.filtering import select_and_weigh
 from rlzoo.utils.placement import WithoutTrainer
+from rlzoo.utils.ranks import all_gather
 from rlzoo.utils.warn_once import WarnOnce
 
 if TYPE_CHECKING:
@@ -41,9 +45,10 @@ log = logging.getLogger(__name__)
 
 
 class PlainSteps:
-    """Generates on-policy rollout steps for one policy, with the sampler's selection and weights.
+    """Generates on-policy rollout steps for a policy, with the sampler's selection and weights.
 
-    Each step counts as one update in the ledger, however many optimizer steps the user makes.
+    Each step counts as one update in the ledger, however many optimizer steps the user makes. All
+    ranks must make the same calls.
 
     Args:
         policy: the user's transformers or peft model.
@@ -67,8 +72,20 @@ class PlainSteps:
         self.warn_once = WarnOnce(log)
         # The data module's state from before the step that was handed out last.
         self.previous_state: dict[str, Any] | None = None
-        self.update_check: RemovableHandle | None = None
+        # Undoes the changes that `open` makes to the process.
+        self.cleanup = ExitStack()
         self.is_open = False
+
+    @property
+    def model(self) -> PreTrainedModel:
+        """The transformers model inside the policy, which the first access prepares."""
+        return self.training.policy_source.initial_model()
+
+    def replace_policy(self, policy: nn.Module) -> None:
+        """Continues with another model, such as a reloaded one. Totals and pilots are kept."""
+        self.close()
+        self.training = PlainTraining(policy)
+        self.policy = policy
 
     def open(self, data: RolloutData, saved: dict[str, Any] | None) -> None:
         """Opens the data module's stream. The engine starts when it is first needed.
@@ -77,8 +94,14 @@ class PlainSteps:
             saved: a `state_dict` to resume from. None continues from the last `close`, if any.
         """
         trainer = data.trainer
-        model = self.training.policy_source.initial_model()
-        check_device(model.device)
+        model = self.model
+        device = model.device if trainer is None else trainer.strategy.root_device
+        check_device(device)
+        use_expandable_segments(device)
+        with plain_torch_mode(device):
+            check_after_placement(model)
+        # The estimate depends on each machine's memory, but all ranks must use the same size.
+        data.tokens_per_microbatch = min(all_gather(data.tokens_per_microbatch))
         if self.generator is None or saved is not None:
             self.generator = data.make_generator(Ledger(), ProgressBars(enabled=False))
         generator = self.generator
@@ -87,7 +110,9 @@ class PlainSteps:
         callbacks = () if trainer is None else vars(trainer)["callbacks"]
         weight_sync = next((x for x in callbacks if isinstance(x, WeightSync)), WeightSync())
         placement = WithoutTrainer() if trainer is None else trainer
-        self.learner = PlainLearner(model, placement, data, generator, weight_sync, self.mismatch)
+        self.learner = PlainLearner(
+            model, placement, device, data, generator, weight_sync, self.mismatch
+        )
         self.stream_log = PlainLog(data.sampler)
         earlier = getattr(self, "stream", None)
         self.stream = RolloutStream(data, generator, self.learner, self.stream_log)
@@ -97,8 +122,10 @@ class PlainSteps:
             self.stream.load_state_dict(saved)
             self.mismatch.first = saved["first_gap"]
         self.stream.skip_lost_steps()
-        if not self.is_open and (trainer is None or trainer.precision != "bf16-true"):
-            self.update_check = check_first_update(model)
+        if not self.is_open:
+            self.cleanup.enter_context(kernel_defaults())
+            if update_check := check_first_update(model):
+                self.cleanup.callback(update_check.remove)
         self.is_open = True
 
     def next(self) -> Rollouts:
@@ -124,15 +151,6 @@ class PlainSteps:
         self.metrics = self.stream_log.take_metrics() | gap | stream.ledger.row()
         return rollouts
 
-    def train_loader(self) -> UpdateLoader:
-        """Returns a loader whose batches are the rollout steps of an epoch."""
-        num_steps = self.stream.data.steps_per_epoch
-        return UpdateLoader(lambda: (self.next() for _ in range(num_steps)), num_steps)
-
-    def held_out_loader(self, prompts: Sequence[Prompt]) -> UpdateLoader:
-        """Returns a loader whose one batch is generated with the weights of that moment."""
-        return UpdateLoader(lambda: map(self.held_out, [prompts]), 1)
-
     def held_out(self, prompts: Sequence[Prompt]) -> Rollouts:
         """Returns scored responses to validation or test prompts."""
         stream = self.stream
@@ -155,9 +173,7 @@ class PlainSteps:
         if not self.is_open:
             return
         self.is_open = False
-        if self.update_check is not None:
-            self.update_check.remove()
-            self.update_check = None
+        self.cleanup.close()
         self.stream.abandon_step()
         # After an error in the middle of a step, the engine still holds GPU memory.
         if capabilities(self.learner.engine).asleep is False:

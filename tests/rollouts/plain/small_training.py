@@ -1,13 +1,14 @@
 """A user's own training of the tiny policy, in steps of a few short responses."""
 
 from contextlib import closing
+from functools import partial
 from itertools import islice
 
 import torch
 from lightning import LightningModule, Trainer
 
-from examples.own_training import policy_gradient_loss
-from rlzoo import RolloutDataModule
+from examples.own_training import grpo_advantages, policy_gradient_loss
+from rlzoo import RolloutDataModule, microbatched_loss
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.policy import load_policy
 from rlzoo.types import collate
@@ -45,6 +46,13 @@ def logprob_gap(policy, rollouts):
     return float(((logprobs - batch.engine_logprobs) * batch.response_mask).abs().max())
 
 
+def step_loss(module, rollouts, **options):
+    """The example's loss of a whole step, for a policy or a LightningModule."""
+    loss_fn = partial(policy_gradient_loss, getattr(module, "policy", module))
+    advantages = grpo_advantages(rollouts)
+    return microbatched_loss(module, rollouts, loss_fn, advantages=advantages, **options)
+
+
 def train_in_loop(policy, data, num_steps, lr=LR):
     """Returns each step's rollouts, and their log-prob gap at the time."""
     optimizer = torch.optim.SGD(policy.parameters(), lr)
@@ -52,7 +60,7 @@ def train_in_loop(policy, data, num_steps, lr=LR):
     with closing(data.rollouts(policy)) as stream:
         for rollouts in islice(stream, num_steps):
             steps.append((rollouts, logprob_gap(policy, rollouts)))
-            policy_gradient_loss(policy, rollouts).backward()
+            step_loss(policy, rollouts).backward()
             optimizer.step()
             optimizer.zero_grad()
     return steps
@@ -66,11 +74,11 @@ class OwnModule(LightningModule):
 
     def training_step(self, rollouts, batch_idx):
         self.steps.append((rollouts, logprob_gap(self.policy, rollouts)))
-        return policy_gradient_loss(self.policy, rollouts)
+        return step_loss(self, rollouts)
 
     def validation_step(self, rollouts, batch_idx):
         self.log("val/gap", logprob_gap(self.policy, rollouts), batch_size=len(rollouts))
-        self.log("val/loss", policy_gradient_loss(self.policy, rollouts), batch_size=len(rollouts))
+        self.log("val/loss", step_loss(self, rollouts), batch_size=len(rollouts))
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), LR, momentum=0.5)

@@ -14,6 +14,7 @@ from rlzoo.errors import UserError
 from rlzoo.loop import prepare_updates
 from rlzoo.loop.connection import connect
 from rlzoo.models.paths import TINY
+from rlzoo.models.policy import load_policy
 from rlzoo.rollouts.plain.learner import PlainLearner
 from tests.helpers import toy_runs
 from tests.rollouts.plain.small_training import (
@@ -154,6 +155,19 @@ def test_state_dict_resumes_a_loop(tmp_path):
     assert data.rollout_metrics["tokens"] == whole_data.rollout_metrics["tokens"]
 
 
+def test_reloaded_policy_keeps_the_totals_and_the_pilots(tmp_path):
+    whole_data = make_data(sampler=GVM(reuse=True))
+    whole = train_in_loop(make_policy(), whole_data, 3)
+    policy = make_policy()
+    data = make_data(sampler=GVM(reuse=True))
+    steps = train_in_loop(policy, data, 2)
+    data.save_policy(tmp_path)
+    steps += train_in_loop(load_policy(str(tmp_path)), data, 1)
+    assert responses_of(steps) == responses_of(whole)
+    for name in ("responses", "tokens", "updates"):
+        assert data.rollout_metrics[name] == whole_data.rollout_metrics[name]
+
+
 def test_peft_model_trains_and_saves_an_adapter_that_peft_loads(tmp_path):
     torch.manual_seed(0)
     config = LoraConfig(r=4, lora_alpha=16, lora_dropout=0.1, target_modules=["q_proj", "v_proj"])
@@ -199,6 +213,8 @@ def test_calls_that_need_a_policy_or_a_trainer_say_so():
         data.rollouts("tiny")
     with pytest.raises(UserError, match="need a Trainer"):
         data.train_dataloader()
+    with pytest.raises(UserError, match="no policy to save"):
+        data.save_policy("unused")
     with pytest.raises(UserError, match="no state before"):
         data.state_dict()
     data.load_state_dict({"rollout_step": 3})

@@ -6,10 +6,11 @@ import pytest
 import torch
 from lightning import Callback, LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
+from lightning.pytorch.strategies import ModelParallelStrategy
 
 import rlzoo.callbacks
-from rlzoo import FSDP, GRPO, GVM, PODS, Auto, Dynamic
-from rlzoo.callbacks import LogprobCheck, Validation, WeightSync
+from rlzoo import GRPO, GVM, PODS, Auto, Dynamic
+from rlzoo.callbacks import LogprobCheck, RankWatch, Validation, WeightSync
 from rlzoo.engines.transformers.engine import TransformersEngine
 from rlzoo.errors import UserError
 from tests.rollouts.plain.small_training import (
@@ -205,16 +206,10 @@ def test_unsupported_trainer_is_named(options, named, tmp_path):
         make_trainer(tmp_path, max_steps=1, **options).fit(OwnModule(), datamodule=make_data())
 
 
-@pytest.mark.parametrize(
-    "options, named", [({"devices": 2}, "2 devices"), ({"strategy": FSDP()}, "strategy FSDP")]
-)
-def test_distributed_trainer_is_rejected(options, named, tmp_path):
-    """It calls `setup` as each process would, without starting any."""
-    data = make_data()
-    data.trainer = make_trainer(tmp_path, **options)
-    data.trainer.strategy.connect(OwnModule(torch.nn.Linear(1, 1)))
-    with pytest.raises(UserError, match=f"{named} is not supported"):
-        data.setup("fit")
+def test_error_for_lightnings_sharding_strategy_names_ours(tmp_path):
+    trainer = make_trainer(tmp_path, strategy=ModelParallelStrategy())
+    with pytest.raises(UserError, match=r"strategy=rlzoo.FSDP\(\)"):
+        trainer.fit(OwnModule(torch.nn.Linear(1, 1)), datamodule=make_data())
 
 
 def test_module_without_a_policy_is_told_to_store_one(tmp_path):
@@ -228,4 +223,4 @@ def test_module_without_a_policy_is_told_to_store_one(tmp_path):
 def test_every_callback_of_rlzoo_works_or_declares_that_it_needs_an_algorithm():
     classes = [getattr(rlzoo.callbacks, name) for name in rlzoo.callbacks.__all__]
     undeclared = {kind for kind in classes if not getattr(kind, "needs_algorithm", False)}
-    assert undeclared == {GVM, WeightSync, LogprobCheck}
+    assert undeclared == {GVM, WeightSync, LogprobCheck, RankWatch}
