@@ -25,6 +25,9 @@ PHRASES = [
     "CDs",
     "TV sets",
     "boxes of CDs",
+    "bags of M&Ms",
+    "cans of root beer",
+    "m long",
 ]
 
 
@@ -63,6 +66,15 @@ def test_only_the_number_before_a_phrase_counts(unit):
         "out of twenty",
         "divided by two",
         "thousands of dollars",
+        "of twenty",
+        "by twelve",
+        "at minimum",
+        "at maximum",
+        "miles at best",
+        "quarters of a mile",
+        "in base two",
+        "square root of eleven",
+        "x long",
     ],
 )
 def test_variables_and_qualifiers_stay(rest):

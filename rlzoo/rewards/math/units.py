@@ -53,10 +53,13 @@ _WORDS = frozenset(
 _LINKS = frozenset("a an as at by in my of on up".split())
 # With one of these words, a phrase is a bound or a calculation: "5 at most", "3 out of four".
 _ARITHMETIC = frozenset(
-    "least most divided multiplied increased decreased reduced power root base pi phi rho chi zero"
-    " one two three four five six seven eight nine ten out quarters tenths hundredths hundreds"
-    " thousands millions billions".split()
+    "least most minimum maximum best worst divided multiplied increased decreased reduced out pi"
+    " phi rho chi zero one two three four five six seven eight nine ten eleven twelve thirteen"
+    " fourteen fifteen sixteen seventeen eighteen nineteen twenty thirty forty fifty sixty seventy"
+    " eighty ninety quarters tenths hundredths hundreds thousands millions billions".split()
 )
+# Before one of these words, a letter is a unit and not a variable: "5 g of salt", "5 m long".
+_AFTER_UNIT = frozenset("of long wide high tall deep thick away".split())
 # Matches the letters that belong to a word in "T-shirts" and "children's books".
 _AFFIX = re.compile(r"\b[A-Za-z]-(?=[a-z]{4})|(?<=[a-z]{3})'s\b")
 
@@ -153,6 +156,8 @@ def _is_unit(text: str, attached: bool, several: bool) -> bool:
     unwrapped = re.sub(r"\\mu\s*", "μ", unwrap_text(text)).replace(r"μ\Omega", "μΩ")
     # Read "5 dollars an hour" as dollars/hour.
     unwrapped = re.sub(r"(?<=[a-z]{2}) an? (?=[a-z]{2})", "/", unwrapped)
+    # Read "M&Ms" as one abbreviation.
+    unwrapped = re.sub(r"(?<=[A-Z])\\?&(?=[A-Z])", "", unwrapped)
     if _COMMAND.search(unwrapped):
         return False
     if unwrapped.strip() == "times":
@@ -193,7 +198,7 @@ def _is_phrase(text: str) -> bool:
     is_label = text.startswith("(") and text.endswith(")")
     has_clear_word = False
     for word, following in pairwise([*words, ""]):
-        if (word in _LINKS and following) or (word in UNITS and following == "of"):
+        if (word in _LINKS and following) or (word in UNITS and following in _AFTER_UNIT):
             continue
         is_abbreviation = re.fullmatch(r"[A-Z]{2,}s", word) is not None
         if len(word) == 1 or (_is_product(word.lower()) and not is_abbreviation):
