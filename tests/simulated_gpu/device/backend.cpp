@@ -1,10 +1,12 @@
-// A CUDA backend for a CPU build of PyTorch. Its tensors are ordinary ones of the device "cuda",
-// with addresses in host memory. Each operation runs the CPU's kernel on aliases of its arguments.
+// A CUDA backend for PyTorch, which replaces that of a CUDA build. Its tensors are ordinary ones of
+// the device "cuda", with addresses in host memory. Each operation runs the CPU's kernel on aliases
+// of its arguments.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/DeviceGuard.h>
 #include <sys/mman.h>
@@ -84,8 +86,8 @@ struct Hooks final : at::CUDAHooksInterface {
   }
 };
 
-// PyTorch asks for its hooks once, while it is imported, and keeps those of a CPU build. They have
-// no data, so that others can take their place in memory.
+// PyTorch asks for its hooks once, while it is imported, and keeps them. They have no data, so
+// that others can take their place in memory.
 static_assert(sizeof(Hooks) == sizeof(at::CUDAHooksInterface));
 const auto* hooks = new (const_cast<at::CUDAHooksInterface*>(&at::detail::getCUDAHooks())) Hooks();
 
@@ -337,6 +339,7 @@ OperatorHandle find_operation(const char* name) {
   return c10::Dispatcher::singleton().findSchema(torch::jit::parseName(name)).value();
 }
 
+// PyTorch warns when a kernel replaces another.
 struct IgnoreWarnings final : c10::WarningHandler {
   void process(const c10::Warning&) override {}
 } ignore_warnings;
@@ -350,6 +353,8 @@ TORCH_LIBRARY_FRAGMENT(simulated_gpu, library) {
 }
 
 TORCH_LIBRARY_IMPL(aten, CUDA, library) {
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);  // attention calls it directly
+  c10::WarningUtils::WarningHandlerGuard quiet(&ignore_warnings);
   library.impl("empty.memory_format", empty);
   library.impl("empty_strided", empty_strided);
   library.impl("zero_", zero);
@@ -372,7 +377,7 @@ void register_kernel(const char* name, const char* on_cpu, int rules) {
   const std::string space(*operation.operator_name().getNamespace());
   auto* library = new torch::Library(torch::Library::IMPL, space, DispatchKey::CUDA, __FILE__, 0);
   auto kernel = std::make_unique<Kernel>(find_operation(on_cpu), rules);
-  c10::WarningUtils::WarningHandlerGuard quiet(&ignore_warnings);  // collectives have a kernel
+  c10::WarningUtils::WarningHandlerGuard quiet(&ignore_warnings);
   library->impl(name, torch::CppFunction::makeFromBoxedFunctor(std::move(kernel)));
 }
 

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import torch
 from torch.profiler import ProfilerActivity
@@ -40,6 +41,7 @@ WITHOUT_EFFECT = (
 
 def add_gpus(_torch: ModuleType) -> None:
     faulthandler.enable(os.dup(2))  # it shows who has touched the memory of a sleeping engine
+    hide_real_gpus()
     renew_thread_pool()
     os.register_at_fork(after_in_child=renew_thread_pool)
     # Autograd's threads would free tensors after `backward` has returned, and counts of bytes vary.
@@ -50,6 +52,13 @@ def add_gpus(_torch: ModuleType) -> None:
     adapt_storages()
     kernels.register_aten()
     nccl.replace_process_groups()
+
+
+def hide_real_gpus() -> None:
+    """CUDA reads the variable once, at its first call, and cannot start again after a fork."""
+    if torch.backends.cuda.is_built():
+        with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
+            torch._C._cuda_getDeviceCount()
 
 
 def renew_thread_pool() -> None:
@@ -191,7 +200,7 @@ def reset_peak(device: Device = None) -> None:
 
 
 def adapt_storages() -> None:
-    """A CPU build cannot resize the storage of a GPU, as FSDP does, nor copy or load one."""
+    """PyTorch calls CUDA itself to resize a storage, as FSDP does, or to copy or load one."""
     resize_on_cpu = torch.UntypedStorage.resize_
 
     def resize(storage: torch.UntypedStorage, size: int) -> torch.UntypedStorage:

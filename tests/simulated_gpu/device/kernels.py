@@ -48,8 +48,9 @@ FUNCTIONS = {
 
 
 def register_aten() -> None:
-    of_cpu = torch._C._dispatch_get_registrations_for_dispatch_key("CPU")
-    names = {name for name in of_cpu if name.startswith("aten::")} | CHOOSE_BY_DEVICE
+    with_kernel = torch._C._dispatch_get_registrations_for_dispatch_key
+    names = {*with_kernel("CPU"), *with_kernel("CUDA")}
+    names = {name for name in names if name.startswith("aten::")} | CHOOSE_BY_DEVICE
     for name in names - IN_BACKEND - {operation.name() for operation in FUNCTIONS}:
         stem = name.removeprefix("aten::").partition(".")[0]
         use_cpu_kernel(name, sum(rule for rule, stems in RULES.items() if stem in stems))
