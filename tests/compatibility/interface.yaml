@@ -273,7 +273,7 @@ names:
     only_with_answer, apply_chat_template, max_image_pixels]
   rlzoo.data.vision.with_images: [prompt, images]
   rlzoo.declarations: []
-  rlzoo.declarations.Effect: [value, names, module, qualname, type, start, boundary]
+  rlzoo.declarations.Effect: []
   rlzoo.engines.base: []
   rlzoo.engines.base.BaseEngine: []
   rlzoo.engines.base.Engine: []
@@ -377,7 +377,7 @@ names:
   rlzoo.rewards.base: []
   rlzoo.rewards.base.Reward: []
   rlzoo.rewards.base.Scores: [rewards, verdicts, answers, parts]
-  rlzoo.rewards.base.Verdict: [value, names, module, qualname, type, start, boundary]
+  rlzoo.rewards.base.Verdict: []
   rlzoo.rewards.classifier.Classifier: [model, label, only_response, batch_size, device]
   rlzoo.rewards.code.CodeReward: [column, partial, max_tests, isolation, seconds_per_program, memory_mb,
     max_processes, output_kb, files_mb, num_workers, processes]

@@ -6,6 +6,7 @@ A release replaces the record:
 """
 
 import contextlib
+import enum
 import inspect
 import io
 import pkgutil
@@ -42,6 +43,8 @@ def resolve(path):
 def parameters(target):
     """Returns the names of the parameters of a function, or of a class that rlzoo defines."""
     if not callable(target) or not str(getattr(target, "__module__", "")).startswith("rlzoo"):
+        return []
+    if isinstance(target, enum.EnumType):  # Python defines the signature of an enum.
         return []
     with contextlib.suppress(ValueError):  # An exception class has no signature.
         arguments = inspect.signature(target).parameters.values()
