@@ -40,6 +40,7 @@ from rlzoo.config.assembly.trainer import (
 )
 from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
+from rlzoo.config.origins import record_keys
 from rlzoo.config.repeated import check_repeated_arguments
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.rollout_files import rollout_files
@@ -153,6 +154,7 @@ class RolloutDataModule(RolloutData):
             gradients, since the trainer computes log-probs from the full distribution.
         end_of_turn: "template" also stops generation at the chat template's end-of-turn token, and
             "eos_token" only at the model's EOS tokens. Episodes always stop at the end of a turn.
+            None uses "template", or the value of a resumed run.
         stop: texts that end a response; None uses `stop_strings` of the model's
             generation_config.json.
         val_responses: responses per validation prompt, the k of avg@k.
@@ -219,7 +221,7 @@ class RolloutDataModule(RolloutData):
         top_p: Annotated[ShareAbove0, Effect.SCORES] = 1.0,
         top_k: Annotated[AtLeast0, Effect.SCORES] = 0,
         allow_truncated_sampling: Annotated[bool, Effect.EXECUTION] = False,
-        end_of_turn: Annotated[EndOfTurn, Effect.TRAINING] = "template",
+        end_of_turn: Annotated[EndOfTurn | None, Effect.TRAINING] = None,
         stop: Annotated[Text | Sequence[Text] | None, Effect.SCORES] = None,
         val_responses: Annotated[AtLeast1, Effect.EXECUTION] = 8,
         val_temperature: Annotated[NonNegative | None, Effect.SCORES] = None,
@@ -425,6 +427,8 @@ class RolloutDataModule(RolloutData):
             if self._given_tokenizer is None and algo.policy_source.model is not None:
                 warn_of_missing_tokenizer(algo.policy_source.model, "RolloutDataModule")
         cfg = component_config(self._choices, self._settings, context, folder)
+        if self.end_of_turn is not None:
+            record_keys(cfg, ["datamodule.end_of_turn"], f"end_of_turn={self.end_of_turn}")
         given = given._replace(tokenizer=build_tokenizer(cfg, given))
         resumed = None
         if checkpoint := fit_checkpoint(self.trainer):

@@ -60,6 +60,9 @@ def test_file_of_conf_repeats_the_defaults_of_the_constructor():
     parameters = inspect.signature(RolloutDataModule).parameters
     del node["_target_"]
     values = {name: None if str(x).startswith("${") else x for name, x in node.items()}
+    # The constructor has None, so that a resumed run can keep its own value.
+    assert values["end_of_turn"] == "template"
+    values["end_of_turn"] = None
     assert values == {name: parameters[name].default for name in node}
 
 

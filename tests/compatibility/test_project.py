@@ -93,10 +93,17 @@ def test_run_opens_and_resumes_twice_as_under_the_release(name, mine):
 
 def test_trainer_resumes_twice_as_under_the_release(mine, caplog):
     for num_steps in (2, 3):
-        metrics = mine.fit(num_steps, "trainer.ckpt").callback_metrics
+        trainer = mine.fit(num_steps, "trainer.ckpt")
+        assert trainer.datamodule.end_of_turn == "eos_token"
+    metrics = trainer.callback_metrics
     expected = RESUMED["trainer"]
     assert {name: float(metrics[name]) for name in expected} == pytest.approx(expected, rel=1e-3)
     assert "has changed" not in caplog.text and "_target_" not in caplog.text
+
+
+def test_trainer_resumes_with_the_end_of_turn_that_the_program_gives(mine, monkeypatch):
+    monkeypatch.setitem(mine.SIZES, "end_of_turn", "template")
+    assert mine.fit(2, "trainer.ckpt").datamodule.end_of_turn == "template"
 
 
 def test_own_loop_resumes_twice_as_under_the_release(mine):
