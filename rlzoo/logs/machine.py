@@ -20,6 +20,8 @@ from typing import NamedTuple
 
 import psutil
 
+from rlzoo.utils.linux_calls import memfd_create, pidfd_open
+
 # Some functions compare `sys.platform` directly instead of using this constant, because mypy
 # understands only the direct comparison.
 IS_LINUX = sys.platform == "linux"
@@ -154,10 +156,9 @@ class MemoryFile:
     """
 
     def __init__(self, name: str) -> None:
-        create = getattr(os, "memfd_create", None) if IS_LINUX else None
-        if create is None:
+        if not IS_LINUX:
             raise OSError("this system has no memfd_create")
-        self.stream = os.fdopen(create(name), "wb")
+        self.stream = os.fdopen(memfd_create(name), "wb")
         self.address = MemoryFileAddress(os.getpid(), self.stream.fileno(), name)
         self.address.locate()
 
@@ -199,10 +200,9 @@ def open_process(pid: int) -> int | None:
 
     Returns None if the process has already ended, or if the system has no such descriptors.
     """
-    # Portable builds of Python lack `os.pidfd_open`, even on Linux.
-    if sys.platform == "linux" and hasattr(os, "pidfd_open"):
+    if IS_LINUX:
         with suppress(OSError):
-            return os.pidfd_open(pid)
+            return pidfd_open(pid)
     return None
 
 

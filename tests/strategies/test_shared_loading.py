@@ -138,7 +138,7 @@ def test_loader_falls_back_to_own_copy(obstacle, alone, monkeypatch, caplog):
         elsewhere = MemoryFileAddress(os.getpid(), 0, "rlzoo")
         monkeypatch.setattr(shared_loading, "map_object", lambda _: elsewhere.locate())
     if obstacle == "no_memory_files":
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.setattr("rlzoo.logs.machine.IS_LINUX", False)
     assert_equal(load_once(read).state_dict(), read().state_dict())
     assert "can't share the model" in caplog.text
 

@@ -160,18 +160,6 @@ def enter_namespaces(uid: int) -> None:
             file.write(text)
 
 
-def memory_file(name: str) -> int:
-    """Creates an in-memory file and returns its descriptor.
-
-    It calls libc directly, because conda's Python has no `os.memfd_create`.
-    """
-    close_on_exec = 1  # MFD_CLOEXEC in linux/memfd.h
-    descriptor: int = libc.memfd_create(name.encode(), close_on_exec)
-    if descriptor < 0:
-        raise OSError(f"memfd_create: {os.strerror(ctypes.get_errno())}")
-    return descriptor
-
-
 def become(uid: int) -> None:
     """Switches permanently from root to another user."""
     if sys.platform != "linux":

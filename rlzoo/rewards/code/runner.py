@@ -41,6 +41,7 @@ from rlzoo.rewards.code.isolation import Limits
 from rlzoo.rewards.code.results import PROGRAM_FILE, SCRIPT_FILE
 from rlzoo.rewards.code.scripts import run_script
 from rlzoo.rewards.worker import MAX_SLOWDOWN
+from rlzoo.utils.linux_calls import memfd_create
 from rlzoo.utils.signals import STOP_SIGNALS
 
 ERROR_CHARS = 200
@@ -109,7 +110,7 @@ def serve(connection: Connection, limits: Limits, statm: int) -> None:
             import_package("pytest")
         if job.is_script and "async def" in code:
             import_package("asyncio")
-        stdin, stdout, result = map(isolation.memory_file, ("stdin", "stdout", "result"))
+        stdin, stdout, result = map(memfd_create, ("stdin", "stdout", "result"))
         # stderr is a pipe, because a file would be subject to the limit on file size.
         errors, write_errors = os.pipe()
         os.write(stdin, job.stdin.encode(errors="replace"))

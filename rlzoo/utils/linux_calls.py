@@ -1,0 +1,26 @@
+"""Linux system calls that the `os` module lacks in portable builds of Python, such as conda's."""
+
+import ctypes
+import os
+
+MFD_CLOEXEC = 1  # from linux/memfd.h
+SYS_PIDFD_OPEN = 434  # the same on x86-64 and Arm
+
+libc = ctypes.CDLL(None, use_errno=True)
+
+
+def memfd_create(name: str) -> int:
+    """Creates an in-memory file and returns its descriptor."""
+    return checked_descriptor(libc.memfd_create(name.encode(), MFD_CLOEXEC), "memfd_create")
+
+
+def pidfd_open(pid: int) -> int:
+    """Returns a descriptor that becomes readable when a process ends."""
+    return checked_descriptor(libc.syscall(SYS_PIDFD_OPEN, pid, 0), "pidfd_open")
+
+
+def checked_descriptor(descriptor: int, call: str) -> int:
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"{call}: {os.strerror(number)}")
+    return descriptor
