@@ -42,6 +42,7 @@ from rlzoo.config.texts import text
 from rlzoo.config.yaml_limits import check_yaml, read_yaml_bytes
 from rlzoo.errors import UserError, convert_text, one_line
 from rlzoo.migration import SCHEMA_KEY
+from rlzoo.migration.end_tokens import add_end_of_turn
 from rlzoo.migration.settings import migrate_defaults, migrate_settings
 from rlzoo.models.stored_paths import RunLocation
 from rlzoo.records.effects import REWARDS
@@ -278,6 +279,7 @@ def with_file(file: Path, arguments: Sequence[str]) -> list[str]:
     schema = settings.pop(SCHEMA_KEY, None)
     if all(is_node(settings.get(x)) for x in ("algo", "model", "trainer")):
         migrate_defaults(settings, schema)
+        add_end_of_turn(settings)
         return with_saved_settings(repeated_settings(settings, file.expanduser()), arguments)
     settings = locate_inputs(with_sources_listed(settings), file.expanduser().parent)
     locate_modules(settings, file.expanduser())
