@@ -42,7 +42,8 @@ def serve_from_here() -> None:
         util.spawnv_passfds = spawn  # or programs could not spawn processes of their own
         try:
             keep_only_descriptors(kept)  # pytest would not see the end of its own
-            forkserver.main(*kept, preload=PRELOAD)
+            listener, alive, key = kept
+            forkserver.main(listener, alive, PRELOAD, authkey_r=key)
         finally:
             os._exit(0)
 

@@ -6,6 +6,8 @@ import gc
 import logging
 import os
 import signal
+import sys
+import traceback
 import types
 from multiprocessing import forkserver
 from multiprocessing.connection import Connection
@@ -61,6 +63,10 @@ metric_table()
 get_checkpoint_conversion_mapping("qwen2")  # the first call builds the table of all families
 verdicts.start()
 logging.disable(logging.NOTSET)  # which `start` has disabled
-forkserver._forkserver.ensure_running = lambda: None  # forked processes use this server too
+# Forked processes use this server too, so they need the key that its `main` has read.
+forkserver._forkserver.ensure_running = lambda: None
+for frame, _ in traceback.walk_stack(sys._getframe()):
+    if frame.f_code is forkserver.main.__code__:
+        forkserver._forkserver._forkserver_authkey = frame.f_locals["authkey"]
 pool.subprocess = types.SimpleNamespace(Popen=start_worker_server, DEVNULL=DEVNULL)
 gc.freeze()

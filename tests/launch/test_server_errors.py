@@ -90,7 +90,7 @@ def test_failed_prefetch_is_repeated_after_a_resume(tmp_path, monkeypatch):
         calls.append(threading.current_thread().name)
         return fail() if len(calls) == 3 else original(*arguments)
 
-    monkeypatch.setattr(TransformersEngine, "beside", True, raising=False)
+    monkeypatch.setattr(TransformersEngine, "runs_in_own_process", True, raising=False)
     monkeypatch.setattr(TransformersEngine, "generate", fail_once)
     assert "no server answers" in warm.refused(tmp_path / "run", *options)
     assert calls[-1] == "rlzoo-ahead" and len(columns(tmp_path / "run")) == 2

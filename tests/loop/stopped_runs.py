@@ -243,7 +243,8 @@ def fit(folder: Path, case: Case, fault: Fault, ckpt_path=None):
     )
     algo = WithOwnHook("tiny", updates=1, lr=1e-4, tis_cap=2.0, seed=0)
     # The engine has its own weights, so a thread can stand in for a process, which starts slowly.
-    in_thread = mock.patch.object(TransformersEngine, "beside", case.mode == "ahead", create=True)
+    is_ahead = case.mode == "ahead"
+    in_thread = mock.patch.object(TransformersEngine, "runs_in_own_process", is_ahead, create=True)
     with process_kept(), in_thread:
         trainer.fit(algo, datamodule=data, ckpt_path=ckpt_path)
     all_gather("rank 0 has written its files")

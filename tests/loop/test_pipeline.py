@@ -35,7 +35,7 @@ def beside():
         return original(self, *args, **kwargs)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(TransformersEngine, "beside", True, raising=False)
+        patch.setattr(TransformersEngine, "runs_in_own_process", True, raising=False)
         patch.setattr(TransformersEngine, "generate", noted)
         yield drew
 

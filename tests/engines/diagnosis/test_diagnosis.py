@@ -136,15 +136,14 @@ def test_what_agrees_is_said_to_agree(policy):
     assert "Engine and trainer agree" in diagnose(policy, FaultyEngine(policy))
 
 
-@pytest.mark.parametrize("attribute", ["runs_in_own_process", "beside"])
-def test_engine_in_another_process_is_not_exact(attribute, policy):
-    """Its log-probs never replace the trainer's; `beside` is the attribute's former name."""
+def test_engine_in_another_process_is_not_exact(policy):
+    """Its log-probs never replace the trainer's."""
     engine = FaultyEngine(policy)
     plugin = SimpleNamespace(forward_context=nullcontext)
     trainer = SimpleNamespace(precision="32-true", precision_plugin=plugin)
     module = SimpleNamespace(policy=policy, trainer=trainer)
     assert probe_mismatch(module, engine, prompts()).in_process
-    setattr(engine, attribute, True)
+    engine.runs_in_own_process = True
     assert not probe_mismatch(module, engine, prompts()).in_process
 
 

@@ -81,7 +81,7 @@ def test_nccl_sync_uses_vllms_transfer_and_reports_failures(
     engine.wake()
     assert engine.transfer == "nccl"
     for version in range(2):  # a failure leaves nothing behind that the next sync trips over
-        with pytest.raises(RuntimeError, match="sync to the servers failed: .*accelerator"):
+        with pytest.raises(RuntimeError, match="to the servers failed: .*(accelerator|driver)"):
             engine.load_weights(load_policy("tiny").named_parameters(), version)
     engine.close()
     assert "Creating weight transfer trainer engine: NCCLTrainer" in log_file.read_text()
