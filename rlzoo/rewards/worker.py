@@ -7,7 +7,6 @@ Its command is `python -m rlzoo.rewards.worker SOCKET MEMORY_MB GRADER`.
 not import torch or the main program. Server and workers end with the process that started them.
 """
 
-import ctypes
 import os
 import resource
 import signal
@@ -16,6 +15,7 @@ from collections.abc import Callable
 from importlib import import_module
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
+from types import CodeType
 
 from rlzoo.logs.machine import limit_process
 from rlzoo.utils.garbage import command_process, large_imports
@@ -28,10 +28,8 @@ MAX_SLOWDOWN = 4
 NO_LIMITS = b"\xffno limits: "
 # The server checks at this interval that its parent process is alive.
 _POLL_SECONDS = 1.0
-
-
-class OutOfMemory(BaseException):
-    """Raised instead of MemoryError, which math-verify would treat as a wrong answer."""
+# An id of `sys.monitoring` that is not reserved for debuggers, coverage tools or profilers.
+_MONITOR = 4
 
 
 def serve(control: Connection, memory_mb: int, grade: Grade) -> None:
@@ -82,10 +80,15 @@ def set_limits(server: int, memory_mb: int) -> None:
     """
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     limit_process(server, memory_mb * 2**20)
-    # `PyExc_MemoryError` points to the exception class that Python raises when an allocation fails.
-    # Point it to `OutOfMemory` instead.
-    pointer = ctypes.c_void_p.in_dll(ctypes.pythonapi, "PyExc_MemoryError")
-    pointer.value = id(OutOfMemory)
+    sys.monitoring.use_tool_id(_MONITOR, "rlzoo")
+    sys.monitoring.register_callback(_MONITOR, sys.monitoring.events.RAISE, _exit_if_out_of_memory)
+    sys.monitoring.set_events(_MONITOR, sys.monitoring.events.RAISE)
+
+
+def _exit_if_out_of_memory(code: CodeType, offset: int, error: BaseException) -> None:
+    """Ends the worker at a MemoryError, before math-verify can take it for a wrong answer."""
+    if isinstance(error, MemoryError):
+        os._exit(1)
 
 
 def limited(grade: Grade, server: int, memory_mb: int) -> Grade:
@@ -107,10 +110,8 @@ def _work_then_exit(connection: Connection, server: int, memory_mb: int, grade: 
     try:
         work(connection, limited(grade, server, memory_mb))
         status = 0
-    except OutOfMemory, BrokenPipeError:
-        # The worker exits silently. The main program notices the closed pipe, or has itself already
-        # ended.
-        pass
+    except BrokenPipeError:
+        pass  # The main program has ended.
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
