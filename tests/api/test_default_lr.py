@@ -22,6 +22,7 @@ from rlzoo.models.defaults import default_lr
 from tests.api.plain_trainers import plain_trainer
 from tests.helpers import warm
 from tests.helpers.other_model import declare, make_other_model
+from tests.helpers.other_version import mark_as_other_version
 
 LORA = {"r": 2}
 DATA = {"num_train": 8, "num_val": 2, "max_response_tokens": 8, "engine": "transformers"}
@@ -188,6 +189,7 @@ def test_resumed_lora_run_keeps_its_number(algo, first, expected, small_model, t
     settings = *algo, f"model={small_model}", "model.lora={r: 2}", "engine=transformers"
     settings += "datamodule.max_response_tokens=4", "callbacks.validation=null"
     warm.passed(tmp_path, *settings, *first, "limits.max_responses=16")
+    mark_as_other_version(tmp_path)
     warm.passed(tmp_path, *settings, "ckpt_path=last")
     assert yaml.safe_load((tmp_path / "config.yaml").read_text())["lr"] == expected
 

@@ -17,6 +17,7 @@ from rlzoo.config.schema import check_settings
 from rlzoo.launch import training  # noqa: F401
 from rlzoo.loop.supervised import SFT
 from tests.helpers import warm
+from tests.helpers.other_version import mark_as_other_version
 
 pytestmark = pytest.mark.slow
 
@@ -104,6 +105,7 @@ def test_run_resumes_with_its_optimizer(name, settings, optimizer, tmp_path, mon
             released.setattr(subclasses, "overridden_defaults", lambda algorithm: set())
         warm.passed(tmp_path / "whole", *settings, small=False)
         warm.passed(tmp_path / "parts", *settings, "limits.max_responses=16", small=False)
+    mark_as_other_version(tmp_path / "parts")
     output = warm.passed(tmp_path / "parts", *settings, "ckpt_path=last", small=False)
     assert trained_with(tmp_path / "parts") == optimizer
     assert ("default_optimizer is not used" in output) == (optimizer == "AdamW")

@@ -3,7 +3,6 @@
 import json
 
 import pytest
-import torch
 
 import rlzoo
 from rlzoo.config.assembly.resumed import has_changed_default_sampler
@@ -11,6 +10,7 @@ from rlzoo.config.composition import compose_config
 from rlzoo.errors import UserError
 from rlzoo.logs.run_settings import latest_settings
 from tests.helpers import warm
+from tests.helpers.other_version import mark_as_other_version
 
 AUTO = {"_target_": "rlzoo.samplers.Auto"}
 RUN = [setting for setting in warm.TOY if not setting.startswith("sampler=")]
@@ -50,10 +50,7 @@ def test_run_of_an_earlier_version_keeps_auto_in_two_resumes(tmp_path):
     whole, resumed = tmp_path / "whole", tmp_path / "resumed"
     warm.passed(whole, *RUN, "sampler=auto", "limits.max_responses=48", small=False)
     warm.passed(resumed, *RUN, "sampler=auto", "limits.max_responses=16", small=False)
-    file = (resumed / "checkpoints" / "last.ckpt").resolve()
-    state = torch.load(file)
-    state["callbacks"]["Loop"]["source_digest"] = "another commit"
-    torch.save(state, file)
+    mark_as_other_version(resumed)
     warm.passed(resumed, *RUN, "ckpt_path=last", "limits.max_responses=32", small=False)
     with warm.process_kept():
         rlzoo.train(*RUN, run_dir=resumed, ckpt_path="last", max_responses=48, report=False)
