@@ -162,7 +162,7 @@ def test_arguments_of_a_class_reach_it_unchanged(settings_of, tmp_path):
         assert (cfg.algo.bonus, cfg.algo.verbose, cfg.algo.table) == (2, True, table)
         assert cfg.sampler.n_max == 12
     with pytest.raises(UserError, match=r"sampler\.discount or algo\.discount"):
-        rlzoo.train(algo=Bonus, discount=0.5)
+        rlzoo.train(algo=Bonus, sampler="auto", discount=0.5)
     with pytest.raises(UserError, match="run_dir=out"):
         rlzoo.train("output_dir=out")
 

@@ -71,7 +71,7 @@ def refused(before, after, caller):
         ("BriefJudge", "max_tokens", True),
         (VERIFIER, "num_workers", False),
         (VERIFIER, "max_answer_chars", True),
-        ("rlzoo.rewards.verifier.MathReward", "memory_mb", False),  # a released name
+        (VERIFIER, "memory_mb", False),
         ("rlzoo.rewards.math.majority_vote.MajorityVote", "processes", False),
         (CODE, "num_workers", False),
     ],

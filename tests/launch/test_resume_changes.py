@@ -17,6 +17,7 @@ from rlzoo.export import run_config
 from rlzoo.launch.resume import check_changes
 from rlzoo.logs.loggers import read_rows
 from rlzoo.loop.supervised.data import hash_corpus
+from rlzoo.migration import SCHEMA_KEY
 from rlzoo.models.loading import TINY
 from rlzoo.records.record import Record
 from rlzoo.types import Prompt
@@ -278,6 +279,7 @@ def test_a_checkpoint_without_record_or_fingerprint_goes_on(folder):
     run_dir = folder / "run"
     path = (run_dir / "checkpoints" / "last.ckpt").resolve()
     state = torch.load(path, map_location="cpu", weights_only=True)
+    del state[SCHEMA_KEY], state["RolloutDataModule"][SCHEMA_KEY]
     del state["RolloutDataModule"]["fingerprint"]
     state["RolloutDataModule"]["ledger"] = state["callbacks"].pop("Loop")["ledger"]
     own = state["callbacks"]["Checkpoint"]

@@ -11,6 +11,7 @@ import torch
 from rlzoo.engines.base import Request, SamplingParams
 from rlzoo.engines.servers.process import EngineProcess
 from rlzoo.engines.transformers.engine import TransformersEngine
+from rlzoo.migration import SCHEMA_KEY
 from rlzoo.models.policy import load_policy
 from tests.helpers import forked, warm
 
@@ -82,6 +83,7 @@ def save_as_released(path: Path) -> None:
     (step,) = state.pop("queue")
     state["ahead"] = step["finished"]
     del checkpoint["RolloutDataModule"]["steps_ahead"]
+    del checkpoint[SCHEMA_KEY], checkpoint["RolloutDataModule"][SCHEMA_KEY]
     torch.save(checkpoint, path.resolve())
 
 

@@ -30,7 +30,7 @@ class MockServer:
         self.worker = json.loads(Path(options.model, "config.json").read_text())
         self.worker |= {"weights_id": "", "dtype": options.dtype, "max_model_len": 2**20}
         self.worker |= {"logprobs_mode": "processed_logprobs", "num_tokens": 0}
-        self.worker["head_dtype"] = options.dtype
+        self.worker |= {"head_dtype": options.dtype, "unset": []}
         self.logprob = {"logprob": -math.log(self.worker["vocab_size"])}
         self.token_json = json.dumps(self.logprob | {"token": "token_id:1", "top_logprobs": []})
         self.num_requests = 0

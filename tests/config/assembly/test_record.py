@@ -13,6 +13,7 @@ from rlzoo.algos.base.settings import algorithm_arguments
 from rlzoo.errors import UserError
 from rlzoo.launch.overview import describe_algorithm
 from rlzoo.logs.trackers import TensorBoard
+from rlzoo.migration import SCHEMA_KEY
 from rlzoo.records.descriptions import plain_items
 from rlzoo.utils.introspection import constructor_signature
 from rlzoo.utils.targets import build
@@ -159,6 +160,7 @@ def test_trainer_names_changes_that_take_effect(checkpoint, tmp_path, caplog):
 def test_checkpoint_without_record_is_compared_by_hparams(checkpoint, tmp_path):
     state = torch.load(checkpoint)
     state["callbacks"]["Loop"]["record"] = {}
+    del state[SCHEMA_KEY]
     torch.save(state, tmp_path / "released.ckpt")
     with pytest.raises(UserError, match="lr: 0.001 -> 1e-06"):
         fit(tmp_path, Penalized("tiny", lr=1e-6), tmp_path / "released.ckpt", **ONE_STEP)

@@ -105,7 +105,7 @@ def test_replicas_listen_on_this_machine_behind_the_guard():
 
 
 def answer(path: str, body: dict | None) -> tuple[int, object]:
-    return 200, {"results": [{"version": 5}], "success": True}
+    return 200, {"results": [{"version": 5, "unset": []}], "success": True}
 
 
 @pytest.mark.vllm

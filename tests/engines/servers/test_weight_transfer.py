@@ -10,7 +10,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rlzoo.engines.base import ServerError
 from rlzoo.engines.servers.vllm_server import VLLMServerEngine
 from rlzoo.engines.servers.weight_transfer import (
     Replica,
@@ -49,7 +48,7 @@ def test_vllms_own_start_asks_the_server_to_join():
             sync_client(server.address, 30.0, None),
             trainer_info(replica(server.address, 2)),
         )
-        with pytest.raises(RuntimeError, match="accelerator"):  # its own end needs a GPU
+        with pytest.raises(RuntimeError, match="accelerator|driver"):  # our end needs a GPU
             WeightTransferTrainerFactory.trainer_init(info, client=client, source=WeightSource({}))
     ((path, body),) = server.heard
     received = NCCLWeightTransferInitInfo(**body["init_info"])
@@ -112,7 +111,7 @@ def test_prefixes_that_a_server_keeps_stop_a_sync(tmp_path):
 
     with recorder(answer) as server:
         engine = make(server.address, tmp_path)
-        with pytest.raises(ServerError, match="not reset its prefix cache"):
+        with pytest.raises(RuntimeError, match="not reset its prefix cache"):
             engine.load_weights(load_policy("tiny").named_parameters(), 5)
     assert [path for path, _ in server.heard] == ["/collective_rpc", "/reset_prefix_cache"]
     engine.close()
