@@ -91,7 +91,7 @@ sections:
     - names: [val/ungraded]
       meaning: >-
         fraction of responses that accuracies [leave out](evaluation.md#responses-without-a-score)
-        because a judge, server or environment failed
+        because a judge, server or environment failed, or the reference answer is unusable
       curves:
         val/ungraded: {panel: No score in validation, label: ungraded, position: 2}
     - names: [val/task/TASK]

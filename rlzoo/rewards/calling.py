@@ -231,6 +231,8 @@ class ScoreTable:
     prompts: Sequence[Prompt]  # [N] the prompt of each response
     step: int = 0  # optimizer steps taken by the weights that generated the responses
     is_training: bool = False  # False in a validation or an evaluation
+    # Whether the responses only test the reward. A failed call with whole groups is then final.
+    is_made_up: bool = False
 
     def __post_init__(self) -> None:
         count = len(self.prompts)

@@ -32,7 +32,9 @@ def made_up_table(
         first: the number of the first group. The texts depend on the group's number, so that groups
             differ from each other.
     """
-    table = ScoreTable([prompt for prompt in prompts for _ in range(group_size)], is_training=True)
+    table = ScoreTable(
+        [prompt for prompt in prompts for _ in range(group_size)], is_training=True, is_made_up=True
+    )
     for i, prompt in enumerate(table.prompts):
         group, k = divmod(i + first * group_size, group_size)
         is_correct = k % (group + 2) == 0 if group else k % 3 < 2
@@ -75,7 +77,7 @@ def score_texts(
         prefix: the text that a verl function gets before each response.
     """
     num_added = -len(texts) % group_size if name in reward.grouped else 0
-    table = ScoreTable([prompt] * (len(texts) + num_added))
+    table = ScoreTable([prompt] * (len(texts) + num_added), is_made_up=True)
     for i, text in enumerate([*texts, *[texts[0]] * num_added]):
         set_text(table, i, text)
         table.transcripts[i] = prefix + text if prefix else None

@@ -19,6 +19,7 @@ from rlzoo.rewards.calling import Part, ScoreTable, Stage, check_scores
 from rlzoo.rewards.concurrency import Calls, raise_if_abandoned
 from rlzoo.rewards.correctness_source import deciding_parts
 from rlzoo.rewards.declaration import declared, is_verifier
+from rlzoo.rewards.failed_calls import Retry, is_service_outage
 from rlzoo.rewards.failures import counted_scores, failure_column
 from rlzoo.rewards.inference import announce_guess
 from rlzoo.rewards.inputs import (
@@ -37,7 +38,6 @@ from rlzoo.types import Prompt, Rollouts
 from rlzoo.types.score_records import ScoreRecord
 from rlzoo.utils.cleanup import warn_on_error
 from rlzoo.utils.introspection import checked
-from rlzoo.utils.outages import is_outage
 from rlzoo.utils.plain_values import plain_value
 from rlzoo.utils.signatures import call_signature
 from rlzoo.utils.targets import Node, build, target_of
@@ -49,9 +49,6 @@ UNNAMED = ""
 # A rollout step with too many unscored responses can stop the run, but only if at least this many
 # are unscored.
 MIN_COUNT = 10
-# If a reward function fails within this many seconds, it is retried on each half of its batch. This
-# applies only to functions that score each response independently.
-RETRY_SECONDS = 1.0
 # After this many timeouts in a row, a reward function is not called for the remaining responses of
 # a `ScoreTable`. Otherwise a step could wait for a service that is down once for each group.
 MAX_TIMEOUTS = 3
@@ -284,13 +281,48 @@ class WeightedReward:
     ) -> None:
         """Calls one reward function on the responses at `indices`, and stores its scores.
 
-        If a part that scores responses independently fails quickly, it is retried on smaller
-        batches, so that the other responses still get a score. Failures are recorded in the table,
-        but the error of a part that declares `limits_itself` is raised.
+        After an error, the function is called again with fewer responses, so that only those that
+        cause the error go without a score. Failures are recorded in the table.
+        """
+        part = self.parts[name]
+        started = time.monotonic()
+        result = self.call_part(table, indices, name, on_progress)
+        if isinstance(result, Scores):
+            self.write(table, indices, name, result)
+            return
+        is_final = table.is_made_up and not part.declaration.by_response
+        retry = Retry(
+            lambda members: self.call_part(table, members, name, lambda done: None),
+            part.declaration,
+            0.0 if is_final else part.seconds,
+            started,
+        )
+        retry.search(group_indices(table.prompts, indices), result)
+        for members, scores in retry.scored:
+            self.write(table, members, name, scores)
+        for i, error in retry.errors.items():
+            # If another response may be the cause, this one must not count as wrong.
+            is_unexplained = self.deciding == [name] and not (i in retry.causes or is_final)
+            table.excluded[i] |= is_unexplained or is_service_outage(error)
+            table.failed_parts[i].append(name)
+            if (key := (name, type(error).__name__)) not in table.errors:
+                table.errors[key] = self.message(name, error)
+        if failed := [*retry.errors]:
+            table.failed[name] += len(failed)
+            table.column(failure_column(name))[failed] = 1.0
+            unknown = torch.full((len(failed),), torch.nan, dtype=torch.float32)
+            verdicts = torch.full_like(unknown, Verdict.UNVERIFIABLE).char()
+            self.write(table, failed, name, Scores(unknown, verdicts))
+
+    def call_part(
+        self, table: ScoreTable, indices: Sequence[int], name: str, on_progress: Progress
+    ) -> Scores | Exception:
+        """Returns one reward function's scores, or the error with which it failed.
+
+        The error of a part that declares `limits_itself` is raised.
         """
         raise_if_abandoned()
         part = self.parts[name]
-        started = time.monotonic()
         arguments = (
             [copy_prompt(prompt_of_answer(table.prompts[i], table.messages[i])) for i in indices],
             [table.texts[i] for i in indices],
@@ -322,21 +354,8 @@ class WeightedReward:
             if part.declaration.limits_itself or raising_signal(error) not in (None, SIGALRM):
                 raise
             table.timeouts[name] += isinstance(error, CallTimeout)
-            is_quick = time.monotonic() - started < RETRY_SECONDS
-            if part.declaration.by_response and len(indices) > 1 and is_quick:
-                middle = len(indices) // 2
-                for half in (indices[:middle], indices[middle:]):
-                    self.score_part(table, half, name, on_progress)
-                return
-            table.failed[name] += len(indices)
-            for i in indices:
-                table.failed_parts[i].append(name)
-            table.column(failure_column(name))[list(indices)] = 1.0
-            table.excluded[list(indices)] |= is_outage(error, lambda x: bool(raising_signal(x)))
-            table.errors.setdefault((name, type(error).__name__), self.message(name, error))
-            unknown = torch.full((len(indices),), torch.nan, dtype=torch.float32)
-            scores = Scores(unknown, torch.full_like(unknown, Verdict.UNVERIFIABLE).char())
-        self.write(table, indices, name, scores)
+            return error
+        return scores
 
     def transcript(self, table: ScoreTable, i: int) -> str | None:
         """Returns the text that verl-style rewards get in place of response `i`, or None.
@@ -414,8 +433,8 @@ class WeightedReward:
     def log_failures(self, table: ScoreTable) -> None:
         for key, message in table.errors.items():
             self.warn_once(
-                f"{message} Responses in the failed call get this reward's worst score. If the"
-                " cause is a network or server outage, they are excluded instead.",
+                f"{message} The responses on which it fails get this reward's worst score. If"
+                " the cause is a network or server outage, they are excluded instead.",
                 kind=key,
             )
 

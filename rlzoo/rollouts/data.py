@@ -417,6 +417,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
             prompts,
             self.group_sizes(),
             overlong_filter=overlong_filter,
+            held_out=self.val_prompts,
         )
 
     # --- checkpoints ------------------------------------------------------------------------

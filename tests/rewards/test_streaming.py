@@ -144,10 +144,7 @@ def test_a_reward_that_raises_leaves_responses_unverifiable(by_response):
 
     picky.by_response = by_response
     rollouts = draw(picky)
-    expected = [
-        text.count("3") == 1 or not by_response
-        for text in map(TOKENIZER.decode, rollouts.responses)
-    ]
+    expected = [text.count("3") == 1 for text in map(TOKENIZER.decode, rollouts.responses)]
     assert len(rollouts) == 12 and rollouts.rewards.isfinite().all()
     assert rollouts.verdicts.eq(Verdict.UNVERIFIABLE).tolist() == expected
     assert rollouts.failed == {"": sum(expected)}

@@ -82,16 +82,14 @@ def leveled(prompts, texts, truncated):
     return [1.0 / prompt.row["level"] for prompt in prompts]
 
 
-@pytest.mark.parametrize(
-    ("by_response", "failed"), [(True, [True, False, False, False]), (False, [True] * 4)]
-)
-def test_a_response_on_which_a_part_raises_gets_no_score_from_it(by_response, failed, caplog):
+@pytest.mark.parametrize("by_response", [True, False])
+def test_a_response_on_which_a_part_raises_gets_no_score_from_it(by_response, caplog):
     leveled.by_response = by_response
     reward = weighted(leveled=Part(leveled))
     for _ in range(2):
         result = scores(reward)
         assert result.rewards.isfinite().all()
-        assert result.parts["leveled"].isnan().tolist() == failed
+        assert result.parts["leveled"].isnan().tolist() == [True, False, False, False]
     assert caplog.text.count("test_weighted.leveled raised ZeroDivisionError: ") == 1
     assert "test_weighted.py, line" in caplog.text
 
