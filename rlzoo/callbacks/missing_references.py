@@ -10,7 +10,8 @@ import torch
 from torch import Tensor
 
 from rlzoo.callbacks.source_metrics import ungraded
-from rlzoo.rewards.held_out_rows import unreadable_references
+from rlzoo.rewards.held_out_rows import unreadable_references, voted_questions
+from rlzoo.rewards.weighted import WeightedReward
 from rlzoo.types import UNVERIFIABLE, Rollouts
 from rlzoo.utils.ranks import all_gather, world
 
@@ -38,6 +39,21 @@ def without_unreadable(rollouts: Rollouts, generator: RolloutGenerator) -> Rollo
     mask = responses_to(rollouts, all_gather(ids)[0])
     verdicts = rollouts.verdicts.masked_fill(mask, UNVERIFIABLE)
     return replace(rollouts, verdicts=verdicts, ungraded_mask=ungraded(rollouts) | mask)
+
+
+def separate_votes(rollouts: Rollouts, reward: WeightedReward) -> tuple[Rollouts, dict[str, float]]:
+    """Takes the responses that only a majority vote has graded out of the accuracy.
+
+    Returns:
+        The rollouts, and the metric `agreement` if there are such responses.
+    """
+    is_voted = responses_to(rollouts, voted_questions(reward, rollouts.prompts))
+    if not is_voted.any():
+        return rollouts, {}
+    agreement = {"agreement": float(rollouts.correct[is_voted].double().mean())}
+    if is_voted.all():
+        return replace(rollouts, has_verdicts=False), agreement
+    return replace(rollouts, ungraded_mask=ungraded(rollouts) | is_voted), agreement
 
 
 def responses_to(rollouts: Rollouts, ids: Collection[str]) -> Tensor:

@@ -10,7 +10,7 @@ from huggingface_hub import ModelCardData
 from rlzoo.data.files import is_hub_name
 from rlzoo.export.settings import write_settings
 from rlzoo.logs.loggers import AVG, VAL_REWARD, first_comparable_row, read_rows
-from rlzoo.logs.scores import score_history
+from rlzoo.logs.scores import VAL_AGREEMENT, score_history
 from rlzoo.models.adapter_paths import split_base
 from rlzoo.utils.own_files import foreign_files, has_record, write_text
 from rlzoo.utils.plain_values import plain_value, unescape, value_at
@@ -186,6 +186,12 @@ def validation(summary: Mapping[str, Any]) -> dict[str, str]:
             scores[f"validation accuracy, {k} responses to each question"] = (
                 f"{first:.1%} {before}, {last:.1%} after training"
             )
+    if "val_agreement_last" in summary:
+        first = summary["val_agreement_first"]
+        last = summary["val_agreement_last"]
+        scores["agreement with the majority vote in validation"] = (
+            f"{first:.1%} {before}, {last:.1%} after training"
+        )
     if not scores and "val_reward_last" in summary:
         first = summary["val_reward_first"]
         last = summary["val_reward_last"]
@@ -207,7 +213,7 @@ def summary_at(run_dir: Path, rollout_step: int) -> dict[str, float]:
     summary = {"val_since": steps[first_comparable_row(metrics)]}
     for column, values in metrics.items():
         name = column.removeprefix("time/").replace("/", "_")
-        is_score = column.startswith(AVG) or column == VAL_REWARD
+        is_score = column.startswith(AVG) or column in (VAL_REWARD, VAL_AGREEMENT)
         start = first_comparable_row(metrics, column) if is_score else 0
         history = score_history(steps[start:], values[start:])
         if not is_score and history.scores:

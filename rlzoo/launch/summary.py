@@ -21,7 +21,7 @@ from rlzoo.logs.monitor import choose_mode
 from rlzoo.logs.progress import format_count
 from rlzoo.logs.prompt_counts import describe_prompts
 from rlzoo.logs.run_settings import latest_settings
-from rlzoo.logs.scores import ScoreHistory, score_history
+from rlzoo.logs.scores import VAL_AGREEMENT, ScoreHistory, score_history
 from rlzoo.logs.status import read_summary
 from rlzoo.migration.defaults import kept_choice
 from rlzoo.migration.results import summarized_steps
@@ -95,7 +95,7 @@ def summarize(
         return [*facts, *describe_prompts(prompts), done]
     # A resumed run may also have avg@k columns for other values of k. The current k is preferred.
     current = f"{AVG}{cfg.datamodule.get('val_responses', 0)}"
-    accuracies = [name for name in history if name != VAL_REWARD]
+    accuracies = [name for name in history if name.startswith(AVG)]
     column = current if current in history else [VAL_REWARD, *accuracies][-1]
     lines = [*paragraph(figures, run_dir, column, cfg.report), *monitor_line(cfg, run_dir, column)]
     # `facts` is not empty if most episodes ended without a result; it explains why. Further advice
@@ -229,6 +229,9 @@ def reward_line(figures: dict[str, Any], *accuracies: float) -> list[str]:
         return []
     first = figures["val_reward_first"]
     last = figures["val_reward_last"]
+    if "val_agreement_last" in figures:
+        first, last = figures["val_agreement_first"], figures["val_agreement_last"]
+        return [f"Agreement with the majority vote went from {first:.1%} to {last:.1%}."]
     if np.allclose((first, last), accuracies):
         return []
     return [f"The mean validation reward went from {first:.3g} to {last:.3g}."]
@@ -252,12 +255,12 @@ def token_usage(shares: dict[str, float]) -> str:
 
 
 def validation_scores(run_dir: Path) -> dict[str, ScoreHistory]:
-    """Reads the history of `val/reward` and of each avg@k column from metrics.csv.
+    """Reads the history of `val/reward`, `val/agreement` and each avg@k column from metrics.csv.
 
     It has only finite values, and none from before a resume that changed what the score means.
     """
     metrics = read_metrics(run_dir)
-    names = [VAL_REWARD, *(f"{AVG}{k}" for k in validated_ks(metrics))]
+    names = [VAL_REWARD, VAL_AGREEMENT, *(f"{AVG}{k}" for k in validated_ks(metrics))]
     first_rows = {name: first_comparable_row(metrics, name) for name in names if name in metrics}
     histories = {
         name: score_history(metrics["rollout_step"][first:], metrics[name][first:])

@@ -80,6 +80,12 @@ sections:
       curves:
         val/reward: {panel: Reward, label: validation, position: 1}
         val/reward/PART: {panel: Parts of the reward in validation, label: "{}"}
+    - names: [val/agreement]
+      meaning: >-
+        with [`reward=majority_vote`](rewards.md#train-without-reference-answers): fraction of responses
+        that give the majority answer, on questions without a reference answer
+      curves:
+        val/agreement: {panel: Reward, label: agreement in validation, position: 2}
     - names: [val/length]
       meaning: mean length of the responses, in tokens
       curves:

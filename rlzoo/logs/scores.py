@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 # The user's agent program may return a reward directly. That reward is stored in a column of this
 # name, next to the reward functions' columns, and has a weight of 1.
 AGENT = "agent"
+# The score of validation questions without a reference answer under `reward=majority_vote`.
+VAL_AGREEMENT = "val/agreement"
 
 
 def is_agent_column(name: str) -> bool:

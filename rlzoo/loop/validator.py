@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
+from rlzoo.callbacks.missing_references import separate_votes
 from rlzoo.callbacks.validation import Validation, generate_split, split_metrics
 
 if TYPE_CHECKING:
@@ -92,7 +93,8 @@ class Validator:
         self.stream.sync_weights()
         rollouts = generate_split(self.run, data, self.test_prompts)
         self.run.offload.bring_back()
-        metrics = split_metrics(
+        rollouts, agreement = separate_votes(rollouts, self.run.generator.reward)
+        metrics = agreement | split_metrics(
             self.test_prompts, rollouts, data.val_responses, data.source_weights
         )
         return {f"test/{name}": value for name, value in metrics.items()}

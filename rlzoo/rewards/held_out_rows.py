@@ -9,6 +9,7 @@ from rlzoo.errors import UserError
 from rlzoo.rewards.by_source import RewardBySource
 from rlzoo.rewards.calling import ScoreTable
 from rlzoo.rewards.declaration import declared
+from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.smoke_checks import made_up_table, set_text
 from rlzoo.rewards.weighted import WeightedReward
@@ -66,6 +67,17 @@ def unreadable_references(
         found = unscorable_rows(own, own.verdict, own_unscored, own_prompts, group_size)
         ids |= {row.id for row, table in found if not table.failed[own.verdict]}
     return ids
+
+
+def voted_questions(reward: WeightedReward, prompts: Sequence[Prompt]) -> set[str]:
+    """Returns the ids of the prompts without an answer, which only a majority vote grades."""
+    return {
+        prompt.id
+        for own, own_prompts, _ in by_reward(reward, prompts, ())
+        if isinstance(own.parts[own.verdict].function, MajorityVote)
+        for prompt in own_prompts
+        if not prompt.answer.strip()
+    }
 
 
 def by_reward(

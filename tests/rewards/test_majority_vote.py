@@ -8,6 +8,7 @@ from collections import Counter
 import pandas
 import pytest
 
+import rlzoo
 from rlzoo.data.tasks.arithmetic import ArithmeticPrompts
 from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.types import Prompt
@@ -62,7 +63,6 @@ def test_reference_answers_grade_validations_only(vote, caplog):
     assert score(vote, groups, ["3", "5"], False).verdicts.tolist() == [1, 0, 0, 0, 0, 0]
     assert not caplog.text
     assert score(vote, groups, ["3", ""], False).verdicts.tolist() == [1, 0, 0, 0, 1, 1]
-    assert "agreement with the majority" in caplog.text
 
 
 def test_run_with_pilots_trains_without_answers_and_validates_with_them(tmp_path):
@@ -87,3 +87,18 @@ def test_run_with_pilots_trains_without_answers_and_validates_with_them(tmp_path
         assert group["reward"].sum() == max(votes.values(), default=0)
     with open(run / "metrics.csv") as file:
         assert float(next(csv.DictReader(file))["val/reward"]) == 0
+
+
+@pytest.mark.slow
+def test_agreement_is_not_called_accuracy(tmp_path):
+    questions = tmp_path / "open.txt"
+    questions.write_text("\n".join(f"What is {a} + 11?" for a in range(10, 30)))
+    sizes = {"max_responses": 16, "responses_per_step": 16, "max_response_tokens": 32}
+    run = rlzoo.train(
+        data=str(questions), reward="majority_vote", run_dir=tmp_path / "run", **sizes
+    )
+    assert run.summary["val_agreement_last"] > 0
+    assert not run.metrics.columns.str.contains("_at_").any()
+    card = (run.policy_path / "README.md").read_text()
+    assert "agreement with the majority" in card and "accuracy" not in card
+    assert not (run.path / "checkpoints" / "best.ckpt").exists()

@@ -1,9 +1,7 @@
 """A reward that uses the most frequent answer of a group in place of a reference answer."""
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 
@@ -17,17 +15,12 @@ from rlzoo.rewards.math.spelling import with_units
 from rlzoo.rewards.math.verifier import MathReward
 from rlzoo.rewards.math.votes import AnswerPair, equal_pairs
 from rlzoo.types import Prompt
-from rlzoo.utils.introspection import checked
-from rlzoo.utils.warn_once import WarnOnce
 
 # At most this many of a group's most frequent answers are candidates for the majority. The limit
 # exists because each candidate is compared with all other answers.
 MAX_CANDIDATES = 8
 
-log = logging.getLogger(__name__)
 
-
-@checked
 class MajorityVote(MathReward):
     """Rewards agreement with the majority answer of the group (TTRL, arXiv:2504.16084).
 
@@ -39,15 +32,9 @@ class MajorityVote(MathReward):
 
     In training, a response counts as correct if it agrees with the majority. Reference answers are
     used only for the logged column `reference`. A validation grades by reference answers, as
-    `MathReward` does, and uses the vote only for prompts that have none.
-
-    Args:
-        verifier: the arguments of `MathReward`.
+    `MathReward` does, and uses the vote only for prompts that have none. It reports their score
+    as agreement, which is no accuracy. The arguments are those of `MathReward`.
     """
-
-    def __init__(self, **verifier: Any) -> None:
-        super().__init__(**verifier)
-        self.warn_once = WarnOnce(log)
 
     def __call__(
         self,
@@ -71,7 +58,6 @@ class MajorityVote(MathReward):
         scores = Scores(rewards, agrees.char(), [x and x[:LOGGED_CHARS] for x in answers])
         graded = super().__call__([prompts[i] for i in answered], [texts[i] for i in answered], ())
         if not is_training:
-            self.warn_of_missing_answers()
             scores.rewards[answered] = graded.rewards
             scores.verdicts[answered] = graded.verdicts
             return scores
@@ -117,13 +103,6 @@ class MajorityVote(MathReward):
             for i in max(camps, key=len, default=[]):
                 agrees[i] = True
         return agrees
-
-    def warn_of_missing_answers(self) -> None:
-        self.warn_once(
-            "reward=majority_vote: some validation questions have no reference answer, so their"
-            " accuracy measures agreement with the majority vote. This is 100% for a policy that"
-            " always gives the same answer. Set data.val_path to a file with answers."
-        )
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> list[Prompt]:
         return super().check_prompts([prompt for prompt in prompts if prompt.answer.strip()])
