@@ -10,7 +10,8 @@ max_response_tokens: ${sizes.max_response_tokens}  # maximum response length in 
 max_staleness: 0         # asynchronous (off-policy) training: how many rollout steps beyond the next one are generated ahead; 0: on-policy
 partial_rollout_tokens: null  # maximum new tokens per response in one rollout step; a longer response continues in the next step; null: each step waits for all responses
 on_too_long: ${sizes.on_too_long}  # what to do with a prompt over the limit: error, or drop (with a count)
-on_overlap: warn         # what to do with a training prompt that is also in the validation set: warn, drop it, or error
+on_overlap: auto         # for a training prompt that is also a validation, test or eval= question: drop, warn (keep it), error;
+                         # auto: drop, but stop if that is most prompts, and keep them if training uses no reference answers
 temperature: 1.0         # sampling temperature
 top_p: 1.0               # nucleus sampling: total probability of the tokens to sample from, in (0, 1]; 1 is all
 top_k: 0                 # samples from this many of the most probable tokens; 0 is all

@@ -11,5 +11,6 @@ group_by_length: true    # updates have examples of similar length, which saves 
 max_prompt_tokens: ${sizes.max_prompt_tokens}  # maximum prompt length in tokens; sizes are set by model=
 max_response_tokens: ${sizes.max_solution_tokens}  # longest solution, its end-of-sequence token included
 on_too_long: ${sizes.on_too_long}  # what to do with an example over the limit: error, or drop (with a count)
-on_overlap: warn         # what to do with a prompt of the train split that is also in the validation set: warn, drop it, or error
+on_overlap: auto         # for a prompt of the train split that is also a validation or test question: drop, warn (keep it), error;
+                         # auto: drop, but stop if that is most prompts
 seed: ${seed}

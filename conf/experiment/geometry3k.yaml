@@ -21,6 +21,7 @@ data:
     user_suffix: ' Reason between <think> and </think>, then give the final answer in \boxed{}.'  # paraphrased
     max_image_pixels: 4194304    # EasyR1
 datamodule:
+  on_overlap: warn               # trains on the published data as it is
   prompts_per_epoch: 2048        # four rollout steps of 512 prompts; EasyR1
   responses_per_prompt: 5        # EasyR1
   responses_per_step: 2560

@@ -17,6 +17,7 @@ model:
 data:
   val_split: test                # ours: no training question is held out, so that an epoch has 116 steps
 datamodule:
+  on_overlap: warn               # trains on the published data as it is
   prompts_per_epoch: 7424        # 116 rollout steps of 64 prompts; log, which also leaves out 49
   responses_per_prompt: 5        # log
   responses_per_step: 320        # log

@@ -1,7 +1,6 @@
 """Prompt sequences for large data sets, built on access and compared by hashes."""
 
 import hashlib
-import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -15,8 +14,6 @@ from rlzoo.types import Prompt
 from rlzoo.types.prompts import text_hash, to_bytes
 
 Array = NDArray[Any]
-
-log = logging.getLogger(__name__)
 
 # Lazy prompts are created in chunks of this size.
 CHUNK = 1024
@@ -210,41 +207,7 @@ def uniform(hashes: Array, seed: int) -> Array:
     return ((mixed ^ (mixed >> np.uint64(31))) >> np.uint64(11)).astype(np.float64) / 2**53
 
 
-# Functions that compare prompts between splits, between ranks, and with a checkpoint
-
-
-def drop_overlap(train: LazyPrompts, val: LazyPrompts, on_overlap: str = "warn") -> LazyPrompts:
-    """Detects training prompts that are also validation prompts; returns the training set.
-
-    The shared prompts are removed only if `on_overlap` is "drop".
-
-    Prompts are compared by `Prompt.row_key`, not by id.
-
-    Raises:
-        UserError: a question is in both splits, and `on_overlap` is "error".
-    """
-    questions = train.hashes.questions
-    # [P] bool: whether each training prompt is also a validation prompt.
-    shared = np.isin(questions, val.hashes.questions)
-    if not shared.any():
-        return train
-    first = train[int(shared.argmax())]
-    message = (
-        f"{len(np.unique(questions[shared]))} of {len(val)} validation prompts also appear in the "
-        f"training data (such as {first.id!r})"
-    )
-    if on_overlap == "error":
-        raise UserError(
-            f"{message}. Remove them from one of the files, or set datamodule.on_overlap=drop."
-        )
-    if on_overlap == "drop":
-        log.warning(f"{message}: {shared.sum()} training prompts dropped.")
-        return train.subset(np.flatnonzero(~shared))
-    log.warning(
-        f"{message}, so validation will overestimate accuracy. Set datamodule.on_overlap=drop to "
-        "remove them from training."
-    )
-    return train
+# Functions that compare prompts between ranks, and with a checkpoint
 
 
 def check_same_on_ranks(train: Sequence[Prompt], val: Sequence[Prompt]) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from rlzoo.data.lazy import Array, LazyPrompts, PromptIndex, SourceIndex, as_lazy
+from rlzoo.data.overlap import separate_test_prompts
 from rlzoo.data.templates import PromptSource, PromptTemplate, encode_split
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
@@ -93,6 +94,14 @@ class Mixture:
         joined = self.join({name: as_lazy(prompts) for name, prompts in parts.items()})
         is_lazy = any(isinstance(prompts, LazyPrompts) for prompts in parts.values())
         return joined if is_lazy else joined[:]
+
+    def separate_test_prompts(self) -> list[Prompt]:
+        """Returns those of all data sets; see `FilePrompts.separate_test_prompts`."""
+        prompts = list[Prompt]()
+        for name, source in self.sources.items():
+            with naming_source(name, self.sources):
+                prompts += (self.label(name, x) for x in separate_test_prompts(source))
+        return prompts
 
     def encode(self, split: str, *arguments: Any) -> LazyPrompts:
         """Tokenizes a split of every data set with `encode_split`, and concatenates the results.

@@ -266,6 +266,20 @@ class FilePrompts:
         prompts = LazyPrompts(rows.prompts.at(indices), create, sources, rows.has_images)
         return prompts[:] if len(prompts) <= MAX_EAGER else prompts
 
+    def separate_test_prompts(self) -> Sequence[Prompt]:
+        """Returns the test prompts that may overlap with the training prompts.
+
+        A test split that is held out of the training data can't overlap. A benchmark's preset has
+        no separate one either: it names the whole data set, or a split that a local copy lacks.
+        """
+        if self.paths["test"] is None and self.splits["test"] in (None, self.splits["train"]):
+            return ()
+        try:
+            return self.load("test")
+        except UserError:
+            # A test set that can't be read gets no score. `Trainer.test` reports the error.
+            return ()
+
     def scan_split(self, split: str, is_evaluated: bool) -> tuple[Table, RowReader]:
         """Validates the table that holds a split, and returns it with its row reader.
 

@@ -25,31 +25,42 @@ from rlzoo.utils.atomic_files import atomic_write
 from rlzoo.utils.own_files import reserve
 
 QUESTION_KEYS = "question_keys.npy"
+# XOR with this number marks the key of a text that matches only a self-contained question.
+SHARED = np.uint64(0x9E3779B97F4A7C15)
 # Matches a chat's system message at the start of `Prompt.question`.
 SYSTEM_MESSAGE = re.compile(r"(?:system|developer): .*?\n\n(?=user: |assistant: )", re.DOTALL)
 
 
-def index_train_split(train: LazyPrompts, val: LazyPrompts, on_overlap: str) -> PromptIndex:
-    """Returns the training prompts' hashes, without those that `on_overlap=drop` removes.
+def shared_texts(index: PromptIndex) -> Array:
+    """Returns the text keys that several distinct rows have.
 
-    The result is the same before and after the splits are encoded.
+    Such a text may be only an instruction, such as "Play the game", while the task is in another
+    column or in the system prompt.
     """
-    index, val_index = (prompts.hashes_as_loaded or prompts.hashes for prompts in (train, val))
-    if on_overlap == "drop":
-        return index.at(~np.isin(index.questions, val_index.questions))
-    return index
+    _, rows = np.unique(index.questions, return_index=True)
+    texts, counts = np.unique(index.texts[rows], return_counts=True)
+    return np.asarray(texts[counts > 1])
 
 
-def keys_of_prompts(index: PromptIndex, reads_rows: bool = False) -> Array:
+def is_self_contained(prompt: Prompt) -> bool:
+    """Returns whether a prompt is only its question, without a system prompt or a game."""
+    return not prompt.row_hash and prompt.question == prompt.bare_question
+
+
+def keys_of_prompts(index: PromptIndex) -> Array:
     """Returns the training prompts' hashes, for comparison with test questions.
 
-    Args:
-        reads_rows: whether an environment reads the other columns. A question that several rows
-            share is then an instruction, such as "Play the game", so only the hash of the whole row
-            is used.
+    A text that several rows share is stored with those rows' keys, and is marked with `SHARED`.
     """
-    texts, counts = np.unique(index.texts, return_counts=True)
-    return np.union1d(texts[counts == 1], index.questions) if reads_rows else texts
+    shared = shared_texts(index)
+    is_shared = np.isin(index.texts, shared)
+    keys = index.texts[~is_shared], index.questions[is_shared], shared ^ SHARED
+    return np.unique(np.concatenate(keys))
+
+
+def keys_of_split(train: LazyPrompts) -> Array:
+    """Returns the hashes of a train split. They are the same before and after it is encoded."""
+    return keys_of_prompts(train.hashes_as_loaded or train.hashes)
 
 
 def keys_of_rollouts(paths: Iterable[Path]) -> Array:
@@ -82,6 +93,8 @@ def is_trained_on(questions: Sequence[Prompt], keys: Array) -> Array:
     """Returns a [Q] bool mask: whether each test question's hash is in the training `keys`."""
     index = index_prompts(questions)
     matches = np.isin(index.texts, keys) | np.isin(index.questions, keys)
+    is_alone = np.array([*map(is_self_contained, questions)], bool)
+    matches |= is_alone & np.isin(index.texts ^ SHARED, keys)
     earlier = np.array(earlier_question_keys(questions, row_key), np.uint64)
     return np.asarray(matches | np.isin(earlier, keys))
 

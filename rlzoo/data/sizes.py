@@ -1,14 +1,15 @@
 """Fits the default batch sizes and length limits to the data and the model."""
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from rlzoo.data.lazy import LazyPrompts
+from rlzoo.data.lazy import LazyPrompts, as_lazy
 from rlzoo.data.log import without_data_log
 from rlzoo.data.long_rows import naming_row
 from rlzoo.data.templates import PromptSource
 from rlzoo.errors import UserError
+from rlzoo.types import Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -43,7 +44,7 @@ def measure_prompts(
     source: PromptSource,
     tokenizer: "PreTrainedTokenizerBase",
     max_prompt_tokens: int,
-    drop_overlap: bool,
+    drop_overlap: Callable[[LazyPrompts, Sequence[Prompt]], Sequence[Prompt]],
 ) -> DataSize:
     """Counts the training prompts within the length limit, and measures the longest prompt.
 
@@ -51,7 +52,7 @@ def measure_prompts(
     counted and none is measured.
 
     Args:
-        drop_overlap: whether to leave out training prompts that are also in validation.
+        drop_overlap: takes the training and validation prompts, and returns those to train on.
 
     Raises:
         UserError: all training prompts are too long.
@@ -61,9 +62,7 @@ def measure_prompts(
         if isinstance(train, LazyPrompts) or len(train) > MAX_MEASURED:
             return DataSize(len(train))
         val = source.load("val")
-        if drop_overlap:
-            val_keys = {prompt.row_key for prompt in val}
-            train = [prompt for prompt in train if prompt.row_key not in val_keys]
+        train = drop_overlap(as_lazy(train), val)
         encoded = source.template.encode([*train, *val], tokenizer, max_prompt_tokens, "keep")
     lengths = [len(prompt.token_ids) for prompt in encoded]
     allowed = [length for length in lengths if length <= max_prompt_tokens]

@@ -34,6 +34,14 @@ def order_state(data_pass: int, position: int) -> State:
     return {"plan": -1, "places": places, "end": [data_pass, position]}
 
 
+def dropped_keys(state: State, on_overlap: str, val_keys: Iterable[int]) -> list[int]:
+    """Returns the row keys of the prompts that a data module's run has left out of training.
+
+    A state without them is from a version that dropped only exact copies of validation prompts.
+    """
+    return [*state.get("dropped_keys", val_keys if on_overlap == "drop" else ())]
+
+
 def add_supervised_seed(state: State, given: int | None) -> None:
     """Adds the seed to an `SFTDataModule` state that lacks it: the given one, or else 0."""
     state.setdefault("seed", given or 0)

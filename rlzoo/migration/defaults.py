@@ -18,6 +18,7 @@ CHANGED_DEFAULTS = (
     "data*.tools_column",
     "datamodule.end_of_turn",
     "datamodule.loss_keys",
+    "datamodule.on_overlap",
     "environment.describe_format",
     "eval.*.on_bad_row",
     "sampler.cost",

@@ -1,4 +1,4 @@
-"""Reads from a checkpoint which adapters its run has."""
+"""Reads from a checkpoint what its run needs before Lightning restores it."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
+from rlzoo.migration import find_data_state
 from rlzoo.models.checkpoints import read_state
 from rlzoo.models.lora.default_layers import keeping_adapters, recorded_adapters
 from rlzoo.utils.paths import user_path
@@ -38,3 +39,8 @@ def readable_state(checkpoint: str | Path | None) -> dict[str, Any]:
     except ValueError, OSError:
         # The resume itself says what is wrong with the checkpoint.
         return {}
+
+
+def resumed_data_state(trainer: object) -> dict[str, Any] | None:
+    """Returns the data module's state in the checkpoint that a Trainer is about to restore."""
+    return find_data_state(readable_state(getattr(trainer, CKPT_PATH, None)))

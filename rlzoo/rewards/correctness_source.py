@@ -6,7 +6,7 @@ Imports nothing heavy, because the command line uses this module before it impor
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from rlzoo.rewards.declaration import gives_verdicts, guess_about, is_verifier
+from rlzoo.rewards.declaration import declared, gives_verdicts, guess_about, is_verifier
 
 
 def deciding_parts(rewards: Mapping[str, Any], named: Collection[str] = ()) -> list[str]:
@@ -66,3 +66,13 @@ def is_guess(rewards: Mapping[str, Any], deciding: Sequence[str]) -> bool:
     guesses = {name: guess_about(x) for name, x in rivals.items()}
     readers = [name for name, guess in guesses.items() if guess.names_columns or guess.columns]
     return len(readers) != 1 or readers != [*deciding] or not guesses[deciding[0]].names_columns
+
+
+def uses_references(rewards: Collection[Any]) -> bool | None:
+    """Returns whether reward functions train on reference answers, tests or other columns.
+
+    The result is None if their code doesn't show it, as for a judge.
+    """
+    if any(declared(reward, "votes") for reward in rewards):
+        return False
+    return any(is_verifier(x) or guess_about(x).columns for x in rewards) or None

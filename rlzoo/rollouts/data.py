@@ -12,19 +12,18 @@ from rlzoo.data.environment import Environment, context_tokens, with_turn_ends
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
-    PromptIndex,
     as_lazy,
     check_changes,
     check_same_on_ranks,
-    drop_overlap,
     hash_prompts,
     prompt_changes,
 )
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.data.mixture import Mixture
 from rlzoo.data.order import PromptOrder
+from rlzoo.data.overlap import HeldOut, OnOverlap, held_out_splits, keys_to_drop, log_overlap, without_keys
 from rlzoo.data.prompt_log import log_prompts, writes_prompts
-from rlzoo.data.question_keys import index_train_split, keys_of_prompts, keys_of_rollouts
+from rlzoo.data.question_keys import keys_of_rollouts, keys_of_split
 from rlzoo.data.response_limits import warn_of_shortened, within_context
 from rlzoo.data.rollout_files import hash_file, read_rollouts, replay_changes
 from rlzoo.data.sizes import Sizes
@@ -40,12 +39,13 @@ from rlzoo.logs.progress import ProgressBars
 from rlzoo.memory.forecast import Forecast
 from rlzoo.memory.workload import Trainee
 from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
-from rlzoo.migration.component_states import add_data_position
+from rlzoo.migration.component_states import add_data_position, dropped_keys
 from rlzoo.models.loading import check_length, check_prompts, limits_of
-from rlzoo.models.resumed_run import is_resuming
+from rlzoo.models.resumed_run import is_resuming, resumed_data_state
 from rlzoo.models.tokenizer import end_ids_of
 from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rewards.checks import find_sparse_columns
+from rlzoo.rewards.correctness_source import uses_references
 from rlzoo.rewards.weighted import WeightedReward, to_weighted
 from rlzoo.rollouts.fixed_settings import check_unchanged, read_fixed_settings
 from rlzoo.rollouts.generate import RolloutGenerator
@@ -109,7 +109,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
     max_prompt_tokens: int
     max_response_tokens: int
     on_too_long: Literal["error", "drop"]
-    on_overlap: Literal["warn", "drop", "error"]
+    on_overlap: OnOverlap
     temperature: float
     top_p: float
     top_k: int
@@ -131,7 +131,13 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
     def __init__(self) -> None:
         super().__init__()
         self.train_prompts = as_lazy([])
-        self._train_index: PromptIndex | None = None
+        # The row keys of the prompts that are left out of training because they are held out.
+        self._dropped_keys = np.zeros(0, np.uint64)
+        # An overlap that `validate` and `test` accept, but that stops a later `fit`.
+        self._overlap_error: str | None = None
+        self._held_out: HeldOut = {}
+        # Holds a checkpoint's state if it was loaded before `setup`, which then applies it.
+        self._saved_state: dict[str, Any] | None = None
         self.num_train = 0
         self.val_prompts: list[Prompt] = []
         self._fingerprint: dict[str, Any] = {}
@@ -247,6 +253,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
             lengths = (self.max_prompt_tokens, self.params.max_response_tokens)
             self.environment.max_context_tokens = context_tokens(*lengths, self.tokenizer)
         if len(self.train_prompts):
+            self.check_overlap()
             return
         train = self.encode("train")
         val = self.encode("val")
@@ -261,8 +268,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
             room = limits.longest - limit
             longest = max(length_bound(prompts, room) for prompts in (train, val))
         check_length(limits, self.max_prompt_tokens, limit, longest if is_within else None)
-        self.train_prompts = drop_overlap(train, val, self.on_overlap)
-        self._train_index = index_train_split(train, val, self.on_overlap)
+        self.train_prompts = self.without_held_out(train, val)
         self.val_prompts = [*val]
         self.has_images = train.has_images or val.has_images
         self.num_train = len(self.train_prompts)
@@ -274,6 +280,38 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         self.prepare_held_out()
         if world()[0] == 0:
             log_prompts(self.order, self.val_prompts, self.tokenizer, self.environment)
+
+    def benchmark_questions(self) -> HeldOut:
+        """Returns the questions of the benchmarks on which the Trainer's callbacks validate."""
+        return {
+            name: questions
+            for callback in getattr(self.trainer, "callbacks", ())
+            for name, questions in getattr(callback, "benchmark_questions", dict)().items()
+        }
+
+    def without_held_out(self, train: LazyPrompts, val: LazyPrompts) -> LazyPrompts:
+        """Applies `on_overlap`. A resumed run leaves out the same prompts as before."""
+        self._held_out = {**held_out_splits(self.source, val), **self.benchmark_questions()}
+        if state := self._saved_state or resumed_data_state(self.trainer):
+            keys = dropped_keys(state, self.on_overlap, val.hashes.questions.tolist())
+            self._dropped_keys = np.array(keys, np.uint64)
+        elif not self.replay_files:
+            rewards = [x.reward for x in self.reward.parts.values()] if self.reward else []
+            try:
+                self._dropped_keys = keys_to_drop(
+                    train, self._held_out, self.on_overlap, uses_references(rewards)
+                )
+            except UserError as error:
+                self._overlap_error = str(error)
+        self.check_overlap()
+        remaining = without_keys(train, self._dropped_keys)
+        if world()[0] == 0:
+            log_overlap(train, remaining, self._held_out)
+        return remaining
+
+    def check_overlap(self) -> None:
+        if self._overlap_error and not self.is_scoring:
+            raise UserError(self._overlap_error)
 
     def make_order(self) -> PromptOrder:
         arguments = self.train_prompts, self.seed, self.max_prompt_tokens, self.responses_per_prompt
@@ -293,8 +331,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         """Returns hashes of the training prompts, to detect overlap with test questions."""
         if self.replay_files:
             return keys_of_rollouts(self.replay_files)
-        reads_rows = self.environment is not None and self.environment.target is not None
-        return keys_of_prompts(self._train_index or self.train_prompts.hashes, reads_rows)
+        return keys_of_split(self.train_prompts)
 
     def test_prompts(self) -> list[Prompt]:
         """Returns the tokenized prompts of the test split."""
@@ -417,7 +454,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
             prompts,
             self.group_sizes(),
             overlong_filter=overlong_filter,
-            held_out=self.val_prompts,
+            held_out=[x for prompts in self._held_out.values() for x in prompts[:MAX_ANSWERS]],
         )
 
     # --- checkpoints ------------------------------------------------------------------------
@@ -442,6 +479,7 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
             "rollout_step": self.rollout_step,
             "steps_ahead": self.steps_ahead,
             "fingerprint": self.fingerprint(),
+            "dropped_keys": self._dropped_keys.tolist(),
             "shard": self.order.state_dict(),
             "budgets": self.budgets,
             "next_prompt": self.next_prompt,

@@ -7,6 +7,7 @@ defaults:
   - override /trainer: gpu8      # code: eight GPUs; paper: four
   - override /strategy: fsdp     # code
 datamodule:
+  on_overlap: warn               # trains on the published data as it is
   prompts_per_epoch: 9216        # between two times that budgets are set: nine rollout steps; paper, code
   responses_per_prompt: 8        # in the mean; paper, code
   responses_per_step: 8192       # of about 1,024 prompts; paper, code

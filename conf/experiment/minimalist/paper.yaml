@@ -8,6 +8,7 @@ defaults:
   - override /trainer: gpu8      # code: eight GPUs
   - override /strategy: fsdp     # code
 datamodule:
+  on_overlap: warn               # trains on the published data as it is
   prompts_per_epoch: 10240       # ours: ten rollout steps between two files of budgets
   responses_per_prompt: 4        # paper, code
   responses_per_step: 4096       # of 1,024 prompts; paper, code

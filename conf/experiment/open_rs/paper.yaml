@@ -13,6 +13,7 @@ defaults:
   - override /strategy: deepspeed_zero2  # code
   - _self_
 datamodule:
+  on_overlap: warn               # trains on the published data as it is
   prompts_per_epoch: 600         # ours: fifty rollout steps between two files of budgets
   responses_per_prompt: 6        # code
   responses_per_step: 72         # of 12 prompts; code

@@ -16,6 +16,7 @@ from rlzoo.cli.study.settings import valid_configs
 from rlzoo.cli.study.variants import Job
 from rlzoo.config.answers import accept_missing_answers, adapt_to_rewards
 from rlzoo.config.assembly.images import resolve_image_columns
+from rlzoo.config.assembly.overlap import remaining_prompts
 from rlzoo.config.assembly.parts import build_source
 from rlzoo.config.names import to_container
 from rlzoo.config.placeholders import is_supervised
@@ -23,10 +24,9 @@ from rlzoo.config.schema import check_settings
 from rlzoo.data.lazy import Array, as_lazy
 from rlzoo.data.log import without_data_log
 from rlzoo.data.question_keys import (
-    index_train_split,
     is_trained_on,
-    keys_of_prompts,
     keys_of_rollouts,
+    keys_of_split,
     read_keys,
 )
 from rlzoo.data.rollout_files import rollout_files
@@ -190,8 +190,9 @@ def training_keys(cfg: DictConfig) -> Array | None:
         source.require(solution=is_supervised(cfg), row=reads_rows(cfg))
     with without_data_log():
         train, val = (as_lazy(source.load(split)) for split in ("train", "val"))
-    index = index_train_split(train, val, cfg.datamodule.get("on_overlap"))
-    return keys_of_prompts(index, reads_rows(cfg))
+        suites = (cfg.get("eval") or {}).items()
+        benchmarks = {f"eval.{x}": read_questions(x, node, cfg) for x, node in suites if node}
+        return keys_of_split(remaining_prompts(cfg, source, benchmarks, train, val))
 
 
 def reads_rows(cfg: DictConfig) -> bool:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
 from rlzoo.data.environment import Environment
+from rlzoo.data.overlap import HeldOut
 from rlzoo.data.sizes import DataSize
 from rlzoo.data.templates import PromptSource
 from rlzoo.engines.base import Engine
@@ -33,6 +34,8 @@ class Given(NamedTuple):
     reward: WeightedReward | None = None
     engine: Engine | None = None
     environment: Environment | None = None
+    # The questions of the benchmarks on which the Trainer's callbacks validate.
+    benchmarks: HeldOut = {}
 
 
 SETTINGS_ONLY = Given()

@@ -7,11 +7,13 @@ over the data. If it is the value of `limits.max_responses`, it applies in addit
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from transformers import PretrainedConfig
 
 from rlzoo.config.assembly.build_inputs import SETTINGS_ONLY, Given
+from rlzoo.config.assembly.overlap import benchmark_questions, remaining_prompts
 from rlzoo.config.assembly.parts import build_environment, build_source, build_tokenizer
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.placeholders import (
@@ -44,7 +46,7 @@ def find_data_size(cfg: Settings, given: Given, model: PretrainedConfig) -> Data
     if is_supervised(cfg):
         return None
     if automatic_sizes(cfg) or automatic_passes(cfg):
-        return measure_data(cfg, given, with_environment=lengths_follow_prompts(cfg, model))
+        return measure_data(cfg, given, lengths_follow_prompts(cfg, model), with_benchmarks=True)
     nodes = () if cfg.data is None else data_nodes(cfg).values()
     # Count the prompts only if some come from files (`FilePrompts`). Most other datasets generate
     # their prompts.
@@ -65,7 +67,7 @@ def lengths_follow_prompts(cfg: Settings, model: PretrainedConfig) -> bool:
 
 
 def measure_data(
-    cfg: Settings, given: Given = SETTINGS_ONLY, with_environment: bool = False
+    cfg: Settings, given: Given = SETTINGS_ONLY, with_environment: bool = False, with_benchmarks: bool = False
 ) -> DataSize:
     """Counts the training prompts that are within the length limit, and measures the longest.
 
@@ -75,11 +77,14 @@ def measure_data(
     Args:
         with_environment: whether to count the tokens of tool descriptions and observations. This
             builds the environment, and calls its `reset` for each prompt.
+        with_benchmarks: whether to load the questions of `eval=`, which training leaves out.
     """
     tokenizer = build_tokenizer(cfg, given)
     limit = cfg.datamodule.max_prompt_tokens
-    drop_overlap = cfg.datamodule.on_overlap == "drop"
     source = build_source(cfg, given)
+    with without_data_log():
+        benchmarks = benchmark_questions(cfg) if with_benchmarks else {}
+    drop_overlap = partial(remaining_prompts, cfg, source, {**benchmarks, **given.benchmarks}, given=given)
     environment = None
     if with_environment and not is_agent_node(cfg.get("environment")):
         stop_ids = eos_token_ids(cfg.model.path, tokenizer)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Annotated, Any, Literal, Self, cast
 
 import lightning
+import numpy as np
 import torch
 from transformers import PreTrainedTokenizerBase
 
@@ -17,11 +18,9 @@ from rlzoo.data.chats import read_messages
 from rlzoo.data.lazy import (
     Array,
     LazyPrompts,
-    PromptIndex,
     SourceIndex,
     as_lazy,
     check_changes,
-    drop_overlap,
     has_images,
     hash_prompts,
     index_prompts,
@@ -29,7 +28,8 @@ from rlzoo.data.lazy import (
 from rlzoo.data.long_rows import apply_on_too_long, at_least, row_prefix
 from rlzoo.data.messages import LOSS_KEYS, LossKey, message_text
 from rlzoo.data.mixed_order import describe_sources, source_shares
-from rlzoo.data.question_keys import index_train_split, keys_of_prompts, keys_of_rollouts
+from rlzoo.data.overlap import OnOverlap, held_out_splits, keys_to_drop, log_overlap, without_keys
+from rlzoo.data.question_keys import keys_of_prompts, keys_of_rollouts, keys_of_split
 from rlzoo.data.rollout_files import answer_spans, read_rollouts, rollout_files
 from rlzoo.data.tables import InvalidRow
 from rlzoo.data.targets import AssistantTurns, EndOfTurn, TargetEncoder
@@ -40,9 +40,10 @@ from rlzoo.learning.microbatching import group_size, pack
 from rlzoo.logs.limits import Limits
 from rlzoo.loop.supervised.mixed_corpus import MixedCorpusOrder
 from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
-from rlzoo.migration.component_states import add_supervised_seed
+from rlzoo.migration.component_states import add_supervised_seed, dropped_keys
 from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
+from rlzoo.models.resumed_run import resumed_data_state
 from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
@@ -106,7 +107,8 @@ class SFTDataModule(lightning.LightningDataModule):
             the end token; None uses the default of the tokenizer's model.
         on_too_long: what to do with an example that exceeds a length limit: "error" or "drop".
         on_overlap: what to do with prompts of the train split that are also in the validation
-            split: "warn", "drop" or "error". It does not apply to `corpus` or `rollouts`.
+            or test split: "drop", "warn" (keep them) or "error". "auto" drops them, but stops if
+            they are the majority. It does not apply to `corpus` or `rollouts`.
         seed: seeds the order of the examples. None uses `seed_everything`'s seed on rank 0, or else
             0; a resumed run keeps the seed that it began with.
 
@@ -142,7 +144,7 @@ class SFTDataModule(lightning.LightningDataModule):
         max_prompt_tokens: Annotated[AtLeast1 | None, Effect.CONTENT] = None,
         max_response_tokens: Annotated[AtLeast1 | None, Effect.SCORES] = None,
         on_too_long: Annotated[Literal["error", "drop"], Effect.CONTENT] = "error",
-        on_overlap: Literal["warn", "drop", "error"] = "warn",
+        on_overlap: OnOverlap = "auto",
         seed: Annotated[Seed | None, Effect.RUN] = None,
     ) -> None:
         super().__init__()
@@ -165,7 +167,9 @@ class SFTDataModule(lightning.LightningDataModule):
             self.corpus = correct_responses(rollouts, "datamodule.rollouts", tokenizer)
         self._given_corpus = corpus
         self._rollouts = rollouts
-        self._train_index: PromptIndex | None = None
+        self._training_keys: Array | None = None
+        # The row keys of the prompts that are left out of training because they are held out.
+        self._dropped_keys = np.zeros(0, np.uint64)
         self.uses_train_split = corpus is None and rollouts is None
         # Only some sources, such as `FilePrompts`, have this method.
         if hasattr(source, "require"):
@@ -235,9 +239,9 @@ class SFTDataModule(lightning.LightningDataModule):
         val = self.source.load("val")
         self.has_images = has_images(val) or has_images(train or ())
         if train is not None:
-            splits = as_lazy(train), as_lazy(val)
-            self._train_index = index_train_split(*splits, self.on_overlap)
-            pairs = WorkedSolutions(drop_overlap(*splits, self.on_overlap))
+            remaining = self.without_held_out(as_lazy(train), as_lazy(val), stage)
+            self._training_keys = keys_of_split(remaining)
+            pairs = WorkedSolutions(remaining)
             self.corpus = pairs if isinstance(train, LazyPrompts) else [*pairs]
         self.corpus, train_hashes = self.check_lengths(self.corpus, "the corpus")
         self.mix_sources(val)
@@ -262,6 +266,19 @@ class SFTDataModule(lightning.LightningDataModule):
                 " data, so val/loss will be too optimistic. Remove them from one of the files."
             )
 
+    def without_held_out(self, train: LazyPrompts, val: LazyPrompts, stage: str) -> LazyPrompts:
+        """Applies `on_overlap`. A resumed run leaves out the same prompts as before."""
+        held_out = held_out_splits(self.source, val)
+        if state := resumed_data_state(self.trainer):
+            keys = dropped_keys(state, self.on_overlap, val.hashes.questions.tolist())
+            self._dropped_keys = np.array(keys, np.uint64)
+        elif stage == "fit":
+            self._dropped_keys = keys_to_drop(train, held_out, self.on_overlap)
+        remaining = without_keys(train, self._dropped_keys)
+        if world()[0] == 0:
+            log_overlap(train, remaining, held_out)
+        return remaining
+
     def training_keys(self) -> Array | None:
         """Returns hashes of the training questions, to detect test questions among them.
 
@@ -271,7 +288,7 @@ class SFTDataModule(lightning.LightningDataModule):
             return keys_of_rollouts(rollout_files(self._rollouts, "datamodule.rollouts"))
         if self._given_corpus is not None:
             return keys_of_corpus(self._given_corpus)
-        return None if self._train_index is None else keys_of_prompts(self._train_index)
+        return self._training_keys
 
     def sample_prompts(self) -> list[Prompt]:
         """Returns the corpus as prompts; see `sampling_step` for one that is not a list."""
@@ -510,6 +527,7 @@ class SFTDataModule(lightning.LightningDataModule):
             SCHEMA_KEY: SCHEMA,
             "rollout_step": self.rollout_step,
             "fingerprint": self.fingerprint(),
+            "dropped_keys": self._dropped_keys.tolist(),
             "seed": self.seed,
         }
 

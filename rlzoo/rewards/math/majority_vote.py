@@ -36,6 +36,9 @@ class MajorityVote(MathReward):
     as agreement, which is no accuracy. The arguments are those of `MathReward`.
     """
 
+    # Training reads no reference answers, so it may keep the held-out questions.
+    votes = True
+
     def __call__(
         self,
         prompts: Sequence[Prompt],
