@@ -1,7 +1,7 @@
 # rlzoo evaluate model=DIR 'eval=[math500,aime24]' k=16
 defaults:
   - eval: []             # suites of conf/eval, alone or as a paper combines them, or files of questions
-  - reward: math         # grades the responses
+  - reward: math         # grades the responses; if unset, the run's reward grades your own data, and rescore= uses the stored reward
   - engine: auto         # generates the responses: auto, transformers, vllm
   - environment: null    # tools that the model can call; null: those of the run that trained it
   - _self_
@@ -31,7 +31,7 @@ template: null           # prompt template, a name of conf/data/template; null: 
 shared_limit: null       # true: no response gets more tokens than the context leaves after the longest question of its suite; null: as the evaluation in run_dir, else false
 
 # Instead of generating
-rescore: null            # folder of an evaluation: grade its responses again with the current reward
+rescore: null            # folder of an evaluation: grade its responses again, with reward= or else as before
 compare: null            # [A,B,...], folders of evaluations: a table and paired tests; {NAME: A, ...} names the methods, {NAME: [A0,A1], ...} has seeds
 reference: null          # the method of compare that the others are compared with; null: the first
 format: markdown         # format of the printed table of compare: markdown, latex, csv

@@ -3,7 +3,7 @@
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations, permutations
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from rlzoo.evaluation.responses import SuiteResponses
+from rlzoo.evaluation.scores import QuestionLabels, without
 from rlzoo.evaluation.statistics import (
     Estimate,
     estimate,
@@ -80,6 +81,46 @@ def suite_metrics(
         **{name: None if value != value else value for name, value in values.items()},
         "by": {column: group_metrics(responses, column) for column in by},
     }
+
+
+def labelled_metrics(
+    responses: SuiteResponses,
+    labels: QuestionLabels,
+    verify: Verify,
+    by: Sequence[str] = (),
+    plain_scores: Mapping[str, float] | None = None,
+) -> dict[str, Any]:
+    """Computes `suite_metrics` on the questions that have a reference and were not trained on.
+
+    The scores that include the trained questions get the prefix `full_`. If all questions were
+    trained on, none is left out.
+
+    Args:
+        plain_scores: each question's accuracy by math-verify alone, if it was measured.
+    """
+    k = responses.verdicts.shape[1]
+    additions: dict[str, Any] = {}
+    if voted := sorted({*responses.ids} & {*labels.voted}):
+        additions["agreement"] = estimate(responses.select(voted).scores, k)._asdict()
+    if labels.has_only_votes(responses.ids):
+        responses = responses._replace(rewards=responses.grades)
+    readable = labels.with_reference(responses.ids)
+    if missing := len(responses.ids) - len(readable):
+        additions["questions_without_reference"] = missing
+    if trained := len({*readable} & {*labels.trained}):
+        additions |= {"trained_questions": trained, "full_questions": len(readable)}
+
+    def measure(ids: Sequence[str]) -> dict[str, Any]:
+        metrics = suite_metrics(responses.select(ids), verify, by)
+        if plain_scores is not None:
+            scores = torch.tensor([plain_scores[id_] for id_ in ids], dtype=torch.float64)
+            metrics[f"math_verify_avg_at_{k}"] = estimate(scores, k)._asdict()
+        return metrics
+
+    if trained:
+        names = "reward", f"avg_at_{k}", f"pass_at_{k}", f"math_verify_avg_at_{k}"
+        additions |= {f"full_{name}": x for name, x in measure(readable).items() if name in names}
+    return measure(without(readable, labels.trained)) | additions
 
 
 def has_recorded_answers(responses: SuiteResponses) -> bool:
@@ -186,7 +227,33 @@ def metrics_tables(suites: Mapping[str, Mapping[str, Any]]) -> str:
         for name, metrics in suites.items()
         if metrics.get("ungraded")
     ]
+    notes += [f"{name}: {x}" for name, metrics in suites.items() for x in label_notes(metrics)]
     return "\n\n".join([*tables, *notes])
+
+
+def label_notes(metrics: Mapping[str, Any]) -> Iterator[str]:
+    """Says which questions a benchmark's scores leave out, and gives the full score."""
+    if missing := metrics.get("questions_without_reference"):
+        yield f"the scores exclude {missing:,} questions without a usable reference answer."
+    if agreement := metrics.get("agreement"):
+        yield (
+            f"on questions without a reference answer, {agreement['value']:.1%} of the responses"
+            " agree with the majority vote. This is not an accuracy."
+        )
+    if not (trained := metrics.get("trained_questions")):
+        return
+    if trained == metrics["full_questions"]:
+        yield "all questions are in the training data, so the scores don't show generalization."
+        return
+    accuracy = metrics.get(f"full_avg_at_{metrics['k']}")
+    if accuracy:
+        full = f"avg@{metrics['k']} is {percent(accuracy['value'])}"
+    else:
+        full = f"the mean reward is {metrics['full_reward']['value']:.3f}"
+    yield (
+        f"the scores exclude {trained:,} questions that are in the training data. On all"
+        f" {metrics['full_questions']:,} questions, {full}."
+    )
 
 
 def math_verify_table(scores: Mapping[str, Mapping[str, Any]]) -> str:

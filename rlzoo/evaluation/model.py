@@ -1,7 +1,7 @@
 """Finds the weights of the model to evaluate, and starts an inference engine with them."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -35,7 +35,6 @@ from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import end_ids_of
 from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.generate import RolloutGenerator
-from rlzoo.types import Prompt
 from rlzoo.utils.plain_values import value_at
 
 NO_SAMPLING_TEST = "an evaluation has none"
@@ -57,9 +56,10 @@ class ModelSource(NamedTuple):
     def run_dir(self) -> Path | None:
         """The directory of the run that saved these weights, or None if there is none."""
         weights = Path(self.init_from or self.path).expanduser().resolve()
-        if self.init_from is None and weights.name != "policy":
+        is_export = weights.name in ("policy", "adapter")
+        if self.init_from is None and not is_export:
             return None
-        folder = weights.parent if weights.name == "policy" else weights.parent.parent
+        folder = weights.parent if is_export else weights.parent.parent
         return folder if (folder / "config.yaml").is_file() else None
 
     def check_adapter(self, ignore_adapter: bool) -> None:
@@ -159,7 +159,6 @@ def candidate(
     tokenizer: PreTrainedTokenizerBase,
     bars: ProgressBars,
     environment: Environment | None = None,
-    unchecked: Sequence[Prompt] = (),
 ) -> Iterator[RolloutGenerator]:
     """Starts an inference engine with the model to evaluate, and yields a `RolloutGenerator`.
 
@@ -169,8 +168,6 @@ def candidate(
         cfg: has `model`, `engine`, `reward` and `seed`, as conf/evaluate.yaml.
         tokenizer: the model's tokenizer.
         environment: the model's tools, game or agent, if it has any.
-        unchecked: prompts with reference answers. The reward is tested on a sample of them before
-            any response is scored.
     """
     engine: Engine = instantiate(
         cfg.engine,
@@ -190,7 +187,6 @@ def candidate(
         bars,
         cfg.seed,
         environment,
-        unchecked,
     )
     start = generator.ledger.phase("engine_start")
     try:

@@ -120,6 +120,16 @@ class SuiteResponses(NamedTuple):
             return self.grades.nanmean(1)
         return prompt_rewards(self.rewards, self.verdicts)
 
+    def select(self, ids: Iterable[str]) -> SuiteResponses:
+        """Returns the responses to some of the questions."""
+        positions = {id_: i for i, id_ in enumerate(self.ids)}
+        indices = [positions[id_] for id_ in ids]
+
+        def take(values: Any) -> Any:
+            return [values[i] for i in indices] if isinstance(values, list) else values[indices]
+
+        return SuiteResponses._make(None if values is None else take(values) for values in self)
+
     def with_columns_of(self, prompts: Iterable[Prompt]) -> SuiteResponses:
         """Adds the columns that the questions have gained since their responses were stored."""
         current = {prompt.id: prompt.row for prompt in prompts}

@@ -4,7 +4,9 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -17,14 +19,14 @@ from lightning.fabric.strategies.ddp import DDPStrategy
 from omegaconf import DictConfig, OmegaConf, open_dict
 from transformers import PreTrainedTokenizerBase
 
-from rlzoo.config.answers import accept_missing_answers, reads_answers
+from rlzoo.config.answers import accept_missing_answers
 from rlzoo.config.assembly.images import resolve_image_columns
 from rlzoo.config.assembly.rewards import as_reward
 from rlzoo.config.assembly.templates import resolve_template
 from rlzoo.config.environment_class import is_agent_node
 from rlzoo.config.import_guard import StoredRun
-from rlzoo.config.origins import is_set_by_user, user_settings
-from rlzoo.config.repeated import NotRepeated, repeated_in_evaluation
+from rlzoo.config.origins import is_set_by_user
+from rlzoo.config.repeated import repeated_in_evaluation
 from rlzoo.config.reward_presets import add_reward_presets
 from rlzoo.config.secrets import storable
 from rlzoo.config.settings import add_settings, freeze
@@ -37,9 +39,8 @@ from rlzoo.errors import UserError
 from rlzoo.evaluation.conditions import (
     GENERATION,
     REWARD,
-    changed_conditions,
+    Conditions,
     has_shared_limit,
-    read_conditions,
     stored_starts,
 )
 from rlzoo.evaluation.folder import (
@@ -48,11 +49,12 @@ from rlzoo.evaluation.folder import (
     make_room_for_model,
     move_evaluation_aside,
 )
-from rlzoo.evaluation.metrics import metrics_tables, suite_metrics
+from rlzoo.evaluation.metrics import labelled_metrics, metrics_tables
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
-from rlzoo.evaluation.overlap import is_overlap_warning, warn_of_trained_questions
+from rlzoo.evaluation.overlap import find_trained_questions, is_overlap_warning
 from rlzoo.evaluation.plain_score import stored_scores
 from rlzoo.evaluation.provenance import training_conditions
+from rlzoo.evaluation.references import find_unreadable, find_voted
 from rlzoo.evaluation.responses import (
     generate_missing,
     is_complete,
@@ -63,18 +65,27 @@ from rlzoo.evaluation.responses import (
     set_current_questions,
     store_conditions,
 )
+from rlzoo.evaluation.rewards import (
+    choose_rewards,
+    reward_key,
+    reward_of_run,
+    suite_reward,
+    suite_settings,
+    use_stored_rewards,
+)
 from rlzoo.evaluation.scores import (
     FIGURES,
+    LABELS,
+    QuestionLabels,
     evaluated_suites,
     is_finished,
     read_figures,
+    read_labels,
     suite_folder,
 )
-from rlzoo.evaluation.statistics import estimate
 from rlzoo.evaluation.suites import (
     PreparedSuite,
     ask,
-    check_answers,
     make_suite,
     warn_of_own_template,
 )
@@ -101,7 +112,6 @@ from rlzoo.models.adapter_paths import find_adapter
 from rlzoo.models.loading import load_config
 from rlzoo.models.paths import model_directory
 from rlzoo.models.policy import IMAGES_REFUSED
-from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import (
     end_ids_of,
     eos_token_ids,
@@ -110,12 +120,12 @@ from rlzoo.models.tokenizer import (
     set_turn_ends,
 )
 from rlzoo.models.trained_template import trained_template
-from rlzoo.records.comparison import summary
 from rlzoo.records.digests import model_digests
-from rlzoo.records.effects import Caller
+from rlzoo.records.effects import REWARDS, Caller
 from rlzoo.records.record import make_record, without_policy
 from rlzoo.rewards.checks import find_sparse_columns
 from rlzoo.rewards.math.verifier import VerifierPool
+from rlzoo.rollouts.generate import RolloutGenerator
 from rlzoo.types import Prompt
 from rlzoo.utils.atomic_files import write_json
 from rlzoo.utils.cluster import cluster_plugins, is_first
@@ -124,6 +134,7 @@ from rlzoo.utils.launch_checks import check_processes
 from rlzoo.utils.loopback import interface_variables, loopback_rendezvous
 from rlzoo.utils.network import has_remote_host, set_gloo_interface
 from rlzoo.utils.own_files import reserve, write_text
+from rlzoo.utils.plain_values import value_at
 
 log = logging.getLogger(__name__)
 
@@ -182,7 +193,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         name: ask(name, suite, tokenizer, stop, cfg.shared_limit) for name, suite in made.items()
     }
     resolve_images(cfg, suites, source)
-    choose_reward(cfg, suites, trained_reward)
+    choose_rewards(cfg, suites, trained_reward)
     if environment is not None and is_agent_node(cfg.environment):
         longest = max(suite.params.max_response_tokens for suite in suites.values())
         prompt_tokens = source.run.value("datamodule.max_prompt_tokens")
@@ -194,22 +205,24 @@ def evaluate_model(cfg: DictConfig) -> None:
     try:
         set_up_process(cfg)
         bars.print_line(f"model: {source.description}")
-        about = {"dtype": cfg.model.dtype} | reward_conditions(cfg)
-        about |= generation_conditions(cfg, tokenizer, environment)
-        about |= training_conditions(Path(source.init_from or source.path).expanduser())
+        shared = {"dtype": cfg.model.dtype} | generation_conditions(cfg, tokenizer, environment)
+        shared |= training_conditions(Path(source.init_from or source.path).expanduser())
+        about = {name: shared | reward_conditions(cfg, name) for name in suites}
         check_same_on_ranks([], [prompt for suite in suites.values() for prompt in suite.prompts])
         missing = begin_suites(run_dir, suites, cfg.seed, about)
         make(run_dir)
         redirect_library_logs(run_dir)
         if environment is not None and environment.tools:
             bars.print_line(f"tools: {', '.join(environment.tools)}")
-        warn_of_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
+        trained = find_trained_questions({x: suites[x].prompts for x in suites}, source.run_dir)
         save_warnings(run_dir, lasting_warnings(run_dir))
         if missing:
             generate_responses(cfg, suites, missing, about, tokenizer, bars, environment)
         else:
             bars.print_line("All responses have already been generated.")
         if is_first():
+            for name in suites:
+                write_labels(cfg, name, cfg, trained.get(name, ()), tokenizer)
             reported = {
                 name: Reported(s.k, s.by, s.math_verify, s.prompts) for name, s in suites.items()
             }
@@ -252,17 +265,22 @@ def evaluation_dir(cfg: DictConfig) -> str:
 
 
 def begin_suites(
-    run_dir: Path, suites: Mapping[str, PreparedSuite], seed: int, about: Mapping[str, Any]
+    run_dir: Path, suites: Mapping[str, PreparedSuite], seed: int, about: Mapping[str, Conditions]
 ) -> list[str]:
     """Checks the stored responses, and then saves each suite's conditions and question ids.
 
     All ranks must call it.
 
+    Args:
+        about: for each suite, the conditions besides its sampling settings.
+
     Returns:
         The names of the suites that lack responses.
     """
-    on_first_rank(lambda: make_room_for_model(run_dir, about))
-    conditions = {name: response_conditions(x.params, seed, about) for name, x in suites.items()}
+    on_first_rank(lambda: make_room_for_model(run_dir, next(iter(about.values()))))
+    conditions = {
+        name: response_conditions(x.params, seed, about[name]) for name, x in suites.items()
+    }
     missing = [
         name
         for name, suite in suites.items()
@@ -280,7 +298,7 @@ def generate_responses(
     cfg: DictConfig,
     suites: Mapping[str, PreparedSuite],
     missing: Sequence[str],
-    about: Mapping[str, Any],
+    about: Mapping[str, Conditions],
     tokenizer: PreTrainedTokenizerBase,
     bars: ProgressBars,
     environment: Environment | None = None,
@@ -291,8 +309,8 @@ def generate_responses(
         tokenizer.save_pretrained(reserve(run_dir, TOKENIZER))
         describe(run_dir, cfg, {} if (run_dir / "config.yaml").exists() else None)
     if not writes_prompts(environment):
-        first = suites[missing[0]].prompts[0]
-        bars.print_line(f"The first prompt:\n{prompt_text(first, tokenizer)}")
+        example = suites[missing[0]].prompts[0]
+        bars.print_line(f"The first prompt:\n{prompt_text(example, tokenizer)}")
     longest_prompt = max(suite.longest_prompt for suite in suites.values())
     longest = max(
         context_tokens(suite.longest_prompt, suite.params.max_response_tokens, tokenizer)
@@ -304,9 +322,11 @@ def generate_responses(
     cfg.datamodule = lengths
     resolve_engine_auto(cfg)
     freeze(cfg)
-    unchecked = [prompt for name in missing for prompt in suites[name].prompts]
-    with candidate(cfg, tokenizer, bars, environment, unchecked) as generator:
-        for name, suite in suites.items():
+    with candidate(cfg, tokenizer, bars, environment) as first, ExitStack() as stack:
+        unchecked = {name: suites[name].prompts for name in missing}
+        generators = suite_generators(cfg, first, unchecked, stack)
+        for name, generator in generators.items():
+            suite = suites[name]
             bars.print_line(
                 f"{name}: {len(suite.prompts):,} questions, {suite.k} responses each, at"
                 f" temperature {suite.params.temperature:g} and with up to"
@@ -315,61 +335,57 @@ def generate_responses(
             folder = suite_folder(run_dir, name)
             find_sparse_columns(generator.reward, suite.prompts)
             generate_missing(
-                generator, suite.prompts, suite.k, folder, params=suite.params, about=about
+                generator, suite.prompts, suite.k, folder, params=suite.params, about=about[name]
             )
-        phases = generator.ledger.spent()
+        phases = first.ledger.spent()
     total = sum(phases.values())
     shares = (f"{name.partition('/')[0]} {s / total:.1%}" for name, s in phases.items())
     bars.print_line(f"{total:.0f} s: {', '.join(shares)}.")
 
 
-def reward_of_run(cfg: DictConfig, run: StoredRun) -> DictConfig | None:
-    """Returns the config of the reward that a model was trained with.
+def suite_generators(
+    cfg: DictConfig,
+    generator: RolloutGenerator,
+    suites: Mapping[str, Sequence[Prompt]],
+    stack: ExitStack,
+) -> dict[str, RolloutGenerator]:
+    """Returns a generator with each suite's reward, after trying that reward on its questions.
 
-    The result is None if that reward is unknown or may not be loaded.
-
-    A refused reward only causes a warning, since questions with reference answers do not need it.
-
-    Raises:
-        NotRepeated: the user's own data is evaluated, and the reward has settings to repeat.
+    The generators share the engine of `generator`, and `stack` closes their rewards.
     """
-    try:
-        node = run.component("reward")
-    except UserError as error:
-        if "file" in cfg.eval and isinstance(error, NotRepeated):
-            raise NotRepeated(f"{error}\nTo score with another reward, set reward=.") from error
-        log.warning(f"Continuing the evaluation without the run's reward. {error}")
-        return None
-    # A judge gets a cache in the evaluation's `run_dir`, and so does not spend the run's budget.
-    location = RunLocation(run.folder or Path(), run.text("run_dir"), prefers_here=True)
-    return OmegaConf.create(location.relocate(node, str(Path(cfg.run_dir)))) if node else None
+    keys = {name: reward_key(cfg, name) for name in suites}
+    by_key = {}
+    for key in dict.fromkeys(keys.values()):
+        reward = generator.reward
+        if key != "reward":
+            reward = stack.enter_context(closing(as_reward(OmegaConf.select(cfg, key))))
+        prompts = [prompt for name in suites if keys[name] == key for prompt in suites[name]]
+        by_key[key] = replace(generator, reward=reward, answers_to_check=prompts, held_out=prompts)
+        by_key[key].check_reward()
+    return {name: by_key[key] for name, key in keys.items()}
 
 
-def choose_reward(
-    cfg: DictConfig, suites: Mapping[str, PreparedSuite], trained: DictConfig | None
+def write_labels(
+    cfg: DictConfig,
+    name: str,
+    settings: Mapping[str, Any],
+    trained: Collection[str],
+    tokenizer: PreTrainedTokenizerBase,
 ) -> None:
-    """Switches to the training run's reward if questions lack reference answers.
+    """Stores the `QuestionLabels` of a suite, once it has all its responses.
 
-    It does so only if the configured reward needs them.
-
-    Raises:
-        UserError: reference answers are empty, and the run has no reward that works without them.
+    Args:
+        settings: those with which the responses were generated.
     """
-    if not reads_answers(cfg.reward) or all(
-        # A reference answer counts as missing here if it is an object or a list. Such an answer is
-        # stored in `ground_truth`, and is meant for the training run's reward.
-        prompt.answer.strip() and prompt.ground_truth is None
-        for suite in suites.values()
-        for prompt in suite.prompts
-    ):
-        return
-    # An agent may return the reward itself.
-    if (trained is None or reads_answers(trained)) and not is_agent_node(cfg.environment):
-        for name, suite in suites.items():
-            check_answers(name, suite.prompts)
-    if trained is not None:
-        cfg.reward = trained
-        log.info("There are no reference answers, so responses are scored with the run's reward.")
+    folder = suite_folder(Path(cfg.run_dir), name)
+    reward = suite_reward(cfg, name)
+    # A published benchmark keeps its usual size, and an agent may return the reward itself.
+    keeps_all = value_at(settings, f"eval.{name}.files") or is_agent_node(
+        settings.get("environment")
+    )
+    unreadable = [] if keeps_all else find_unreadable(folder, reward, tokenizer)
+    labels = QuestionLabels([*trained], unreadable, find_voted(folder, reward))
+    write_json(folder / LABELS, labels._asdict())
 
 
 def choose_templates(cfg: DictConfig, source: ModelSource) -> None:
@@ -410,9 +426,9 @@ def generation_conditions(
     return {GENERATION: record.to_dict()}
 
 
-def reward_conditions(cfg: DictConfig) -> dict[str, Any]:
+def reward_conditions(cfg: DictConfig, suite: str = "") -> dict[str, Any]:
     """Records what the scores depend on: the reward's settings and math-verify's version."""
-    settings = {"reward": storable(cfg)["reward"]}
+    settings = {"reward": value_at(storable(cfg), reward_key(cfg, suite))}
     record = make_record(settings, Caller.EVALUATION, run_dir=cfg.run_dir)
     return {"math-verify": installed("math-verify"), REWARD: record.to_dict()}
 
@@ -429,36 +445,24 @@ def write_metrics(
         for name, suite in suites.items():
             folder = suite_folder(run_dir, name)
             responses = read_responses(folder, suite.k).with_columns_of(suite.prompts)
-            metrics[name] = suite_metrics(responses, pool.verify, suite.by)
+            plain = None
             if suite.math_verify:
                 bars.print_line(f"{name}: grading the responses with math-verify.")
-                k = metrics[name]["k"]
-                scores = stored_scores(folder, responses, tokenizer)
-                metrics[name][f"math_verify_avg_at_{k}"] = estimate(scores, k)._asdict()
+                scores = stored_scores(folder, responses, tokenizer).tolist()
+                plain = dict(zip(responses.ids, scores, strict=True))
+            labels = read_labels(folder)
+            metrics[name] = labelled_metrics(responses, labels, pool.verify, suite.by, plain)
     text = metrics_tables(metrics)
     write_json(reserve(run_dir, FIGURES), metrics)
     write_text(run_dir, "figures.txt", text + "\n")
     bars.print_line(f"\n{text}\n\nAll files are in {run_dir}.")
 
 
-def warn_of_default_reward(cfg: DictConfig) -> None:
-    """Warns if rescoring replaces the responses' original reward with the default reward.
-
-    This happens if the user sets `rescore=` without `reward=`.
-    """
-    source = Path(cfg.rescore).expanduser()
-    old = read_conditions(source, evaluated_suites(source)[0])
-    differences = changed_conditions(old, reward_conditions(cfg))
-    if changes := [x for x in differences if x.is_digest or x.key.startswith("reward")]:
-        log.warning(
-            f"rescore={source} was graded with a different reward: {summary(changes)}. Without "
-            "reward=, the responses will be graded with reward=math. Set reward= to choose the "
-            "reward."
-        )
-
-
 def rescore_evaluation(cfg: DictConfig) -> None:
-    """Rescores an evaluation's responses with `cfg.reward`, into another folder."""
+    """Rescores an evaluation's responses into another folder.
+
+    The stored rewards apply unless the user sets `reward` or one of its keys.
+    """
     source = Path(cfg.rescore).expanduser()
     names = evaluated_suites(source)
     named = source.resolve() if source.name in ("", "..") else source
@@ -475,13 +479,18 @@ def rescore_evaluation(cfg: DictConfig) -> None:
     cfg.run_dir = str(target)
     check_folder(target)
     add_reward_presets(cfg)
+    if not is_set_by_user(cfg, "reward"):
+        use_stored_rewards(cfg, source, names)
     tokenizer = read_tokenizer(str(source / TOKENIZER))
     settings = read_settings(source / "config.yaml")
-    settings = settings | {"reward": storable(cfg)["reward"], "run_dir": cfg.run_dir}
+    starts = {name: suite_settings(source, name) for name in names}
+    settings.pop(REWARDS, None)
+    settings |= {
+        key: x for key, x in storable(cfg).items() if key in ("reward", REWARDS, "run_dir")
+    }
+    settings["eval"] = {name: value_at(start, f"eval.{name}") for name, start in starts.items()}
     reported = {name: reported_before(cfg, source, name) for name in names}
     overlaps = [*filter(is_overlap_warning, read_warnings(source))]
-    if "reward" not in user_settings(cfg):
-        warn_of_default_reward(cfg)
     # The responses appear together, so an interruption cannot mix the scores of two rewards.
     with lock_folder(target), tempfile.TemporaryDirectory(prefix=".", dir=target) as staging:
         rescore_suites(cfg, source, Path(staging), tokenizer)
@@ -491,6 +500,8 @@ def rescore_evaluation(cfg: DictConfig) -> None:
     tokenizer.save_pretrained(reserve(target, TOKENIZER))
     write_text(target, "config.yaml", yaml.safe_dump(settings, sort_keys=False))
     write_warnings(target, overlaps)
+    for name, start in starts.items():
+        write_labels(cfg, name, start, read_labels(suite_folder(source, name)).trained, tokenizer)
     write_metrics(target, reported, tokenizer, ProgressBars())
 
 
@@ -515,14 +526,12 @@ def rescore_suites(
 ) -> None:
     """Scores all responses of the evaluation `source`, and writes them to `target/responses`."""
     (target / "responses").mkdir()
-    reward = as_reward(cfg.reward)
-    try:
-        for name in evaluated_suites(source):
-            folders = suite_folder(source, name), suite_folder(target, name)
-            only_tasks = has_only_tasks(stored_starts(source), name)
-            rescore(*folders, reward, tokenizer, reward_conditions(cfg), only_tasks, cfg.untrusted)
-    finally:
-        reward.close()
+    for name in evaluated_suites(source):
+        folders = suite_folder(source, name), suite_folder(target, name)
+        only_tasks = has_only_tasks(stored_starts(source), name)
+        about = reward_conditions(cfg, name)
+        with closing(as_reward(suite_reward(cfg, name))) as reward:
+            rescore(*folders, reward, tokenizer, about, only_tasks, cfg.untrusted)
 
 
 def start_processes(trainer: DictConfig, remote_nccl: bool = False) -> None:

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,6 +19,8 @@ from rlzoo.utils.input_limits import load_json_file
 # This file lists the ids of the benchmark's current questions. The folder may also have responses
 # to other questions.
 CURRENT = "_asked.json"
+# This file stores the `QuestionLabels` of a benchmark.
+LABELS = "_labels.json"
 # An evaluation writes its metrics to this file, after all its responses.
 FIGURES = "figures.json"
 # A response is ungraded if either of these optional columns is set.
@@ -33,6 +35,31 @@ class Scores(NamedTuple):
     # share of responses that the scores leave out; it is present only if there are such responses.
     by_question: dict[str, dict[str, float]]
     k: int  # the number of responses to each question
+
+
+class QuestionLabels(NamedTuple):
+    """The ids of the questions that a benchmark's main score leaves out, by the reason."""
+
+    trained: Collection[str] = ()  # in the model's training data
+    unreadable: Collection[str] = ()  # with a reference answer that the reward cannot read
+    voted: Collection[str] = ()  # without a reference answer, and graded by a majority vote
+
+    def with_reference(self, ids: Iterable[str]) -> list[str]:
+        return without(ids, [*self.unreadable, *self.voted])
+
+    def has_only_votes(self, ids: Iterable[str]) -> bool:
+        return {*ids} <= {*self.voted}
+
+
+def without(ids: Iterable[str], excluded: Iterable[str]) -> list[str]:
+    """Removes some question ids, unless none would be left."""
+    ids, excluded = [*ids], {*excluded}
+    return [id_ for id_ in ids if id_ not in excluded] or ids
+
+
+def read_labels(folder: Path) -> QuestionLabels:
+    file = folder / LABELS
+    return QuestionLabels(**load_json_file(file)) if file.exists() else QuestionLabels()
 
 
 class ResponseRange(NamedTuple):
@@ -156,7 +183,8 @@ def find_ungraded(folder: Path, ids: Container[str], k: int) -> dict[Path, list[
 def read_scores(folder: Path, k: int | None = None) -> Scores:
     """Reads a benchmark's scores, using the first k responses to each current question.
 
-    If `k` is None, it is the smallest number of responses that any question has.
+    If `k` is None, it is the smallest number of responses that any question has. Questions without
+    a usable reference answer are left out.
     """
     table = read_graded(folder, "prompt_id", "verdict", "reward")
     if (folder / CURRENT).exists():
@@ -169,10 +197,11 @@ def read_scores(folder: Path, k: int | None = None) -> Scores:
     for row in table.to_pylist():
         groups.setdefault(row["prompt_id"], []).append(row)
     k = k or min(map(len, groups.values()))
-    has_verdicts = all(table["verdict"].to_pylist())
+    labels = read_labels(folder)
+    has_verdicts = all(table["verdict"].to_pylist()) and not labels.has_only_votes(groups)
     scores = dict[str, dict[str, float]]()
-    for id_, rows in groups.items():
-        for kind, score in scores_of_question(rows[:k], has_verdicts).items():
+    for id_ in labels.with_reference(groups):
+        for kind, score in scores_of_question(groups[id_][:k], has_verdicts).items():
             scores.setdefault(kind, {})[id_] = score
     if not any(scores["unscored"].values()):
         del scores["unscored"]

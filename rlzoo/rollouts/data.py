@@ -21,7 +21,14 @@ from rlzoo.data.lazy import (
 from rlzoo.data.mixed_order import MixedOrder
 from rlzoo.data.mixture import Mixture
 from rlzoo.data.order import PromptOrder
-from rlzoo.data.overlap import HeldOut, OnOverlap, held_out_splits, keys_to_drop, log_overlap, without_keys
+from rlzoo.data.overlap import (
+    HeldOut,
+    OnOverlap,
+    held_out_splits,
+    keys_to_drop,
+    log_overlap,
+    without_keys,
+)
 from rlzoo.data.prompt_log import log_prompts, writes_prompts
 from rlzoo.data.question_keys import keys_of_rollouts, keys_of_split
 from rlzoo.data.response_limits import warn_of_shortened, within_context

@@ -167,7 +167,7 @@ def find_overlap(cfg: DictConfig, evaluation: Evaluation | None, stored: Array |
         return Overlap(of_training, [], leaks)
     evaluated = configuration(command_overrides(evaluation.overrides))
     resolve_image_columns(evaluated, model)
-    of_evaluation, held_out = check_suites(evaluated.eval, cfg, keys)
+    of_evaluation, held_out = check_suites(evaluated.eval, cfg, keys, is_evaluation=True)
     leaks += [x._replace(suite=evaluation.suites.get(x.suite, x.suite)) for x in held_out]
     return Overlap(of_training, of_evaluation, leaks)
 
@@ -201,11 +201,14 @@ def reads_rows(cfg: DictConfig) -> bool:
 
 
 def check_suites(
-    suites: Mapping[str, DictConfig], cfg: DictConfig, keys: Array
+    suites: Mapping[str, DictConfig], cfg: DictConfig, keys: Array, is_evaluation: bool = False
 ) -> tuple[list[LoggedWarning], list[Leak]]:
     """Returns a warning for each suite that has training questions, and those questions."""
     questions = {name: read_questions(name, node, cfg) for name, node in suites.items() if node}
-    warnings = (overlap_warning(name, prompts, keys) for name, prompts in questions.items())
+    warnings = (
+        overlap_warning(name, prompts, keys, is_evaluation=is_evaluation)
+        for name, prompts in questions.items()
+    )
     leaks = [
         Leak(name, prompt.id, prompt.question)
         for name, prompts in questions.items()

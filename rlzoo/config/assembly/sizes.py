@@ -67,7 +67,10 @@ def lengths_follow_prompts(cfg: Settings, model: PretrainedConfig) -> bool:
 
 
 def measure_data(
-    cfg: Settings, given: Given = SETTINGS_ONLY, with_environment: bool = False, with_benchmarks: bool = False
+    cfg: Settings,
+    given: Given = SETTINGS_ONLY,
+    with_environment: bool = False,
+    with_benchmarks: bool = False,
 ) -> DataSize:
     """Counts the training prompts that are within the length limit, and measures the longest.
 
@@ -84,7 +87,9 @@ def measure_data(
     source = build_source(cfg, given)
     with without_data_log():
         benchmarks = benchmark_questions(cfg) if with_benchmarks else {}
-    drop_overlap = partial(remaining_prompts, cfg, source, {**benchmarks, **given.benchmarks}, given=given)
+    drop_overlap = partial(
+        remaining_prompts, cfg, source, {**benchmarks, **given.benchmarks}, given=given
+    )
     environment = None
     if with_environment and not is_agent_node(cfg.get("environment")):
         stop_ids = eos_token_ids(cfg.model.path, tokenizer)

@@ -14,6 +14,7 @@ from rlzoo.evaluation.report.comparison.study_files import StudyIndex
 from rlzoo.evaluation.scores import (
     is_finished,
     read_figures,
+    read_labels,
     read_scores,
     stored_suites,
     suite_folder,
@@ -71,7 +72,9 @@ def add_benchmarks(result: Result, evaluation: Path, index: StudyIndex | None) -
             warn(result, f"{left_out} because it did not use the run's latest weights. {fix}")
         else:
             scores, num_responses = read_scores(suite_folder(evaluation, suite), k)
-            result.benchmarks[name] = make_benchmark(num_responses, scores, scores["reward"])
+            benchmark = make_benchmark(num_responses, scores, scores["reward"])
+            trained = frozenset(read_labels(suite_folder(evaluation, suite)).trained)
+            result.benchmarks[name] = benchmark._replace(trained=trained)
             result.conditions[name] = conditions
             result.questions[name] = read_questions(evaluation, suite)
 

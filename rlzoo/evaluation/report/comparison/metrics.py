@@ -119,26 +119,37 @@ def benchmark_metrics(results: Sequence[Result], notes: list[str]) -> list[Metri
 
 
 def on_common_questions(results: Sequence[Result], notes: list[str]) -> list[Result]:
-    """Restricts each benchmark's scores to the questions that all evaluations have answered."""
+    """Restricts each benchmark's scores to the questions that all evaluations have answered.
+
+    Questions that any of the models trained on are left out too, unless there are no others.
+    """
     results = [replace(x, benchmarks={**x.benchmarks}, initial={**x.initial}) for x in results]
     for suite in suite_names(results):
         evaluated = [x.benchmarks for x in results if suite in x.benchmarks]
         evaluated += [x.initial for x in results if suite in x.initial]
         evaluated = [benchmarks for benchmarks in evaluated if benchmarks[suite].by_question]
         ids = [{*benchmarks[suite].by_question["reward"]} for benchmarks in evaluated]
-        if all(other == ids[0] for other in ids):
+        if not ids:
             continue
         common = set.intersection(*ids)
-        if common:
+        trained = common & {id_ for x in evaluated for id_ in x[suite].trained}
+        if not common:
+            notes.append(f"{suite} is omitted because the evaluations have no questions in common.")
+        elif trained == common:
+            notes.append(f"All questions of {suite} are in the training data of a compared model.")
+        elif trained:
+            common -= trained
+            notes.append(
+                f"{suite} is scored on the {len(common)} questions that no compared model trained on."
+            )
+        elif any(other != common for other in ids):
             notes.append(
                 f"{suite} is scored on the {len(common)} questions that all evaluations share."
             )
-        else:
-            notes.append(f"{suite} is omitted because the evaluations have no questions in common.")
         for benchmarks in evaluated:
             if common:
-                k, _, by_question = benchmarks[suite]
-                benchmarks[suite] = make_benchmark(k, by_question, common)
+                benchmark = benchmarks[suite]
+                benchmarks[suite] = make_benchmark(benchmark.k, benchmark.by_question, common)
             else:
                 del benchmarks[suite]
     return results

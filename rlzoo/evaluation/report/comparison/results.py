@@ -77,6 +77,7 @@ class Benchmark(NamedTuple):
     means: dict[str, float]
     # maps each kind of score to {question id: score}; empty if only the means were stored
     by_question: dict[str, dict[str, float]]
+    trained: frozenset[str] = frozenset()  # the ids of the questions in the model's training data
 
 
 @dataclass

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlzoo.errors import UserError
+from rlzoo.evaluation.report.comparison.metrics import on_common_questions
 from rlzoo.evaluation.report.comparison.results import (
     Benchmark,
     Design,
@@ -70,7 +71,7 @@ def read_index(folder: Path) -> StudyIndex | None:
 def write_results(folder: Path, results: Sequence[Result], design: Design) -> None:
     """Writes `results.csv` with one row per run, and `curves.csv` with one row per validation."""
     tables: dict[str, list[dict[str, Any]]] = {"results.csv": [], "curves.csv": []}
-    for result in results:
+    for result in on_common_questions(results, notes=[]):
         labels = {**dict(zip(design.axes, result.labels, strict=True)), "seed": result.seed}
         tables["results.csv"].append(labels | cells(run_values(result), design))
         for values in zip(*result.curve.values(), strict=True):
