@@ -1,7 +1,7 @@
 """Finds the weights of the model to evaluate, and starts an inference engine with them."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -35,6 +35,7 @@ from rlzoo.models.stored_paths import RunLocation
 from rlzoo.models.tokenizer import end_ids_of
 from rlzoo.models.vocabulary import wants_float32_head
 from rlzoo.rollouts.generate import RolloutGenerator
+from rlzoo.types import Prompt
 from rlzoo.utils.plain_values import value_at
 
 NO_SAMPLING_TEST = "an evaluation has none"
@@ -159,6 +160,7 @@ def candidate(
     tokenizer: PreTrainedTokenizerBase,
     bars: ProgressBars,
     environment: Environment | None = None,
+    unchecked: Sequence[Prompt] = (),
 ) -> Iterator[RolloutGenerator]:
     """Starts an inference engine with the model to evaluate, and yields a `RolloutGenerator`.
 
@@ -168,6 +170,8 @@ def candidate(
         cfg: has `model`, `engine`, `reward` and `seed`, as conf/evaluate.yaml.
         tokenizer: the model's tokenizer.
         environment: the model's tools, game or agent, if it has any.
+        unchecked: prompts with reference answers. The reward is tested on a sample of them before
+            any response is scored.
     """
     engine: Engine = instantiate(
         cfg.engine,
@@ -187,6 +191,7 @@ def candidate(
         bars,
         cfg.seed,
         environment,
+        unchecked,
     )
     start = generator.ledger.phase("engine_start")
     try:

@@ -4,7 +4,7 @@ import logging
 import os
 import re
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import timedelta
@@ -49,12 +49,12 @@ from rlzoo.evaluation.folder import (
     make_room_for_model,
     move_evaluation_aside,
 )
+from rlzoo.evaluation.labels import write_labels
 from rlzoo.evaluation.metrics import labelled_metrics, metrics_tables
 from rlzoo.evaluation.model import ModelSource, candidate, find_model
 from rlzoo.evaluation.overlap import find_trained_questions, is_overlap_warning
 from rlzoo.evaluation.plain_score import stored_scores
 from rlzoo.evaluation.provenance import training_conditions
-from rlzoo.evaluation.references import find_unreadable, find_voted
 from rlzoo.evaluation.responses import (
     generate_missing,
     is_complete,
@@ -75,8 +75,6 @@ from rlzoo.evaluation.rewards import (
 )
 from rlzoo.evaluation.scores import (
     FIGURES,
-    LABELS,
-    QuestionLabels,
     evaluated_suites,
     is_finished,
     read_figures,
@@ -221,8 +219,7 @@ def evaluate_model(cfg: DictConfig) -> None:
         else:
             bars.print_line("All responses have already been generated.")
         if is_first():
-            for name in suites:
-                write_labels(cfg, name, cfg, trained.get(name, ()), tokenizer)
+            write_labels(cfg, dict.fromkeys(suites, cfg), trained, tokenizer)
             reported = {
                 name: Reported(s.k, s.by, s.math_verify, s.prompts) for name, s in suites.items()
             }
@@ -365,29 +362,6 @@ def suite_generators(
     return {name: by_key[key] for name, key in keys.items()}
 
 
-def write_labels(
-    cfg: DictConfig,
-    name: str,
-    settings: Mapping[str, Any],
-    trained: Collection[str],
-    tokenizer: PreTrainedTokenizerBase,
-) -> None:
-    """Stores the `QuestionLabels` of a suite, once it has all its responses.
-
-    Args:
-        settings: those with which the responses were generated.
-    """
-    folder = suite_folder(Path(cfg.run_dir), name)
-    reward = suite_reward(cfg, name)
-    # A published benchmark keeps its usual size, and an agent may return the reward itself.
-    keeps_all = value_at(settings, f"eval.{name}.files") or is_agent_node(
-        settings.get("environment")
-    )
-    unreadable = [] if keeps_all else find_unreadable(folder, reward, tokenizer)
-    labels = QuestionLabels([*trained], unreadable, find_voted(folder, reward))
-    write_json(folder / LABELS, labels._asdict())
-
-
 def choose_templates(cfg: DictConfig, source: ModelSource) -> None:
     """Applies the training run's prompt template to benchmarks that do not set their own."""
     trained = source.run.component("data.template")
@@ -500,8 +474,8 @@ def rescore_evaluation(cfg: DictConfig) -> None:
     tokenizer.save_pretrained(reserve(target, TOKENIZER))
     write_text(target, "config.yaml", yaml.safe_dump(settings, sort_keys=False))
     write_warnings(target, overlaps)
-    for name, start in starts.items():
-        write_labels(cfg, name, start, read_labels(suite_folder(source, name)).trained, tokenizer)
+    trained = {name: read_labels(suite_folder(source, name)).trained for name in names}
+    write_labels(cfg, starts, trained, tokenizer)
     write_metrics(target, reported, tokenizer, ProgressBars())
 
 

@@ -127,7 +127,7 @@ def expected_ids(model, template):
 
 def train(run_dir, file, *overrides, template=None, **settings):
     base = SFT if settings.get("algo") == "sft" else RL | {"reward": length}
-    data = {"data": file, "data.val_path": file}
+    data = {"data": file, "data.val_path": file, "on_overlap": "warn"}
     for key, value in (template or {}).items():
         data[f"data.template.{key}"] = value
     return rlzoo.train(*overrides, run_dir=str(run_dir), **(base | data | settings))
@@ -148,7 +148,9 @@ def generated_from(run):
 
 
 def fit(algo, file, folder, callbacks=(), **settings):
-    data = RolloutDataModule(file, reward=length, val_path=file, **SIZES, **settings)
+    data = RolloutDataModule(
+        file, reward=length, val_path=file, on_overlap="warn", **SIZES, **settings
+    )
     trainer = Trainer(
         max_epochs=1,
         logger=False,

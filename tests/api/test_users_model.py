@@ -154,7 +154,7 @@ def test_gpt2_makes_a_step_in_lightnings_trainer(tmp_path):
     AutoModelForCausalLM.from_pretrained(GPT2, n_layer=1).save_pretrained(model)
     AutoTokenizer.from_pretrained(GPT2).save_pretrained(model)
     algo = rlzoo.GRPO(model, updates=1, lr=1e-4)
-    data = rlzoo.RolloutDataModule(file, reward=checksum, val_path=file, **SIZES)
+    data = rlzoo.RolloutDataModule(file, reward=checksum, val_path=file, on_overlap="warn", **SIZES)
     trainer = Trainer(max_epochs=1, logger=False, enable_checkpointing=False, limit_val_batches=0)
     with warm.process_kept():
         trainer.fit(algo, datamodule=data)

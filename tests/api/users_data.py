@@ -29,7 +29,7 @@ def checksum(completions, **kwargs):
 
 def train(run_dir, file, **settings):
     with warm.process_kept():
-        data = {"data": str(file), "data.val_path": str(file)}
+        data = {"data": str(file), "data.val_path": str(file), "on_overlap": "warn"}
         return rlzoo.train(run_dir=str(run_dir), **COMMON, **data, **settings)
 
 

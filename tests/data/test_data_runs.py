@@ -32,6 +32,7 @@ def test_run_with_numbers_as_answers_names_its_validation_data(
     val = write(tmp_path / "val.jsonl", [ROWS[3] | {"id": "val-3"}, ROWS[9]])
     output = warm.passed(
         *(tmp_path / "run", *FILE, train, val.replace("path", "val_path"), "data.id_column=id"),
+        "datamodule.on_overlap=warn",
         small=False,
     )
     assert "1 of 2 validation prompts also appear in the training data" in output
@@ -43,7 +44,6 @@ def test_run_with_numbers_as_answers_names_its_validation_data(
     assert answers == {name: reference_answers[name] for name in answers}
     dropped = warm.refused(
         *(tmp_path / "dropped", *FILE, train, val.replace("path", "val_path")),
-        "datamodule.on_overlap=drop",
         small=False,
     )
     assert "1 training prompts dropped" in dropped

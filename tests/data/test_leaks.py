@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from rlzoo.data import lazy
-from rlzoo.data.lazy import as_lazy
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt
@@ -19,10 +18,6 @@ def write(path: Path, rows: list[dict[str, Any]]) -> str:
 
 def source(path: str, **options: Any) -> FilePrompts:
     return FilePrompts(path, "question", "answer", **options)
-
-
-def drop_overlap(train: list[Prompt], val: list[Prompt], on_overlap: str = "warn") -> list[Prompt]:
-    return [*lazy.drop_overlap(as_lazy(train), as_lazy(val), on_overlap)]
 
 
 def prompt(name: str, question: str, tokens: tuple[int, ...] = (1,), answer: str = "1") -> Prompt:
@@ -117,31 +112,6 @@ def test_question_in_two_files_is_reported_with_both(
         write(tmp_path / f"{name}.jsonl", [{"question": "1 + 1?", "answer": answer, "id": name}])
     with pytest.raises(UserError, match=r"b\.jsonl, line 1: repeats .*a\.jsonl, line 1"):
         source(str(tmp_path), id_column="id", val_fraction=0.0).load("train")
-
-
-# --- between splits
-
-
-def test_overlap_is_told_by_the_question_and_not_by_id(caplog: pytest.LogCaptureFixture) -> None:
-    train = [prompt("a", "1 + 2"), prompt("b", "3 + 4"), prompt("c", "5?")]
-    val = [prompt("x", " 3  +\n4"), prompt("c", "6?"), prompt("y", "5?", answer="2")]
-    with caplog.at_level(logging.WARNING):
-        assert drop_overlap(train, val) == train
-    assert "2 of 3 validation prompts also appear in the training data" in caplog.text
-    assert "such as 'b'" in caplog.text
-    assert drop_overlap(train, val, "drop") == train[:1]
-    assert "2 training prompts dropped" in caplog.text
-    with pytest.raises(UserError, match="on_overlap=drop"):
-        drop_overlap(train, val, "error")
-
-
-def test_prompts_that_overlap_nowhere_are_kept_without_a_word(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    train, val = [prompt("a", "12"), prompt("b", "1 2")], [prompt("a", "1")]
-    for on_overlap in ("warn", "drop", "error"):
-        assert drop_overlap(train, val, on_overlap) == train
-    assert caplog.text == ""
 
 
 # --- between ranks

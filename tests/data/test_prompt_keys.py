@@ -6,7 +6,6 @@ The tests of evaluation, tools and vLLM have their own cases.
 import itertools
 import json
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,15 +14,13 @@ from rlzoo.data.chats import read_question
 from rlzoo.data.lazy import (
     as_lazy,
     check_same_on_ranks,
-    drop_overlap,
     hash_prompts,
     prompt_changes,
 )
+from rlzoo.data.overlap import is_held_out
 from rlzoo.data.prompts import FilePrompts
 from rlzoo.data.rollout_files import read_rollouts, write_rollouts
-from rlzoo.data.sizes import measure_prompts
 from rlzoo.data.tasks.splits import distinct_prompts, split_of
-from rlzoo.data.templates import PromptTemplate
 from rlzoo.engines.base import SamplingParams
 from rlzoo.errors import UserError
 from rlzoo.learning.scoring import count_tokens
@@ -102,9 +99,7 @@ def test_requests_of_responses_and_segments_have_the_media():
 def test_overlap_of_splits_follows_the_row_key():
     train = [TEXT, CAT, DOG]
     val = [replace(CAT, id="val", question="What  is it?")]
-    assert [*drop_overlap(as_lazy(train), as_lazy(val), "drop")] == [TEXT, DOG]
-    source = SimpleNamespace(load={"train": train, "val": val}.get, template=PromptTemplate())
-    assert measure_prompts(source, TOKENIZER, 99, drop_overlap=True).prompts == 2
+    assert is_held_out(as_lazy(train).hashes, val).tolist() == [False, True, False]
 
 
 def test_generated_repeats_follow_the_row_key():

@@ -110,21 +110,6 @@ def test_rescoring_keeps_groups_and_k_of_a_later_command(whole, tmp_path, monkey
 
 
 @pytest.mark.slow
-def test_rescore_warns_if_default_reward_replaces_another(whole, tmp_path, monkeypatch, caplog):
-    for name in ("rescore", "write_metrics"):
-        monkeypatch.setattr(f"rlzoo.evaluation.runner.{name}", lambda *_: None)
-    other = shutil.copytree(whole, tmp_path / "other")
-    (about,) = other.rglob("_about.json")
-    about.write_text(about.read_text().replace("rlzoo.rewards.math.verifier.MathReward", "a.b"))
-    passed(f"rescore={whole}", f"run_dir={tmp_path / 'same'}")
-    passed(f"rescore={other}", "reward=math")
-    assert "a different reward" not in caplog.text
-    passed(f"rescore={other}")
-    assert caplog.text.count("a different reward") == 1
-    assert "_target_: b -> MathReward" in caplog.text
-
-
-@pytest.mark.slow
 def test_two_evaluations_are_compared_question_by_question(whole, tmp_path):
     others = "temperature=0.01", "reward.parts.accuracy.wrong=-1", "template=qwen_boxed"
     passed(*ASKED, *others, f"run_dir={tmp_path / 'cold'}")

@@ -38,6 +38,7 @@ from tests.evaluation.evaluations import passed
 from tests.evaluation.report.generated import Call, write_episodes, write_run
 from tests.helpers import number_run
 
+KEEP = "on_overlap=warn"
 REPLAYED = Prompt("p", "What is 3 + 7?", "10", token_ids=(1, 2))
 
 
@@ -124,7 +125,7 @@ def test_instruction_of_many_rows_is_compared_by_row():
 
     train = index_prompts(prompts(("Play.", 1), ("Play.", 2), ("1 + 1?", 3)))
     test = prompts(("Play.", 2), ("Play.", 4), ("1 + 1?", 5), ("1 + 2?", 3))
-    keys = keys_of_prompts(train, reads_rows=True)
+    keys = keys_of_prompts(train)
     assert is_trained_on(test, keys).tolist() == [True, False, True, False]
 
 
@@ -135,11 +136,15 @@ def test_instruction_of_many_rows_is_compared_by_row():
     [
         pytest.param(["data=a.jsonl"], 7, id="held_out"),
         pytest.param(
-            ["data=[a.jsonl,b.jsonl]", "data.val_path=[test.jsonl,test.jsonl]"], 12, id="mixture"
+            ["data=[a.jsonl,b.jsonl]", "data.val_path=[test.jsonl,test.jsonl]", KEEP],
+            12,
+            id="mixture",
         ),
         pytest.param(["data=a.jsonl", "data.val_path=b.jsonl", "on_overlap=drop"], 6, id="drop"),
         pytest.param(
-            ["algo=sft", "max_updates=50", "data=b.jsonl", "data.val_path=b.jsonl"], 6, id="sft"
+            ["algo=sft", "max_updates=50", "data=b.jsonl", "data.val_path=b.jsonl", KEEP],
+            6,
+            id="sft",
         ),
         pytest.param(
             ["algo=sft", "max_updates=50", "datamodule.corpus=[['What is 3 + 7?',a]]"],
@@ -148,7 +153,7 @@ def test_instruction_of_many_rows_is_compared_by_row():
         ),
         pytest.param(["replay=step.parquet"], 1, id="replay"),
         pytest.param(
-            ["environment=calculator", "data=b.jsonl", "data.val_path=a.jsonl"], 6, id="tools"
+            ["environment=calculator", "data=b.jsonl", "data.val_path=a.jsonl"], 4, id="tools"
         ),
     ],
 )

@@ -146,7 +146,7 @@
 
 # rlzoo/data
 - [test questions are compared with their system prompts, is_trained_on, "np.isin(index.texts, keys) | np.isin(index.questions, keys)", "np.isin(index.questions, keys)", tests/evaluation/test_trained_questions.py]
-- [a run counts fewer training questions than its study, index_train_split, "prompts.hashes_as_loaded or prompts.hashes", "prompts.hashes", tests/evaluation/test_trained_questions.py]
+- [a run counts fewer training questions than its study, keys_of_split, "train.hashes_as_loaded or train.hashes", "train.hashes", tests/evaluation/test_trained_questions.py]
 - [a deep row passes the fast scan, tables.is_within_limits, "len(line) > ROW.depth", "False", tests/data/test_input_limits.py]
 - [a huge question is searched, RowReader.prompt, "check_texts(row, columns, self.searches_answers)", pass, tests/data/test_input_limits.py]
 - [a huge text is tokenized whole, long_rows.leading_tokens, "len(token_ids) > max_tokens + CUT_TOKENS", "False", tests/data/test_input_limits.py]
@@ -161,7 +161,7 @@
 - [decimal commas are thousands, convert_commas, "separator == ';'", "False", tests/data/test_files.py]
 - [the first of two conflicting answers is kept, scan_table, "is_new &= ~is_disputed", pass, tests/data/test_bad_rows.py]
 - ["damaged LaTeX goes to training unseen", warn_of_damage, "[match[0] for match in examples if match]", "[]", tests/data/test_inspection.py]
-- ["overlap is told by id", lazy.drop_overlap, "np.isin(questions, val.hashes.questions)", "np.isin(index_prompts(train).ids, index_prompts(val).ids)", tests/data/test_leaks.py]
+- ["overlap is told by id", overlap.is_held_out, "np.isin(index.questions, other.questions)", "np.isin(index.ids, other.ids)", tests/data/test_overlap.py]
 - ["ranks may read other files", check_same_on_ranks, "[rank for rank, value in enumerate(digests) if value != digests[0]]", "[]", tests/data/test_leaks.py]
 - [a template leaves the question out, missing_part, "role != 'assistant'", "False", tests/data/test_templates.py]
 - [weights of sources are ignored, source_shares, weights or sizes, sizes, tests/data/test_mixture.py]

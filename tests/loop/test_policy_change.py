@@ -115,6 +115,7 @@ def sure_policy(tmp_path_factory):
     sizes = {"prompts_per_epoch": 4, "responses_per_prompt": 4, "responses_per_step": 16}
     sizes |= {"updates": 2, "max_response_tokens": 24, "max_responses": 112, "val_every": 0}
     inputs = {"model": model, "data": rows, "data.val_path": str(folder / "rows.jsonl")}
+    inputs["on_overlap"] = "warn"
     return common | sizes | inputs | {"sampler": "uniform", "engine": "transformers"}
 
 

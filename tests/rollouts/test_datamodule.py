@@ -190,6 +190,7 @@ def test_validation_prompts_that_are_trained_on_are_named(caplog):
     data = make()
     data.train_prompts = ()
     data.source.load = lambda split: ArithmeticPrompts(num_train=50).load("train")
+    data.on_overlap = "warn"
     data.setup("fit")
     assert "50 of 50 validation prompts also appear in the training data" in caplog.text
 

@@ -110,6 +110,7 @@ def overrides(case: Case, folder: Path) -> list[str]:
     return [
         *("model=hf", f"model.path={folder / 'policy'}", "lr=1.0e-9", "sampler=uniform"),
         *("data=jsonl", f"data.path={questions}", f"data.val_path={questions}"),
+        "datamodule.on_overlap=warn",
         *("data.template.system=null", "data.template.user_suffix=''", "callbacks.validation=null"),
         f"datamodule.prompts_per_epoch={case.prompts}",
         f"datamodule.responses_per_prompt={case.group}",

@@ -43,6 +43,7 @@ def questions_of(path: str) -> list[str]:
         "data=jsonl",
         f"data.path={path}",
         f"data.val_path={path}",  # never asked for
+        "datamodule.on_overlap=warn",
         "data.template.system=null",
         "data.template.user_suffix=''",
     ]

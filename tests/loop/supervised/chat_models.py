@@ -73,7 +73,7 @@ def write_rows(folder: Path, rows) -> Path:
 def data_from(file: Path, tokenizer, prompt_template=None, **settings) -> SFTDataModule:
     source = FilePrompts(str(file), val_path=str(file), val_prompts=1, template=prompt_template)
     limits = {"max_prompt_tokens": 4096, "max_response_tokens": 4096}
-    data = SFTDataModule(source, tokenizer, batch_size=1, **limits | settings)
+    data = SFTDataModule(source, tokenizer, batch_size=1, on_overlap="warn", **limits | settings)
     data.setup("fit")
     return data
 

@@ -140,7 +140,7 @@ def on_common_questions(results: Sequence[Result], notes: list[str]) -> list[Res
         elif trained:
             common -= trained
             notes.append(
-                f"{suite} is scored on the {len(common)} questions that no compared model trained on."
+                f"{suite} is scored on the {len(common)} questions that no model trained on."
             )
         elif any(other != common for other in ids):
             notes.append(
