@@ -3,9 +3,11 @@
 import json
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+import rlzoo
 from rlzoo.callbacks import Validation
 from rlzoo.data.lazy import as_lazy
 from rlzoo.data.overlap import keys_to_drop, without_keys
@@ -21,6 +23,7 @@ from rlzoo.rewards.math.majority_vote import MajorityVote
 from rlzoo.rewards.weighted import to_weighted
 from rlzoo.samplers import Uniform
 from rlzoo.types import Prompt
+from tests.helpers import warm
 
 
 def sums(numbers):
@@ -85,9 +88,8 @@ def data_module(source, benchmark=(), state=None, stage="fit", **settings):
     suite = Suite(SimpleNamespace(load=lambda split: sums(benchmark), template=PromptTemplate()))
     callbacks = [Validation(suites={"mine": suite})]
     data.trainer = SimpleNamespace(callbacks=callbacks, state=SimpleNamespace(fn=stage))
-    if state:
-        data.load_state_dict(state)
-    data.load_prompts()
+    with mock.patch("rlzoo.rollouts.data.resumed_data_state", return_value=state):
+        data.load_prompts()
     return data
 
 
@@ -127,3 +129,15 @@ def test_sft_leaves_out_held_out_questions(files):
     data = SFTDataModule(files, load_tokenizer("tiny"), batch_size=2)
     data.setup("fit")
     assert [x.question for x in data.sample_prompts()] == [x.question for x in sums(range(2, 12))]
+
+
+@pytest.mark.slow
+def test_run_fits_its_sizes_and_resumes_with_another_benchmark(tmp_path):
+    data = write(tmp_path / "train.jsonl", range(12))
+    settings = {"data": data, "val_path": write(tmp_path / "val.jsonl", [0, 20]), "report": False}
+    settings |= {"run_dir": tmp_path / "run", "max_response_tokens": 4, "responses_per_step": 8}
+    with warm.process_kept():
+        rlzoo.train(eval=write(tmp_path / "a.jsonl", [1, 21]), max_responses=8, **settings)
+        other = write(tmp_path / "b.jsonl", [2, 22])
+        run = rlzoo.train(eval=other, max_responses=80, ckpt_path="last", **settings)
+    assert {*run.rollouts["question"]} == {x.question for x in sums(range(2, 12))}

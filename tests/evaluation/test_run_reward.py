@@ -56,24 +56,24 @@ def evaluated(run) -> Path:
 
 
 def test_score_is_on_untrained_questions_with_a_reference(evaluated):
-    figures = read_figures(evaluated / "after")["mine"]
+    figures = read_figures(evaluated / "after")["file"]
     assert (figures["avg_at_1"]["value"], figures["full_avg_at_1"]["value"]) == (0.25, 0.5)
     counts = "questions", "trained_questions", "questions_without_reference"
     assert [figures[name] for name in counts] == [4, 2, 1]
     assert "On all 6 questions, avg@1 is 50.0" in (evaluated / "after/figures.txt").read_text()
-    assert read_figures(evaluated / "before")["mine"]["avg_at_1"]["value"] == 0.5
+    assert read_figures(evaluated / "before")["file"]["avg_at_1"]["value"] == 0.5
 
 
 def test_comparison_leaves_out_what_any_model_trained_on(evaluated):
     table = rlzoo.compare(evaluated / "before", evaluated / "after")
-    assert [*table["mine/avg_at_1"]] == [25, 25]
+    assert [*table["file/avg_at_1"]] == [25, 25]
 
 
 def test_rescoring_keeps_the_reward_of_each_suite(evaluated):
     evaluations.passed(f"rescore={evaluated / 'after'}")
     rescored = evaluated / "after-rescored"
     assert read_figures(rescored) == read_figures(evaluated / "after")
-    for suite, name in (("mine", "coded"), ("arithmetic", "MathReward")):
+    for suite, name in (("file", "coded"), ("arithmetic", "MathReward")):
         assert name in (suite_folder(rescored, suite) / "_about.json").read_text()
 
 
