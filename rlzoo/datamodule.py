@@ -42,6 +42,7 @@ from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
 from rlzoo.config.origins import record_keys
 from rlzoo.config.repeated import check_repeated_arguments
+from rlzoo.data.overlap import OnOverlap
 from rlzoo.data.order import PromptOrder
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.data.sizes import Sizes, fit_steps
@@ -146,7 +147,9 @@ class RolloutDataModule(RolloutData):
         max_response_tokens: the length limit of a response.
         on_too_long: whether a prompt over `max_prompt_tokens` is an "error", or is dropped
             ("drop").
-        on_overlap: "warn", "drop" or "error" for training prompts that are also in validation.
+        on_overlap: "drop", "warn" (keep them) or "error" for training prompts that are also
+            validation, test or benchmark questions. "auto" drops them, but stops if they are the
+            majority, and keeps them if training uses no reference answers.
         temperature: the sampling temperature.
         top_p: nucleus sampling; 1 samples from all tokens.
         top_k: samples only from this many of the most probable tokens; 0 samples from all.
@@ -216,7 +219,7 @@ class RolloutDataModule(RolloutData):
         max_prompt_tokens: Annotated[AtLeast1 | None, Effect.CONTENT] = None,
         max_response_tokens: Annotated[AtLeast1 | None, Effect.SCORES] = None,
         on_too_long: Annotated[Literal["error", "drop"] | None, Effect.CONTENT] = None,
-        on_overlap: Literal["warn", "drop", "error"] = "warn",
+        on_overlap: OnOverlap = "auto",
         temperature: Annotated[Positive, Effect.SCORES] = 1.0,
         top_p: Annotated[ShareAbove0, Effect.SCORES] = 1.0,
         top_k: Annotated[AtLeast0, Effect.SCORES] = 0,
@@ -286,8 +289,6 @@ class RolloutDataModule(RolloutData):
             and isinstance(sampler, Sampler)
         )
         self.resolved: Resolved | None = None
-        # Holds a checkpoint's state if it was loaded before `setup`, which then applies it.
-        self._saved_state: dict[str, Any] | None = None
         # Connects the stream to a user's own training code. rlzoo's algorithms connect themselves.
         self._plain = PlainConnection()
         built = choices.built()
@@ -468,6 +469,7 @@ class RolloutDataModule(RolloutData):
             reward=self._choices.reward if "reward" in built else None,
             engine=self.engine,
             environment=self._choices.environment if "environment" in built else None,
+            benchmarks=self.benchmark_questions(),
         )
 
     def _trainer_sampler(self) -> Sampler:

@@ -134,7 +134,11 @@ def test_sft_leaves_out_held_out_questions(files):
 @pytest.mark.slow
 def test_run_fits_its_sizes_and_resumes_with_another_benchmark(tmp_path):
     data = write(tmp_path / "train.jsonl", range(12))
-    settings = {"data": data, "val_path": write(tmp_path / "val.jsonl", [0, 20]), "report": False}
+    settings = {
+        "data": data,
+        "data.val_path": write(tmp_path / "val.jsonl", [0, 20]),
+        "report": False,
+    }
     settings |= {"run_dir": tmp_path / "run", "max_response_tokens": 4, "responses_per_step": 8}
     with warm.process_kept():
         rlzoo.train(eval=write(tmp_path / "a.jsonl", [1, 21]), max_responses=8, **settings)
