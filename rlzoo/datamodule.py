@@ -42,8 +42,8 @@ from rlzoo.config.choices import is_source, mixed_sources
 from rlzoo.config.components import Choices, check_component_settings, component_config
 from rlzoo.config.origins import record_keys
 from rlzoo.config.repeated import check_repeated_arguments
-from rlzoo.data.overlap import OnOverlap
 from rlzoo.data.order import PromptOrder
+from rlzoo.data.overlap import OnOverlap
 from rlzoo.data.rollout_files import rollout_files
 from rlzoo.data.sizes import Sizes, fit_steps
 from rlzoo.data.targets import EndOfTurn

@@ -79,7 +79,10 @@ def test_released_evaluation_is_compared_in_what_it_stored(commit):
 @pytest.mark.parametrize("commit", COMMITS)
 def test_released_study_is_compared_in_what_it_stored(commit, tmp_path, capsys):
     folder = shutil.copytree(FIXTURES / f"study_{commit}", tmp_path / "study")
-    jobs = [Job(variant, 0) for variant in read_study(folder).variants]
+    jobs = [
+        Job(variant._replace(overrides=(*variant.overrides, "datamodule.on_overlap=warn")), 0)
+        for variant in read_study(folder).variants
+    ]
     for job in jobs:
         (folder / job.name).mkdir()
         (folder / job.name / "summary.json").touch()

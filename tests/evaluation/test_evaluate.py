@@ -163,7 +163,7 @@ def test_evaluation_refuses_other_weights_in_its_folder(whole, tmp_path, caplog)
     asked = [text.replace("model=tiny", f"model={run_dir}") for text in ASKED]
     asked.append("template=plain")
     told = passed(*asked, f"run_dir={whole}")  # the same weights and prompts
-    assert "policy, the final policy" in told
+    assert "policy, the exported policy" in told
     assert "trained with 'Be brief.'" in caplog.text
     for name, change, message in (
         ("config.json", {"rms_norm_eps": 0.5}, "model.path has a different config.json"),
