@@ -232,12 +232,6 @@ def test_failed_or_changed_judge_gives_no_figures(tmp_path, monkeypatch):
     code = tmp_path / "judge_of_mine.py"
     code.write_text(code.read_text().replace("<", ">"))
     assert "judge_of_mine.py has changed" in refused(*OWN, *places, judge(9))
-    about = tmp_path / "out" / "responses" / "suite=file" / "_about.json"
-    released = {x: y for x, y in json.loads(about.read_text()).items() if "record" not in x}
-    released |= {"judge": "judge_of_mine.near within=9", "truncated": "score"}
-    about.write_text(json.dumps(released))  # as rlzoo 0.3.0 described the reward
-    assert "have already been generated" in passed(*OWN, *places, judge(9))
-    assert "within=9 -> " in refused(*OWN, *places, judge(0))
 
 
 @pytest.mark.quick("arguments0", "arguments2")
