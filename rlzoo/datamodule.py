@@ -151,10 +151,11 @@ class RolloutDataModule(RolloutData):
             validation, test or benchmark questions. "auto" drops them, but stops if they are the
             majority, and keeps them if training uses no reference answers.
         temperature: the sampling temperature.
-        top_p: nucleus sampling; 1 samples from all tokens.
+        top_p: nucleus sampling; 1 samples from all tokens. Without `top_k`, a lower value also
+            limits training to the 512 most probable tokens.
         top_k: samples only from this many of the most probable tokens; 0 samples from all.
-        allow_truncated_sampling: must be True to use `top_p` or `top_k`. They bias ratios and
-            gradients, since the trainer computes log-probs from the full distribution.
+        allow_truncated_sampling: allows `top_p` and `top_k` where they may bias the gradient: with
+            stale rollouts, and in your own training code.
         end_of_turn: "template" also stops generation at the chat template's end-of-turn token, and
             "eos_token" only at the model's EOS tokens. Episodes always stop at the end of a turn.
             None uses "template", or the value of a resumed run.
@@ -271,7 +272,6 @@ class RolloutDataModule(RolloutData):
         self.seed = default_seed() if seed is None else seed
         settings = take_dotted_arguments(self, settings)
         check_arguments(self, RolloutDataModule)
-        self.check_truncation()
 
         choices = Choices(data, reward, engine, tools, environment, sampler, template, agent)
         self._local_objects: local.Entries = {}
@@ -363,7 +363,6 @@ class RolloutDataModule(RolloutData):
         else:
             if not self.is_set_up and read_fixed_settings(self) != self._fixed_settings:
                 # The constructor has applied the settings, and some were assigned since.
-                self.check_truncation()
                 self.set_sizes(Sizes(*(getattr(self, name) for name in Sizes._fields)))
             self.use_sampler(self._trainer_sampler())
             self.load_prompts()

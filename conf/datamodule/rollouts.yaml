@@ -14,10 +14,10 @@ on_overlap: auto         # for a training prompt that is also a validation, test
                          # auto: drop, but stop if that is most prompts, and keep them if training uses no reference answers
 temperature: 1.0         # sampling temperature
 top_p: 1.0               # nucleus sampling: total probability of the tokens to sample from, in (0, 1]; 1 is all
-top_k: 0                 # samples from this many of the most probable tokens; 0 is all
+top_k: 0                 # samples from this many of the most probable tokens; 0 is all, or 512 in training if top_p < 1
 end_of_turn: template    # template: a response also ends at the chat template's end-of-turn token; eos_token: only at the model's EOS tokens, except in episodes
 stop: null               # texts that end a response; null: stop_strings of the model's generation_config.json; []: none
-allow_truncated_sampling: false  # true: allow top_p < 1 and top_k > 0 in training, although they bias the gradient
+allow_truncated_sampling: false  # true: allow top_p and top_k with stale rollouts, where they bias the gradient
 val_responses: 8         # responses per validation prompt, the k of avg@k
 val_temperature: null    # temperature of validation; 0 is greedy; null: as in training
 val_top_p: null          # top_p of validation; null: as in training

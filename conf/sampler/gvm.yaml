@@ -14,7 +14,7 @@ weighting: per_prompt_mean  # weight of a response in the loss: uniform (the aut
 max_weight: 10.0       # maximum loss weight of a response with per_prompt_mean or unbiased; the mean is 1
 discount: 0.99         # with pilots=0: decay factor per rollout step for earlier responses
 pilots: 2              # pilot rollouts per prompt, generated before the remaining rollouts are allocated; 0: estimated from earlier epochs; paper: 8
-reuse: auto            # true: train on the pilot rollouts, which count towards the prompt's rollouts; auto: unless weighting is unbiased or rollouts are partial; first_step: only while on-policy; paper: false
+reuse: auto            # true: train on the pilot rollouts, which count towards the prompt's rollouts; auto: unless weighting is unbiased or rollouts are partial, and first_step with top_p or top_k; first_step: only while on-policy; paper: false
 logprob: sum           # gradient of a response's log-prob: sum over tokens (paper) or mean
 average: mean          # how to average the norms of a prompt: mean (paper, the authors' code) or rms (definition of G)
 norm_of: head          # parameters of the gradient: head (the output head in closed form, without a backward pass), embed_tokens (the input embedding; the authors' code), lm_head (the output head by a backward pass), last_layer (of the decoder), full (all that train)

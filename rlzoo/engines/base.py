@@ -17,8 +17,10 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlzoo.engines.stop_strings import StopStrings
 from rlzoo.errors import UserError
 from rlzoo.models.images import auto_class
+from rlzoo.models.truncation import beyond_top_p, kept_logits
 from rlzoo.types.images import Images
 from rlzoo.types.rollout_fields import collect_per_token
+from rlzoo.types.truncation import Truncation
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +99,11 @@ class SamplingParams(NamedTuple):
     def is_greedy(self) -> bool:
         return self.temperature == 0 or self.top_k == 1
 
+    @property
+    def truncation(self) -> Truncation | None:
+        """The top-k and top-p filters, or None if both are off."""
+        return Truncation.of(self.top_k, self.top_p)
+
 
 def stop_strings_of(request: Request, params: SamplingParams) -> StopStrings | None:
     """Returns the request's own stop strings together with those of `params`."""
@@ -156,16 +163,17 @@ def truncate_logits(logits: Tensor, params: SamplingParams) -> Tensor:
     As in transformers and vLLM, top-k keeps all tokens that tie with the k-th, and top-p applies to
     the distribution that top-k leaves.
     """
+    if logits.is_cpu and params.top_k > 0 and params.top_p < 1:
+        # This avoids sorting the vocabulary, but would synchronize with a GPU at every token.
+        kept, ids = kept_logits(logits, Truncation(params.top_k, params.top_p))
+        return torch.full_like(logits, -torch.inf).scatter_(1, ids, kept)
     if 0 < params.top_k < logits.shape[-1]:
         lowest = logits.topk(params.top_k).values[:, -1:]
         logits = logits.masked_fill(logits < lowest, -torch.inf)
     if params.top_p >= 1:
         return logits
     ordered, order = logits.sort(-1, descending=True)
-    probs = ordered.softmax(-1)
-    # A token is excluded if the more likely tokens already have a total probability of `top_p`.
-    excluded = probs.cumsum(-1) - probs >= params.top_p
-    excluded[:, 0] = False
+    excluded = beyond_top_p(ordered, params.top_p)
     return logits.masked_fill(torch.zeros_like(excluded).scatter(1, order, excluded), -torch.inf)
 
 

@@ -6,12 +6,14 @@ from typing import NamedTuple, Self
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from rlzoo.errors import UserError
 from rlzoo.learning.episode_splitting import Entry, Piece, cuts_of, entry_rows, rollout_of
 from rlzoo.learning.microbatching import microbatches
 from rlzoo.types import NoSuchScore, RolloutBatch, Rollouts, collate
 from rlzoo.types.conversion import as_float32, as_numbers, describe_result
+from rlzoo.types.truncation import SamplingMask
 from rlzoo.utils.ranks import all_gather, world
 
 Scores = dict[str, Tensor]  # name -> [B, T]
@@ -106,6 +108,7 @@ def score_rollouts(
     *,
     pad_token_id: int,
     on_progress: Callable[[int], None] = lambda n: None,
+    finds_masks: bool = False,
 ) -> list[int]:
     """Computes per-token scores, such as log-probs, and stores them in `rollouts.scores`.
 
@@ -115,13 +118,19 @@ def score_rollouts(
         batches: the result of `scoring_batches`. Even an empty microbatch adds the names of the
             scores to `rollouts.scores`.
         score_batch: computes the scores of a microbatch.
+        finds_masks: whether `score_batch` sets the microbatch's `sampling_mask`. These masks then
+            replace those in `rollouts`.
 
     Returns:
         Indices of the rollouts that this rank scored. A split episode counts for the rank that
         scored its first sequence.
     """
     rank_scores: dict[str, dict[Entry, Tensor]] = {}
+    rank_masks: dict[Entry, SamplingMask] = {}
     scored = list[int]()
+    if finds_masks:
+        rollouts.mask_ids = [None] * len(rollouts)
+        rollouts.mask_counts = [None] * len(rollouts)
     for batch in batches[world()[0]]:
         rows = entry_rows(rollouts, batch)
         microbatch = collate(rows, pad_token_id)
@@ -132,6 +141,9 @@ def score_rollouts(
             rank_scores.setdefault(name, {}).update(
                 {entry: values[: len(row.response_ids)].clone() for entry, row, values in padded}
             )
+        if finds_masks and microbatch.sampling_mask is not None:
+            masks = microbatch.sampling_mask.rows([len(row.response_ids) for row in rows])
+            rank_masks.update(zip(batch, masks, strict=True))
         begun = [rollout_of(x) for x in batch if not (isinstance(x, Piece) and x.span.context)]
         scored += begun
         on_progress(len(begun))
@@ -139,6 +151,8 @@ def score_rollouts(
     for name in dict.fromkeys(itertools.chain(*by_rank)):
         entries = (item for packed in by_rank if name in packed for item in packed[name].items())
         write_scores(rollouts, name, entries)
+    if finds_masks:
+        write_masks(rollouts, gather_masks(rank_masks))
     return scored
 
 
@@ -176,3 +190,32 @@ def write_scores(rollouts: Rollouts, name: str, scores: Iterable[tuple[Entry, Te
             all_scores[entry.rollout][entry.span.start : entry.span.stop] = values
         else:
             all_scores[entry] = values
+
+
+def gather_masks(masks: Mapping[Entry, SamplingMask]) -> dict[Entry, SamplingMask]:
+    """Returns the sampling masks of all ranks, given those of this rank."""
+    ids = PackedScores.of({entry: mask.ids for entry, mask in masks.items()})
+    counts = PackedScores.of({entry: mask.counts for entry, mask in masks.items()})
+    gathered = {}
+    for rank_ids, rank_counts in all_gather((ids, counts)):
+        counts_of = dict(rank_counts.items())
+        gathered |= {entry: SamplingMask(x, counts_of[entry]) for entry, x in rank_ids.items()}
+    return gathered
+
+
+def write_masks(rollouts: Rollouts, masks: Mapping[Entry, SamplingMask]) -> None:
+    """Stores sampling masks, each of a whole rollout or of one sequence of an episode."""
+    all_ids = [*rollouts.mask_ids]
+    all_counts = [*rollouts.mask_counts]
+    for entry in sorted(masks, key=lambda x: x.span.start if isinstance(x, Piece) else 0):
+        i = rollout_of(entry)
+        ids, counts = masks[entry]
+        if isinstance(entry, Piece):
+            # The prompt tokens between the sequences of an episode get no mask.
+            counts = pad(counts, (entry.span.start, len(rollouts.responses[i]) - entry.span.stop))
+        earlier_ids = all_ids[i]
+        earlier_counts = all_counts[i]
+        all_ids[i] = ids if earlier_ids is None else torch.cat([earlier_ids, ids])
+        all_counts[i] = counts if earlier_counts is None else earlier_counts + counts
+    rollouts.mask_ids = all_ids
+    rollouts.mask_counts = all_counts

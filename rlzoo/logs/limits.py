@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from rlzoo.errors import UserError
+from rlzoo.types.truncation import Truncation
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.values import AtLeast1, Positive
 
@@ -116,8 +117,10 @@ def pilot_reuse(sampler: object, data: object) -> bool | Literal["first_step"]:
         is_unbiased = getattr(sampler, "weighting", None) == "unbiased"
         if is_unbiased or getattr(data, "partial_rollout_tokens", None) is not None:
             return False
-        # A user's own loss may not correct for pilots that older weights have generated.
-        return "first_step" if getattr(data, "has_plain_training", False) else True
+        # Pilots from older weights need corrections that a user's own loss may lack. With top-p or
+        # top-k, their sampling masks are unknown.
+        is_truncated = Truncation.of(getattr(data, "top_k", 0), getattr(data, "top_p", 1.0))
+        return "first_step" if is_truncated or getattr(data, "has_plain_training", False) else True
     return "first_step" if reuse == "first_step" else bool(reuse)
 
 

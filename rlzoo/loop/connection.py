@@ -30,6 +30,7 @@ def connect(algo: PolicyAlgorithm, data: RolloutData) -> None:
         algo.pad_token_id = data.tokenizer.pad_token_id
         if algo.has_auto_microbatches:
             algo.tokens_per_microbatch = data.tokens_per_microbatch
+    algo.logprob_passes.is_truncated = sampling.truncation is not None
     if "temperature" in algo.from_data:
         algo.temperature = sampling.temperature
     if "max_response_tokens" in algo.from_data:

@@ -116,6 +116,7 @@ def teacher_kl(algo: PolicyAlgorithm, rollouts: Rollouts) -> float:
     logprobs = rollouts.engine_logprobs
     if not algo.logprob_passes.current_old_logprobs.from_engine:
         logprobs = rollouts.scores["old_logprobs"]
+    logprobs = rollouts.untruncated(logprobs)
     responses = zip(rollouts.scores["teacher_logprobs"], logprobs, rollouts.masks, strict=True)
     # Responses that are left out of training have no scores.
     scored = [(teacher - policy)[mask] for teacher, policy, mask in responses if len(teacher)]

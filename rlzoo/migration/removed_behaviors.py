@@ -51,6 +51,12 @@ def generation_behaviors(state: State, data: State, settings: State) -> Iterator
     reuse = (node_at(settings, "sampler") or {}).get("reuse")
     if reuse is True and data.get("has_released_sampler", True):
         yield "It reused pilot rollouts for one step only. For that, set sampler.reuse=first_step."
+    sampling = node_at(settings, "datamodule") or {}
+    if sampling.get("top_k") or (sampling.get("top_p") or 1) < 1:
+        yield (
+            "Its loss ignored top_p and top_k, which biased the gradient. Log-probs are now"
+            " normalized over the tokens that could have been sampled."
+        )
     callbacks = state["callbacks"]
     # Only `Checkpoint` records the number of ranks, so a Trainer without it may have had several.
     ranks = (node_at(callbacks, "Checkpoint.saved_by") or {}).get("ranks")

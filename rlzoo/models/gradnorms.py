@@ -20,6 +20,7 @@ from rlzoo.models.gather import is_partitioned
 from rlzoo.models.logit_transform import PLAIN, LogitTransform
 from rlzoo.models.logprobs import response_scores
 from rlzoo.models.probe import repeatable
+from rlzoo.models.truncation import truncated_head_norm
 from rlzoo.models.vocabulary import (
     Head,
     RunningSoftmax,
@@ -33,6 +34,7 @@ from rlzoo.models.vocabulary import (
     square_side,
 )
 from rlzoo.types import NormOf, Rollouts, collate
+from rlzoo.types.truncation import Truncation
 from rlzoo.utils.ranks import all_gather, world
 
 # Gram matrices of shape [tokens, tokens] give the gradient norm of responses with up to
@@ -117,6 +119,7 @@ def head_gradient_norms(
     head_bias: Tensor | None = None,
     transform: LogitTransform = PLAIN,
     float32_output: bool = False,
+    truncation: Truncation | None = None,
 ) -> Tensor:
     """Returns the norm of each response's log-likelihood gradient for the output head.
 
@@ -135,10 +138,15 @@ def head_gradient_norms(
         head_bias: [V] or None. The norm does not include its gradient.
         transform: turns the head's output into the model's logits.
         float32_output: see `Head`.
+        truncation: the top-k and top-p of pi, if it has any.
     """
     dtype = product_dtype(head_weight)
     head = Head(head_weight, head_bias, dtype, temperature, transform, float32_output)
     norms = torch.zeros(len(hidden), dtype=torch.float32, device=head_weight.device)
+    if truncation is not None:
+        for i, (states, ids) in enumerate(zip(hidden, tokens, strict=True)):
+            norms[i] = truncated_head_norm(head, states, ids, truncation)
+        return norms
     short = [i for i, h in enumerate(hidden) if h.shape[0] <= MAX_GRAM_LENGTH * h.shape[1]]
     with full_precision(head_weight):
         if short:

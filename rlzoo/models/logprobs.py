@@ -31,6 +31,7 @@ from rlzoo.models.kernel_defaults import kernel_defaults
 from rlzoo.models.logit_transform import PLAIN, LogitTransform, transform_of
 from rlzoo.models.packed_recurrence import separate_rows
 from rlzoo.models.routing_replay import replaying_routes
+from rlzoo.models.truncation import masked_logprobs, scan_distributions
 from rlzoo.models.vocabulary import (
     MAX_STORED_LOGITS,
     Head,
@@ -49,6 +50,7 @@ from rlzoo.models.vocabulary import (
 from rlzoo.models.wrappers import inner_model
 from rlzoo.types import BatchRow, RolloutBatch, collate
 from rlzoo.types.routes import Routes, agreeing_tokens
+from rlzoo.types.truncation import LOG_KEPT_MASS, SamplingMask
 
 # `plain_scores` never limits a block to fewer tokens than this, because each block reads the output
 # head's whole weight matrix.
@@ -81,15 +83,70 @@ def token_scores(
     """
 
     def scored(hidden: Tensor, tokens: Tensor) -> tuple[Tensor, Tensor]:
-        weights = Head.of(head, temperature, transform)
-        if not getattr(head, "uses_tiles", True):
-            return plain_scores(hidden, weights, tokens, entropy_gradient=entropy_gradient)
-        scores: tuple[Tensor, Tensor] = Scored.apply(  # type: ignore[no-untyped-call]
-            hidden, weights.weight, weights.bias, tokens, weights[2:], entropy_gradient
-        )
-        return scores
+        return full_scores(hidden, head, tokens, temperature, entropy_gradient, transform)
 
     return TokenScores(*as_forward(head, scored, hidden, tokens))
+
+
+def full_scores(
+    hidden: Tensor,
+    head: nn.Module,
+    tokens: Tensor,
+    temperature: float,
+    entropy_gradient: bool,
+    transform: LogitTransform,
+) -> tuple[Tensor, Tensor]:
+    """Computes `token_scores` once the head's hooks have gathered its weights."""
+    weights = Head.of(head, temperature, transform)
+    if not getattr(head, "uses_tiles", True):
+        return plain_scores(hidden, weights, tokens, entropy_gradient=entropy_gradient)
+    scores: tuple[Tensor, Tensor] = Scored.apply(  # type: ignore[no-untyped-call]
+        hidden, weights.weight, weights.bias, tokens, weights[2:], entropy_gradient
+    )
+    return scores
+
+
+def truncated_scores(
+    hidden: Tensor,
+    head: nn.Module,
+    batch: RolloutBatch,
+    temperature: float,
+    entropy_gradient: bool,
+    transform: LogitTransform,
+) -> tuple[Tensor, Tensor]:
+    """Computes log-probs over the microbatch's sampling mask, and full-vocabulary entropies.
+
+    If the microbatch has no mask yet, this model's mask is stored in it, together with the score
+    `LOG_KEPT_MASS`.
+    """
+    assert batch.truncation is not None
+    is_response = batch.response_mask
+    tokens = batch.response_ids[is_response]
+    weights = Head.of(head, temperature, transform)
+    scan = None
+    if batch.sampling_mask is None:
+        is_given = batch.given_mask[is_response]
+        scan = scan_distributions(hidden, weights, tokens, batch.truncation, is_given)
+        mask = scan.mask
+    else:
+        mask = SamplingMask(*(x.to(tokens.device) for x in batch.sampling_mask)).at(is_response)
+    has_mask = mask.counts > 0
+    needs_full_gradient = torch.is_grad_enabled() and (entropy_gradient or not has_mask.all())
+    if scan is None or needs_full_gradient:
+        with torch.set_grad_enabled(needs_full_gradient):
+            # `Scored` prepares a backward pass for any input that requires a gradient.
+            states = hidden if needs_full_gradient else hidden.detach()
+            full, entropy = full_scores(
+                states, head, tokens, temperature, entropy_gradient, transform
+            )
+    else:
+        full, entropy = scan.logprobs, scan.entropy
+    logprobs = masked_logprobs(hidden, weights, tokens, mask).where(has_mask, full)
+    if scan is not None:
+        counts = mask.counts.new_zeros(is_response.shape).masked_scatter(is_response, mask.counts)
+        batch.sampling_mask = SamplingMask(mask.ids.cpu(), counts.cpu())
+        setattr(batch, LOG_KEPT_MASS, scatter((full - logprobs).detach(), is_response))
+    return logprobs, entropy
 
 
 def use_tiles(head: nn.Module, enabled: bool) -> None:
@@ -377,6 +434,10 @@ def response_scores(
 
     Each is [B, T], and 0 outside of the response.
 
+    If the responses were sampled with top-p or top-k, each log-prob is normalized over the tokens
+    that could have been sampled. Entropies, and tokens that the policy didn't sample, keep the full
+    vocabulary. So does a batch from `batch.without_truncation()`.
+
     Args:
         policy: a transformers model, or a peft model. If its config doesn't say how it scales its
             logits, as for Muse Glimmer, it must be a run's policy or come from `load_policy`, since
@@ -400,9 +461,13 @@ def _response_scores(
 ) -> TokenScores:
     if hidden is None:
         hidden = response_hidden(policy, batch)
-    tokens = batch.response_ids[batch.response_mask]
     head = policy.get_output_embeddings()
-    scores = token_scores(hidden, head, tokens, temperature, entropy_gradient, transform_of(policy))
+    settings = temperature, entropy_gradient, transform_of(policy)
+    scores: tuple[Tensor, Tensor]
+    if batch.truncation is None:
+        scores = token_scores(hidden, head, batch.response_ids[batch.response_mask], *settings)
+    else:
+        scores = as_forward(head, lambda x: truncated_scores(x, head, batch, *settings), hidden)
     return TokenScores(*(scatter(score, batch.response_mask) for score in scores))
 
 

@@ -24,6 +24,30 @@ def check_data_parts(data: RolloutData) -> None:
         check_takes_episodes(data.engine)
     largest_group(data)
     check_sampler(data, Limits())
+    if data.params.truncation is not None:
+        problem = (
+            f"With {describe_truncation(data)}, your own loss is unbiased only if its log-probs"
+            " come from response_scores, which normalizes them over the tokens that could have been"
+            " sampled. rlzoo can't correct a loss on raw logits."
+        )
+        require_opt_in(data, problem, "train an rlzoo algorithm such as GRPO")
+
+
+def describe_truncation(data: RolloutData) -> str:
+    """Returns the settings `top_p` and `top_k` that the user has changed, for a message."""
+    top_p = [f"datamodule.top_p={data.top_p:g}"] if data.top_p < 1 else []
+    top_k = [f"datamodule.top_k={data.top_k}"] if data.top_k else []
+    return " and ".join(top_p + top_k)
+
+
+def require_opt_in(data: RolloutData, problem: str, fix: str) -> None:
+    """Raises a UserError for a problem of top-p or top-k, or warns if the user has accepted it."""
+    if not data.allow_truncated_sampling:
+        raise UserError(
+            f"{problem} To continue anyway, set datamodule.allow_truncated_sampling=true."
+            f" Otherwise, {fix}, or set top_p=1 and top_k=0."
+        )
+    log.warning(problem)
 
 
 def check_choice(allocator: Sampler, least: int, most: int, mean: float) -> None:

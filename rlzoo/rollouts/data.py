@@ -72,6 +72,8 @@ log = logging.getLogger(__name__)
 # At most this many training prompts are passed to `try_reward`, which tests the reward on a smaller
 # sample of them.
 MAX_ANSWERS = 8192
+# Training with `top_p` alone also uses this top-k, which limits the size of the sampling masks.
+IMPLIED_TOP_K = 512
 
 
 def length_bound(prompts: LazyPrompts, room: int) -> int:
@@ -160,21 +162,6 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
 
     # --- sizes and sampler ------------------------------------------------------------------
 
-    def check_truncation(self) -> None:
-        """Raises a UserError for `top_p` or `top_k` without `allow_truncated_sampling`."""
-        if (self.top_p, self.top_k) == (1, 0):
-            return
-        if not self.allow_truncated_sampling:
-            raise UserError(
-                f"datamodule.top_p={self.top_p} with top_k={self.top_k} samples from a truncated"
-                " distribution, but the loss uses log-probs of the full one. Set them to 1 and"
-                " 0, or accept the bias with datamodule.allow_truncated_sampling=true."
-            )
-        log.warning(
-            "Sampling is truncated by top_p or top_k, but the loss uses the full distribution, so"
-            " gradients are biased."
-        )
-
     def set_sizes(self, sizes: Sizes) -> None:
         self.prompts_per_epoch = sizes.prompts_per_epoch
         self.responses_per_step = sizes.responses_per_step
@@ -184,8 +171,9 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         self.total_budget = self.prompts_per_epoch * self.responses_per_prompt
         self.steps_per_epoch = self.total_budget // self.responses_per_step
         stop = make_stop_strings(self.stop, self.tokenizer)
+        top_k = self.top_k or (IMPLIED_TOP_K if self.top_p < 1 else 0)
         self.params = SamplingParams(
-            self.temperature, self.max_response_tokens, self.top_p, self.top_k, stop
+            self.temperature, self.max_response_tokens, self.top_p, top_k, stop
         )
         self._fixed_settings = read_fixed_settings(self)
         self.use_sampler(self.sampler)
@@ -287,6 +275,8 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         self.prepare_held_out()
         if world()[0] == 0:
             log_prompts(self.order, self.val_prompts, self.tokenizer, self.environment)
+            if self.params.top_k != self.top_k:
+                log.info(f"With top_p={self.top_p:g}, training also uses top_k={IMPLIED_TOP_K}.")
 
     def benchmark_questions(self) -> HeldOut:
         """Returns the questions of the benchmarks on which the Trainer's callbacks validate."""
@@ -374,7 +364,8 @@ class RolloutData(BudgetPosition, lightning.LightningDataModule):
         sampling: dict[str, Any] = {
             "temperature": self.val_temperature,
             "top_p": self.val_top_p,
-            "top_k": self.val_top_k,
+            # This leaves out the top-k that `top_p` implies in training.
+            "top_k": self.top_k if self.val_top_k is None else self.val_top_k,
             "max_response_tokens": self.val_max_response_tokens,
         }
         params = self.params._replace(**{k: x for k, x in sampling.items() if x is not None})

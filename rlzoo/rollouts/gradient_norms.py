@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -39,18 +40,19 @@ def response_norms(
     much memory as computing the logits; other norms also need a backward pass.
 
     Args:
-        generator: has the sampling temperature, and the ledger that counts the passes.
+        generator: has the sampling parameters, and the ledger that counts the passes.
         max_tokens: the maximum number of tokens in a forward pass.
     """
     indices = (successes(rollouts) & ~rollouts.excluded).nonzero()[:, 0]
     tokens = sum(rollouts.num_tokens(i) for i in indices.tolist())
     generator.ledger.record_passes("planning", tokens, backward=sampler.norm_of != "head")
+    params = generator.params
     with generator.ledger.phase("planning"):
         norms = gradient_norms(
             policy,
-            rollouts,
+            replace(rollouts, top_k=params.top_k, top_p=params.top_p),
             indices.tolist(),
-            temperature=generator.params.temperature,
+            temperature=params.temperature,
             max_tokens=max_tokens,
             norm_of=sampler.norm_of,
         )
@@ -139,10 +141,8 @@ def head_norms(
         ids = [torch.cat(pieces) for pieces in tokens.values()]
         with gathered_in_place(head.parameters()):
             bias = getattr(head, "bias", None)
-            transform = transform_of(policy)
-            return head_gradient_norms(
-                states, head.weight, ids, temperature, bias, transform, has_float32_output(head)
-            )
+            settings = transform_of(policy), has_float32_output(head), rollouts.truncation
+            return head_gradient_norms(states, head.weight, ids, temperature, bias, *settings)
 
     for entries in passes[:-1]:
         run_as_forward(policy, partial(read, entries))

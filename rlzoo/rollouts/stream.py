@@ -89,12 +89,19 @@ class RolloutStream:
             else:
                 rollouts = self.from_queue(horizon)
             self.check_rewards(rollouts)
-            rollouts = self.learner.extend(rollouts)
+            # The hook that extends the step may return only new responses.
+            rollouts = self.with_truncation(self.learner.extend(self.with_truncation(rollouts)))
         if not self.generates_during_updates:
             self.learner.sleep_engine()
         # Advance the position before the first update, so that a checkpoint saved after that update
         # resumes exactly.
         data.step_drawn()
+        return rollouts
+
+    def with_truncation(self, rollouts: Rollouts) -> Rollouts:
+        """Records the run's top-k and top-p in the rollouts, wherever these come from."""
+        rollouts.top_k = self.data.params.top_k
+        rollouts.top_p = self.data.params.top_p
         return rollouts
 
     def check_rewards(self, rollouts: Rollouts) -> None:

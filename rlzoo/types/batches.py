@@ -12,6 +12,7 @@ from rlzoo.errors import UserError
 from rlzoo.types.images import Images
 from rlzoo.types.prompts import InputKey
 from rlzoo.types.routes import Routes
+from rlzoo.types.truncation import SamplingMask, Truncation, stack_masks
 from rlzoo.types.turns import Span
 
 if TYPE_CHECKING:
@@ -40,6 +41,9 @@ class BatchRow(NamedTuple):
     spans: tuple[Span, ...] = ()
     images: Images | None = None  # the prompt's images
     routes: Routes | None = None  # the experts that the engine chose
+    # The top-k and top-p with which the response was sampled; None if it had neither.
+    truncation: Truncation | None = None
+    sampling_mask: SamplingMask | None = None  # the tokens that they kept, if known
 
     @property
     def fitting_routes(self) -> Routes | None:
@@ -69,12 +73,14 @@ class BatchRow(NamedTuple):
             for name, values in self.tokens.items()
         }
         generated = None if self.generated is None else self.generated[part]
+        mask = self.sampling_mask and self.sampling_mask.cut(span.start, span.stop)
         return self._replace(
             prompt_ids=prompt_ids,
             response_ids=self.response_ids[part],
             tokens=tokens,
             generated=generated,
             spans=(),
+            sampling_mask=mask,
         )
 
     def sequences(self) -> list[BatchRow]:
@@ -188,6 +194,11 @@ class RolloutBatch:
     prompt_images: Sequence[Images | None] = ()
     # The experts that the engine chose for each row, [B], on the CPU. Empty if no row has routes.
     routes: Sequence[Routes | None] = ()
+    # The top-k and top-p with which the responses were sampled; None if they had neither.
+    truncation: Truncation | None = None
+    # The tokens that they kept, on the CPU. If they are not known yet, `response_scores` finds
+    # them, and stores them here.
+    sampling_mask: SamplingMask | None = None
 
     def __init__(self, tensors: dict[str, Tensor], divisor: float) -> None:
         self.__dict__.update(tensors)
@@ -281,6 +292,16 @@ class RolloutBatch:
             batch.prompt_images = self.prompt_images
         if self.routes:
             batch.routes = self.routes
+        if self.truncation:
+            batch.truncation = self.truncation
+            batch.sampling_mask = self.sampling_mask
+        return batch
+
+    def without_truncation(self) -> RolloutBatch:
+        """Returns a copy of the microbatch whose log-probs cover the full vocabulary."""
+        batch = self.replaced()
+        batch.truncation = None
+        batch.sampling_mask = None
         return batch
 
     def without_routes(self) -> RolloutBatch:
@@ -406,6 +427,10 @@ def collate(
         batch.prompt_images = [row.images for row in rows]
     if any(routes := [row.fitting_routes for row in rows]):
         batch.routes = routes
+    if truncation := next((row.truncation for row in rows if row.truncation), None):
+        batch.truncation = truncation
+        masks = [x.sampling_mask.cut(0, len(x.response_ids)) for x in rows if x.sampling_mask]
+        batch.sampling_mask = stack_masks(masks) if len(masks) == len(rows) else None
     return batch
 
 

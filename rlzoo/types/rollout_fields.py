@@ -210,6 +210,19 @@ class RolloutFields:
         default=None, kw_only=True
     )
 
+    # The top-k and top-p with which the responses were sampled for training. Validation and test
+    # responses keep the defaults.
+    top_k: Annotated[int, PerStep()] = field(default=0, kw_only=True)
+    top_p: Annotated[float, PerStep()] = field(default=1.0, kw_only=True)
+    # With top-k or top-p, these are the two fields of each response's `SamplingMask`, once the
+    # trainer has found it.
+    mask_ids: Annotated[Sequence[Tensor | None], TensorPerResponse()] = field(
+        default=(), kw_only=True
+    )
+    mask_counts: Annotated[Sequence[Tensor | None], TensorPerResponse()] = field(
+        default=(), kw_only=True
+    )
+
     def __post_init__(self) -> None:
         for name, declared in FIELDS.items():
             if not isinstance(declared, ObjectPerResponse):

@@ -157,6 +157,13 @@ def test_old_logprobs(capsys, monkeypatch, warm_runs):
 
 
 @pytest.mark.heavy
+def test_truncation(capsys):
+    sizes = ("--model", "tiny", "--tokens", "4", "--steps", "1", "--repeats", "1")
+    assert max(figures("truncation", capsys, "gap", *sizes)["gap"].values()) < 1e-4
+    assert figures("truncation", capsys, "time", *sizes)["time_ratio"] > 0
+
+
+@pytest.mark.heavy
 def test_half_precision(capsys):
     found = figures("half_precision", capsys, "--model", "tiny", "--seeds", "0", "--tokens", "4")
     assert found["float32"]["passes"] == found["rounded"]["passes"]

@@ -1,6 +1,7 @@
-"""Top-k and top-p keep the tokens that other samplers keep, and are no log-prob mismatch."""
+"""Top-k and top-p keep the tokens that other samplers keep, and the trainer keeps the same."""
 
 import itertools
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,8 +10,15 @@ from transformers import TopKLogitsWarper, TopPLogitsWarper
 from rlzoo.engines.base import SamplingParams, truncate_logits
 from rlzoo.engines.transformers import engine
 from rlzoo.engines.transformers.engine import TransformersEngine, sample_tokens
+from rlzoo.errors import UserError
+from rlzoo.logs.limits import pilot_reuse
 from rlzoo.logs.loggers import read_rows
+from rlzoo.migration.removed_behaviors import generation_behaviors
+from rlzoo.models.logprobs import response_scores
+from rlzoo.samplers import GVM
+from rlzoo.types import collate
 from tests.helpers import warm
+from tests.rollouts.plain.small_training import make_data, make_policy
 
 VOCABULARY = 200
 TRUNCATED = (
@@ -18,7 +26,6 @@ TRUNCATED = (
     "datamodule.temperature=4",
     "datamodule.top_k=5",
     "datamodule.top_p=0.7",
-    "datamodule.allow_truncated_sampling=true",
     "callbacks.validation=null",
     "callbacks.checkpoint=null",
     "callbacks.export=null",
@@ -54,16 +61,57 @@ def test_truncation_equals_that_of_other_samplers(other):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep("algo.updates=1")
+@pytest.mark.sweep("sampler=gvm")
 @pytest.mark.parametrize(
     "setting",
-    ["algo.updates=1", "datamodule.top_k=0", "datamodule.top_p=1", "algo.max_logprob_gap=0.01"],
+    [
+        "sampler=gvm",
+        "algo.updates=1",
+        "algo.old_logprobs=engine",
+        "datamodule.top_k=0",
+        "datamodule.top_p=1",
+    ],
 )
-def test_allowed_truncation_is_no_mismatch(setting, tmp_path):
-    output = warm.passed(tmp_path, *TRUNCATED, setting, small=False)
-    assert "Likely cause: the sampling settings: datamodule.top_p=" in output
+def test_trainer_and_engine_agree_on_logprobs(setting, tmp_path):
+    options = [x for x in TRUNCATED if x.partition("=")[0] != setting.partition("=")[0]]
+    warm.passed(tmp_path, *options, setting, "limits.max_responses=96", small=False)
     gaps = [float(row["logprob_gap/mean"]) for row in read_rows(tmp_path / "metrics.csv")[-2:]]
-    assert min(gaps) > 0.1
+    assert max(gaps) < 1e-4
+
+
+@pytest.mark.slow
+@pytest.mark.sweep("max_staleness=1")
+@pytest.mark.parametrize("setting", ["max_staleness=1", "partial_rollout_tokens=2"])
+def test_stale_responses_need_the_flag(setting, tmp_path):
+    message = warm.refused(tmp_path, *TRUNCATED, setting, small=False)
+    assert setting.partition("=")[0] in message and "allow_truncated_sampling=true" in message
+    flag = "allow_truncated_sampling=true"
+    assert "only approximate" in warm.passed(tmp_path, *TRUNCATED, setting, flag, small=False)
+
+
+def test_auto_reuses_only_on_policy_pilots():
+    assert pilot_reuse(GVM(), SimpleNamespace(top_p=0.9, top_k=0)) == "first_step"
+    assert pilot_reuse(GVM(), SimpleNamespace(top_p=1.0, top_k=0)) is True
+
+
+@pytest.mark.parametrize("top_p, top_k", [(1.0, 0), (0.9, 0), (1.0, 5)])
+def test_resuming_0_11_reports_the_new_loss(top_p, top_k):
+    settings = {"datamodule": {"top_p": top_p, "top_k": top_k}}
+    changes = generation_behaviors({"callbacks": {"Loop": {}}}, {}, settings)
+    assert any("top_p" in change for change in changes) == ((top_p, top_k) != (1, 0))
+
+
+@pytest.mark.slow
+def test_own_loop_opts_in_and_gets_fixed_masks():
+    policy = make_policy()
+    with pytest.raises(UserError, match="raw logits.*allow_truncated_sampling=true"):
+        next(make_data(top_p=0.7).rollouts(policy))
+    data = make_data(top_p=0.7, temperature=3.0, allow_truncated_sampling=True)
+    rollouts = next(data.rollouts(policy))
+    batch = collate(rollouts.rows())
+    assert batch.sampling_mask is not None and not rollouts.scores
+    logprobs = response_scores(policy, batch, 3.0).logprobs
+    torch.testing.assert_close(logprobs, batch.engine_logprobs, atol=1e-4, rtol=0)
 
 
 @pytest.mark.slow

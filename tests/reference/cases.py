@@ -153,7 +153,7 @@ class Case:
             self.settings["algo.tis_min"] = 0.99 if is_geometric else 0.97
         if self.settings.get("algo.old_logprobs") == "engine":
             return
-        # Truncated sampling makes the engine's log-probs differ, so that the weights matter.
+        # The case may also have stale tokens, which need the flag.
         if self.maybe(0.6, "datamodule.top_k", 3):
             self.settings["datamodule.allow_truncated_sampling"] = True
             self.maybe(0.5, "datamodule.top_p", 0.9)

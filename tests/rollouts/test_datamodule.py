@@ -124,12 +124,10 @@ def test_sizes_that_do_not_divide_are_refused():
         make(responses_per_step=24)
 
 
-@pytest.mark.parametrize("truncation", [{"top_p": 0.9}, {"top_k": 20}])
-def test_truncated_sampling_has_to_be_asked_for_twice(truncation):
-    with pytest.raises(UserError, match="allow_truncated_sampling=true"):
-        make(**truncation)
-    data = make(**truncation, allow_truncated_sampling=True)
-    assert data.params._asdict().items() >= truncation.items()
+@pytest.mark.parametrize("top_k, trained", [(0, 512), (20, 20)])
+def test_implied_top_k_applies_only_to_training(top_k, trained):
+    data = make(top_p=0.9, top_k=top_k)
+    assert (data.params.top_k, data.val_params.top_k) == (trained, top_k)
 
 
 def test_more_prompts_an_epoch_than_there_are_is_refused():

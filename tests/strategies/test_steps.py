@@ -18,6 +18,7 @@ from tests.strategies.steps import (
     HALF,
     LEAVES,
     STRATEGIES,
+    TRUNCATED,
     Case,
     cases_of,
     make_family,
@@ -70,6 +71,7 @@ def alone(folder: Path, tried) -> dict[str, dict[str, Tensor]]:
     "zero3-algo=grpo,parts=4",
     f"zero3-{FAMILY_CASES[0].name}",
     f"zero3-{LEAVES.name}",
+    f"zero3-{TRUNCATED[0].name}",
 )
 @pytest.mark.deepspeed
 @pytest.mark.parametrize(

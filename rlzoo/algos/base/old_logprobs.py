@@ -30,6 +30,8 @@ def choose_old_logprobs(
     advantages_need_scores: bool,
     updates: int,
     passes: int,
+    is_truncated: bool = False,
+    has_custom_forward: bool = False,
 ) -> OldLogprobs:
     """Returns the cheapest source of old log-probs that the settings and the step allow.
 
@@ -41,6 +43,8 @@ def choose_old_logprobs(
         read_scores: the names of the per-token values that the algorithm reads.
         advantages_need_scores: whether the advantages depend on such values.
         updates, passes: the optimizer steps per pass over the responses, and the number of passes.
+        is_truncated: whether the responses were sampled with top-k or top-p.
+        has_custom_forward: whether the user's code overrides `policy_scores`.
     """
     prefers_engine = setting == "engine" or (setting == "auto" and engine_is_exact)
     from_engine = prefers_engine and not has_unknown_logprobs
@@ -48,6 +52,13 @@ def choose_old_logprobs(
     if is_first_step or (advantages_need_scores and not from_engine):
         return OldLogprobs(from_engine, has_scoring_pass=True, num_unscored_updates=0)
     num_updates = updates * passes
+    if is_truncated:
+        # Sampling masks need the weights that sampled. The first update still has them, and finds
+        # its own masks unless they are needed before or after it.
+        is_only_reader = set(read_scores) <= {"old_logprobs"} and not advantages_need_scores
+        finds_masks = is_only_reader and passes == 1 and not has_custom_forward
+        has_scoring_pass = num_updates > 1 or not finds_masks
+        return OldLogprobs(from_engine, has_scoring_pass, num_unscored_updates=int(finds_masks))
     if from_engine or "old_logprobs" not in read_scores or num_updates == 1:
         return OldLogprobs(from_engine, has_scoring_pass=False, num_unscored_updates=num_updates)
     # The first update's responses can skip the scoring pass, unless they train again in a later

@@ -20,6 +20,7 @@ from rlzoo.models.rounding import fail_check
 from rlzoo.models.source import Policy
 from rlzoo.types import OptimizerFactory, RolloutBatch, Rollouts
 from rlzoo.utils.introspection import checks_arguments
+from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.values import AtLeast1
 
 
@@ -125,6 +126,7 @@ class Distillation(PolicyAlgorithm):
                     comparisons.append(Comparison(inputs.positions, [teacher, *others]))
         return comparisons
 
+    @default_hooks
     @token_level
     def policy_scores(self, batch: RolloutBatch) -> dict[str, Tensor]:
         """Runs the policy, and adds the per-token `divergence`, [B, T], if training needs it."""

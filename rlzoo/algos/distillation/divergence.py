@@ -9,7 +9,8 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from rlzoo.errors import UserError
-from rlzoo.models.distributions import Block, block_slices, head_logprobs, reduce_distributions
+from rlzoo.models.blockwise import Block
+from rlzoo.models.distributions import block_slices, head_logprobs, reduce_distributions
 from rlzoo.models.gather import gather_parameters
 from rlzoo.models.logit_transform import transform_of
 from rlzoo.models.vocabulary import Head, full_precision, has_float32_output, product_dtype

@@ -285,5 +285,6 @@ def hint_advantages(rollouts: Rollouts) -> list[Tensor]:
 
     A response without a hint gets zeros.
     """
-    pairs = zip(rollouts.scores["hinted_logprobs"], rollouts.scores["old_logprobs"], strict=True)
+    plain = rollouts.untruncated(rollouts.scores["old_logprobs"])
+    pairs = zip(rollouts.scores["hinted_logprobs"], plain, strict=True)
     return [hinted - old if len(hinted) else 0 * old for hinted, old in pairs]

@@ -181,6 +181,7 @@ class Teachers:
                 def score_batch(batch: RolloutBatch, name: str = name) -> dict[str, Tensor]:
                     if server := self.servers.get(name):
                         return {"teacher_logprobs": server.response_logprobs(batch)}
+                    batch = batch.without_truncation()
                     scores = student.logprob_passes.named_scores(batch, [f"{name}_logprobs"])
                     (logprobs,) = scores.values()
                     return {"teacher_logprobs": logprobs}
@@ -200,7 +201,7 @@ class Teachers:
         This applies to the responses that are selected for training.
         """
         assert rollouts.selected is not None, "set by training_groups"
-        policy = rollouts.scores["old_logprobs"]
+        policy = rollouts.untruncated(rollouts.scores["old_logprobs"])
         teacher = rollouts.scores["teacher_logprobs"]
         terms = zip(credit.advantages, rollouts.selected, policy, teacher, strict=True)
         return credit._replace(

@@ -397,8 +397,9 @@ class HypothesisTest:
         batch = collate(self.rows)
         self.tokens = batch.response_ids[batch.response_mask].to(self.device)
         self.engine_logprobs = batch.engine_logprobs[batch.response_mask].to(self.device)
+        self.truncation = batch.truncation
         self.logits = self.compute_logits()
-        self.logprobs = token_logprobs(self.logits / self.temperature, self.tokens)
+        self.logprobs = self.sampled_logprobs(self.logits)
         # The mean absolute difference between the trainer's and the engine's log-probs, before any
         # hypothesis is applied, in nats per token.
         self.mismatch = float(mean_difference(self.logprobs, self.engine_logprobs))
@@ -419,6 +420,16 @@ class HypothesisTest:
         ):
             return run_as_forward(self.policy, response_logits, self.policy, batch)
 
+    def sampled_logprobs(self, logits: Tensor) -> Tensor:
+        """Returns the tokens' log-probs, [M], with the run's temperature, top-k and top-p."""
+        logits = logits / self.temperature
+        if self.truncation is not None:
+            params = SamplingParams(top_k=self.truncation.top_k, top_p=self.truncation.top_p)
+            # As in training, a sampled token is kept even if rounding would exclude it.
+            index = self.tokens[:, None]
+            logits = truncate_logits(logits, params).scatter(1, index, logits.gather(1, index))
+        return token_logprobs(logits, self.tokens)
+
     def limit(self, mean: float) -> float:
         """Returns the largest log-prob difference that rounding explains, in nats per token.
 
@@ -431,24 +442,14 @@ class HypothesisTest:
 
         Returns the mean absolute change in nats.
         """
-        logprobs = token_logprobs(self.compute_logits() / self.temperature, self.tokens)
+        logprobs = self.sampled_logprobs(self.compute_logits())
         return float(mean_difference(logprobs, self.logprobs))
-
-    def mismatch_beyond(self, params: SamplingParams) -> float:
-        """Returns the mean log-prob difference that top-p and top-k do not explain, in nats.
-
-        Truncation divides each probability by the mass that remains. A sampled token that rounding
-        puts outside the trainer's truncation so keeps a finite log-prob.
-        """
-        logits = self.logits / self.temperature
-        log_mass = truncate_logits(logits, params).logsumexp(-1) - logits.logsumexp(-1)
-        return float(mean_difference(self.logprobs - log_mass, self.engine_logprobs))
 
     def find_cause(self) -> str | None:
         """Returns the likeliest cause of the log-prob mismatch; None if no hypothesis fits."""
         remainders = {}
         for cause, logits in self.hypotheses():
-            logprobs = token_logprobs(logits / self.temperature, self.tokens)
+            logprobs = self.sampled_logprobs(logits)
             remainders[cause] = float(mean_difference(logprobs, self.engine_logprobs))
         cause = min(remainders, key=remainders.__getitem__)
         limit = min(MAX_REMAINDER * self.mismatch, self.limit(remainders[cause]))
@@ -477,7 +478,7 @@ class HypothesisTest:
             ),
             self.logits * (self.temperature / temperature),
         )
-        if self.sampled:
+        if self.sampled and self.truncation is None:
             yield from self.truncation_hypotheses()
         bos = getattr(self.policy.config.get_text_config(), "bos_token_id", None)
         if not isinstance(bos, int) or not 0 <= bos < self.logits.shape[1]:

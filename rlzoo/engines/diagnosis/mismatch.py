@@ -3,8 +3,7 @@
 Trainer and engine score the same tokens with the same weights, so their log-probs should differ
 only by rounding. Tokens that were sampled by older weights or by another model are left out. If a
 whole step was generated in advance or replayed, its difference is logged, but the limit is not
-checked. The run's own top-p and top-k raise the engine's log-probs. That part of the difference is
-logged too, but does not count towards the limit.
+checked.
 
 Equal log-probs do not prove that the tokens were sampled correctly: `sampling.py` tests that.
 """
@@ -20,7 +19,7 @@ import torch
 from lightning import Callback
 from torch import Tensor
 
-from rlzoo.engines.base import Engine, SamplingParams
+from rlzoo.engines.base import Engine
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis import causes, sampling
 from rlzoo.engines.diagnosis.causes import Probe, TrainedModule
@@ -59,8 +58,6 @@ class MismatchMonitor:
     # tokens from older weights is not checked against `algo.max_logprob_gap`. By default,
     # `WeightSync` checks that limit after each weight sync instead.
     is_asynchronous: bool = False
-    # The run's sampling parameters if they have top-p or top-k, and otherwise None.
-    truncation: SamplingParams | None = None
 
     def __post_init__(self) -> None:
         # The trainer-engine log-prob difference that rounding can explain, in nats per token. It is
@@ -78,9 +75,6 @@ class MismatchMonitor:
         # The numbers of non-finite log-probs of the trainer and of the engine, over all ranks.
         self.num_broken = [0, 0]
         self._figures: dict[str, float] | None = None
-        # The mean difference that the run's top-p and top-k do not explain, in nats per token. It
-        # is infinite until it is measured.
-        self.beyond_truncation = math.inf
 
     def add(self, trainer_logprobs: Tensor, engine_logprobs: Tensor) -> None:
         """Records the trainer's and the engine's log-probs for the same tokens."""
@@ -152,7 +146,8 @@ class MismatchMonitor:
         # rollouts reproduces the run.
         if rollouts.has_old_tokens or self.is_asynchronous:
             return False
-        if self.truncation is not None:
+        # Rounding may give the engine another sampling mask than the trainer.
+        if rollouts.truncation is not None:
             return False
         return self.first <= SAME and self.probe.in_process and rollouts.comparable
 
@@ -166,10 +161,6 @@ class MismatchMonitor:
         """
         if self.is_asynchronous and self.rollouts is not None and self.rollouts.has_old_tokens:
             return
-        # The first step's difference sets the limit of later ones, so it must not include the
-        # truncation. A later step needs the extra forward pass only if it exceeds that limit.
-        if self.truncation is not None and (self.is_first or self.exceeds_limit(first=False)):
-            self.measure_truncation(module, self.truncation)
         if not self.exceeds_limit(self.is_first):
             return
         trainer, engine = self.num_broken
@@ -189,16 +180,6 @@ class MismatchMonitor:
             fail_check(self.describe_failure(module))
             self.has_warned = True
 
-    def measure_truncation(self, module: TrainedModule, params: SamplingParams) -> None:
-        """Sets `self.beyond_truncation` to the difference that top-p and top-k do not explain.
-
-        It uses a few responses of the step. If none is wholly from the current weights, the step
-        cannot be checked. All ranks must call it.
-        """
-        test = causes.rollout_test(module, self.rollouts, self.probe)
-        remainder = 0.0 if test is None else test.mismatch_beyond(params)
-        self.beyond_truncation = max(all_gather(remainder))
-
     def measure_rounding(self, module: TrainedModule) -> None:
         """Sets `self.rounding` to the log-prob difference that rounding errors can explain.
 
@@ -206,7 +187,7 @@ class MismatchMonitor:
         """
         test = causes.rollout_test(module, self.rollouts, self.probe)
         if test is not None:
-            self.rounding = max(all_gather(test.limit(self.unexplained_mean)))
+            self.rounding = max(all_gather(test.limit(self.mean)))
 
     def allows_deviation(
         self, module: TrainedModule, rows: Sequence[BatchRow], deviation: float
@@ -236,7 +217,7 @@ class MismatchMonitor:
                 " engine.sleep_level."
             )
         return (
-            f"The engine's log-probs differ from the trainer's by {self.unexplained_mean:.3g} nats"
+            f"The engine's log-probs differ from the trainer's by {self.mean:.3g} nats"
             f" per token on average, but the limit is {self.allowed_mean(self.is_first):.3g}"
             f" (algo.max_logprob_gap={self.limit}). The policy would be trained on rollouts from a"
             f" different model.{since} Likely cause: {self.find_cause(module)}."
@@ -250,20 +231,8 @@ class MismatchMonitor:
         """
         return self.figures()["logprob_gap/mean"]
 
-    @property
-    def unexplained_mean(self) -> float:
-        """The step's mean log-prob difference, without what `measure_truncation` has explained."""
-        return min(self.mean, self.beyond_truncation)
-
     def find_cause(self, module: TrainedModule) -> str:
         """Returns the likely cause of the log-prob difference. All ranks must call it."""
-        is_allowed = self.unexplained_mean <= self.allowed_mean(self.is_first)
-        is_explained = self.beyond_truncation <= causes.MAX_REMAINDER * self.mean
-        if self.truncation is not None and is_allowed and is_explained:
-            return (
-                f"the sampling settings: datamodule.top_p={self.truncation.top_p:g} and"
-                f" top_k={self.truncation.top_k} raise the engine's log-probs"
-            )
         return causes.find_cause(module, self.rollouts, self.mean, self.probe)
 
     def metrics(self) -> dict[str, float]:
@@ -323,7 +292,7 @@ class MismatchMonitor:
         """
         if not self.figures():
             return False
-        mean = self.unexplained_mean
+        mean = self.mean
         limit = self.allowed_mean(first)
         trainer, engine = self.num_broken
         if mean > limit or (trainer + engine > 0 if first else engine > trainer):

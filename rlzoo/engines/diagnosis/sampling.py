@@ -23,7 +23,6 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from rlzoo.engines.base import SamplingParams
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.causes import TrainedModule
 from rlzoo.errors import UserError
@@ -270,11 +269,6 @@ def describe_bias(result: SamplingResult, temperature: float, drafts: str | None
 
 
 # --- where the test runs ------------------------------------------------------------------------
-
-
-def is_truncated(params: SamplingParams) -> bool:
-    """Returns whether top-p or top-k is on, so that sampling deviates from the policy."""
-    return params.top_p < 1 or params.top_k > 0
 
 
 def refuse_drafts(engine: object, obstacle: str) -> None:

@@ -9,7 +9,7 @@ from lightning import Callback
 
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.mismatch import LogprobCheck
-from rlzoo.engines.diagnosis.sampling import TokenSample, is_truncated, refuse_drafts
+from rlzoo.engines.diagnosis.sampling import TokenSample, refuse_drafts
 from rlzoo.logs.details import details
 from rlzoo.models.rounding import OTHER_KERNELS
 from rlzoo.utils.cluster import is_first
@@ -56,7 +56,6 @@ class EngineChecks:
         # Summaries of the checks that passed in this step. They are printed together on one line.
         self.passed: list[str] = []
         algo.mismatch.is_asynchronous = data.max_staleness > 0
-        algo.mismatch.truncation = data.params if is_truncated(data.params) else None
         self.refuse_untested_drafts()
 
     def compare_logprobs(self) -> None:
@@ -102,10 +101,10 @@ class EngineChecks:
             return "callbacks.logprob_check=null turns it off. Enable that callback"
         if self.data.replay_files:
             return "with replay= the engine generates only for validation"
-        if is_truncated(params):
+        if params.truncation is not None:
             return (
-                f"it is skipped with datamodule.top_p={params.top_p:g} and top_k={params.top_k}."
-                " Set them to 1 and 0"
+                f"it is skipped with datamodule.top_p={params.top_p:g} and"
+                f" top_k={self.data.top_k}. Set them to 1 and 0"
             )
         return None
 

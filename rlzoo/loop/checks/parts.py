@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING
 from rlzoo.engines.capabilities import capabilities, check_takes_episodes
 from rlzoo.errors import UserError
 from rlzoo.learning.traits import kl_in_reward
-from rlzoo.logs.limits import Limits
+from rlzoo.logs.limits import Limits, pilot_reuse
 from rlzoo.loop.connection import connect
 from rlzoo.rewards.by_source import trained_rewards
 from rlzoo.rewards.parts import soft_overlong
 from rlzoo.rewards.weighted import WeightedReward
-from rlzoo.rollouts.checks import check_sampler, largest_group
+from rlzoo.rollouts.checks import check_sampler, describe_truncation, largest_group, require_opt_in
 from rlzoo.samplers.base import Sampler
 from rlzoo.samplers.rounds import Dynamic
+from rlzoo.utils.overriding import overrides
 
 if TYPE_CHECKING:
     from rlzoo.algos.base.policy_algorithm import PolicyAlgorithm
@@ -67,24 +68,43 @@ def part_checks(
     yield partial(check_groups, algo, data)
     yield partial(check_sampler, data, limits)
     yield partial(connect, algo, data)
-    yield partial(check_logprobs, algo, data)
+    if data.params.truncation is not None:
+        yield partial(check_truncation, algo, data)
+    yield partial(check_kl_scale, algo)
     if algo.teachers is not None:
         yield partial(algo.teachers.check, data)
 
 
-def check_logprobs(algo: PolicyAlgorithm, data: RolloutData) -> None:
-    """Raises a UserError if importance ratios would mix truncated and full log-probs.
+def check_truncation(algo: PolicyAlgorithm, data: RolloutData) -> None:
+    """Checks that top-p and top-k only apply to responses from the current weights.
 
-    It also warns if a KL penalty in the reward would be scaled by the group's standard deviation.
+    The trainer can't know which tokens older weights could have sampled.
     """
-    top_p = data.params.top_p
-    top_k = data.params.top_k
-    if algo.old_logprobs == "engine" and (top_p < 1 or top_k):
-        raise UserError(
-            f"algo.old_logprobs=engine with datamodule.top_p={top_p} and top_k={top_k}: the "
-            "engine's log-probs come from the truncated distribution, but the trainer's come from "
-            "the full one. Set algo.old_logprobs=trainer, or datamodule.top_p=1 and top_k=0."
-        )
+    reuses_pilots = data.sampler.pilots and pilot_reuse(data.sampler, data) is True
+    stale_sources = [
+        ("sampler.reuse=true", reuses_pilots, "set sampler.reuse=first_step"),
+        (f"max_staleness={data.max_staleness}", data.max_staleness, "set max_staleness=0"),
+        ("pipeline=one_step", data.prefetch, "set pipeline=none"),
+        ("partial_rollout_tokens", data.partial_rollout_tokens, "remove partial_rollout_tokens"),
+        ("replay=", data.replay is not None, "remove replay="),
+        (
+            f"{type(algo).__name__}.stored_responses",
+            overrides(algo, "stored_responses"),
+            "use an algorithm without experience replay",
+        ),
+    ]
+    for setting, is_set, fix in stale_sources:
+        if is_set:
+            problem = (
+                f"With {setting}, older weights sample the responses, so the correction for"
+                f" {describe_truncation(data)} is only approximate, and gradients are biased."
+            )
+            require_opt_in(data, problem, fix)
+            return
+
+
+def check_kl_scale(algo: PolicyAlgorithm) -> None:
+    """Warns if a KL penalty in the reward would be scaled by the group's standard deviation."""
     if kl_in_reward(algo) and getattr(algo, "scale_by_std", False):
         log.warning(
             "algo.kl_in=reward with algo.scale_by_std=true: if all responses to a prompt are "

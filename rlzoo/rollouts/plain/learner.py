@@ -12,7 +12,7 @@ from torch import Tensor
 from rlzoo.engines.capabilities import capabilities
 from rlzoo.engines.diagnosis.causes import spread
 from rlzoo.engines.diagnosis.mismatch import LogprobCheck, MismatchMonitor
-from rlzoo.engines.diagnosis.sampling import TokenSample, is_truncated, refuse_drafts
+from rlzoo.engines.diagnosis.sampling import TokenSample, refuse_drafts
 from rlzoo.learning.scoring import count_tokens, score_rollouts, scoring_batches
 from rlzoo.logs.details import details
 from rlzoo.memory.offload import NoOffload
@@ -73,7 +73,6 @@ class PlainLearner:
         self.weight_sync = weight_sync
         self.logprob_check = LogprobCheck()
         self.mismatch = mismatch
-        mismatch.truncation = data.params if is_truncated(data.params) else None
         self.has_started = False
 
     def begin_step(self, rollout_step: int) -> None:
@@ -105,7 +104,7 @@ class PlainLearner:
         self.weight_sync.begin(self, data, self)
         is_new = data.rollout_step == 0
         self.logprob_check.begin(self.mismatch, self, self.engine, data.train_prompts, is_new)
-        if is_truncated(data.params):
+        if data.params.truncation is not None:
             refuse_drafts(self.engine, "it is skipped with top_p or top_k. Set them to 1 and 0")
         elif is_new or capabilities(self.engine).speculative_method is not None:
             self.logprob_check.sample = TokenSample()
@@ -116,13 +115,19 @@ class PlainLearner:
         """Raises a UserError if the engine did not sample the step from the policy.
 
         It compares the log-probs of a few responses in every step, and tests the sampled tokens in
-        the first.
+        the first. With top-p or top-k, it scores all responses, and so gives them their sampling
+        masks before the user's code changes the weights.
         """
         check = self.logprob_check
         max_tokens = self.data.tokens_per_microbatch
         with self.ledger.phase("logprob_check"):
             if len(rollouts):
-                self.compare_logprobs(rollouts.at(spread(range(len(rollouts)))), max_tokens)
+                indices = range(len(rollouts))
+                compared = rollouts.at(indices if rollouts.truncation else spread(indices))
+                self.compare_logprobs(compared, max_tokens)
+                if rollouts.truncation:
+                    rollouts.mask_ids = compared.mask_ids
+                    rollouts.mask_counts = compared.mask_counts
                 check.report(self.mismatch, self, details.info)
             if check.sample is not None and check.sample.rows:
                 self.generator.on_sampled = None
@@ -130,15 +135,20 @@ class PlainLearner:
 
     def compare_logprobs(self, rollouts: Rollouts, max_tokens: int) -> None:
         def score(batch: RolloutBatch) -> dict[str, Tensor]:
+            on_device = batch.to(self.device)
             with self.trainer.precision_plugin.forward_context():
-                scores = response_scores(self.policy, batch.to(self.device), self.temperature)
+                scores = response_scores(self.policy, on_device, self.temperature)
+            batch.sampling_mask = on_device.sampling_mask
             return {"old_logprobs": scores.logprobs}
 
         padded = not is_packed(self.policy)
         batches = scoring_batches(rollouts, range(len(rollouts)), max_tokens, padded)
         self.ledger.record_passes("scoring", count_tokens(rollouts, batches))
         pad_token_id = self.data.tokenizer.pad_token_id
-        scored = score_rollouts(rollouts, batches, score, pad_token_id=pad_token_id)
+        finds_masks = rollouts.truncation is not None
+        scored = score_rollouts(
+            rollouts, batches, score, pad_token_id=pad_token_id, finds_masks=finds_masks
+        )
         self.mismatch.begin(rollouts)
         self.mismatch.compare_scores(self, scored)
 

@@ -134,10 +134,3 @@ def test_engine_logprobs_save_the_scoring_pass(tmp_path):
     steps = [row for row in rows if row["logprob_gap/mean"]]
     assert len(steps) == 2 and all(float(row["logprob_gap/mean"]) < 1e-3 for row in steps)
     assert all(0 < float(row["logprob_gap/max"]) for row in steps)
-
-
-@pytest.mark.slow
-def test_what_has_no_meaning_beside_it_is_refused(tmp_path):
-    truncated = ("datamodule.top_k=5", "datamodule.allow_truncated_sampling=true")
-    told = warm.refused(tmp_path, "algo.old_logprobs=engine", *truncated)
-    assert "algo.old_logprobs=engine with datamodule.top_p=1.0 and top_k=5" in told

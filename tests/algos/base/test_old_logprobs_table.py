@@ -19,6 +19,11 @@ WITH_REFERENCE = ("old_logprobs", "ref_logprobs")
 # Changes to USUAL; from the engine, scoring pass, unscored updates.
 TABLE = [
     ({}, False, True, 1),
+    ({"is_truncated": True, "read_scores": ()}, False, True, 1),
+    ({"is_truncated": True, "setting": "engine"}, True, True, 1),
+    ({"is_truncated": True, "updates": 1}, False, False, 1),
+    ({"is_truncated": True, "updates": 1, "has_custom_forward": True}, False, True, 0),
+    ({"is_truncated": True, "updates": 1, "read_scores": WITH_REFERENCE}, False, True, 0),
     ({"engine_is_exact": True}, True, False, 4),
     ({"engine_is_exact": True, "setting": "trainer"}, False, True, 1),
     ({"setting": "engine"}, True, False, 4),

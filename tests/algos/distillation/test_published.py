@@ -25,7 +25,7 @@ SCRIPTS = {
     "sdpo": ("algo=sdpo_paper", "num_warmup_steps=10"),
     "opsd": (
         *("algo=opsd_paper", "lora={r: 64, alpha: 128}", "temperature=1.1"),
-        *("top_p=0.95", "top_k=20", "allow_truncated_sampling=true"),
+        *("top_p=0.95", "top_k=20"),
     ),
 }
 SHORT = (

@@ -48,7 +48,7 @@ from tests.conftest import make_tiny_model
 from tests.helpers import forked, warm
 
 ONE_STEP = ("limits.max_responses=16", "callbacks.validation=null", "callbacks.export=null")
-TOP_P = ("datamodule.top_p=0.9", "datamodule.allow_truncated_sampling=true")
+TOP_P = ("datamodule.top_p=0.9",)
 HOT = "datamodule.temperature=3"  # at which a few hundred tokens of the tiny policy show a bias
 
 
@@ -313,7 +313,7 @@ def drafts(monkeypatch):
     "options, setting",
     [
         (TOP_P, "datamodule.top_p=0.9"),
-        (("datamodule.top_k=5", TOP_P[1]), "top_k=5"),
+        (("datamodule.top_k=5",), "top_k=5"),
         (("callbacks.logprob_check=null",), "callbacks.logprob_check"),
     ],
 )

@@ -9,8 +9,6 @@ from pathlib import Path
 from statistics import fmean
 
 import torch
-from torch import Tensor
-from transformers import TopKLogitsWarper, TopPLogitsWarper
 
 from tests.reference.naive.gvm import are_valid_budgets
 from tests.reference.naive.models import load_model
@@ -69,7 +67,8 @@ class Comparison:
             gvm.observe(responses, step)
         gaps = []
         for response in included(responses):
-            gaps += self.engine_gaps(response, self.trainer.score(response))
+            self.trainer.score(response)
+            gaps += (response.old - response.engine)[response.ages == 0].abs().tolist()
         self.compare("engine", 0, fmean(gaps or [0]))
         metrics = self.trainer.train(included(responses), step)
         self.compare_advantages(responses)
@@ -108,16 +107,6 @@ class Comparison:
                 self.errors["verdicts"] += response.is_correct
             elif box := ONE_BOXED_INTEGER.fullmatch(row["response"]):
                 self.errors["verdicts"] += response.is_correct != (box[1] == row["answer"])
-
-    def engine_gaps(self, response: Response, distributions: Tensor) -> list[float]:
-        """Returns how far the engine's log-prob of each fresh token is from the expected one."""
-        data = self.run.data
-        if data.top_k:
-            distributions = TopKLogitsWarper(data.top_k)(None, distributions)
-        if data.top_p < 1:
-            distributions = TopPLogitsWarper(data.top_p)(None, distributions)
-        expected = response.old - distributions.logsumexp(-1)
-        return (expected - response.engine)[response.ages == 0].abs().tolist()
 
     def compare_advantages(self, responses: list[Response]) -> None:
         for response in responses:

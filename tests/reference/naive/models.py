@@ -7,7 +7,7 @@ from pathlib import Path
 import peft
 import torch
 from torch import Tensor, nn
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, TopKLogitsWarper, TopPLogitsWarper
 
 from tests.reference.naive.stored_run import Response, StoredRun
 
@@ -60,10 +60,28 @@ class Models:
             self.parameter_groups["critic"] += trainable(self.critic)
 
     def logprobs(self, model: nn.Module, response: Response) -> tuple[Tensor, Tensor]:
-        """Returns the log-probs of the response's tokens, [T], and of all tokens, [T, V]."""
+        """Returns the log-probs of the response's tokens, [T], and of all tokens, [T, V].
+
+        Only the first are normalized over the tokens that could have been sampled.
+        """
         logits = model(input_ids(response), use_cache=False).logits[0, -response.length :]
         distributions = (logits / self.run.data.temperature).log_softmax(-1)
-        return distributions[range(response.length), response.tokens], distributions
+        sampled = range(response.length), response.tokens
+        if response.excluded_tokens is None:
+            response.excluded_tokens = self.truncate(distributions.detach()).isinf()
+            response.excluded_tokens[sampled] = False
+        kept = distributions.masked_fill(response.excluded_tokens, -math.inf)
+        if response.excluded_tokens.any():
+            kept = kept.log_softmax(-1)
+        return kept[sampled], distributions
+
+    def truncate(self, distributions: Tensor) -> Tensor:
+        data = self.run.data
+        if data.top_k:
+            distributions = TopKLogitsWarper(data.top_k)(None, distributions)
+        if data.top_p < 1:
+            distributions = TopPLogitsWarper(data.top_p)(None, distributions)
+        return distributions
 
     def values(self, response: Response) -> Tensor:
         """Returns the critic's value at the position before each token, [T]."""

@@ -31,6 +31,8 @@ class Response:
     advantages: Tensor
     is_selected: bool = False
     u: float = 1.0
+    # [T, V], True on the tokens that top-k and top-p exclude before the updates.
+    excluded_tokens: Tensor | None = None
     old: Tensor | None = None
     ref: Tensor | None = None
     old_values: Tensor | None = None

@@ -46,17 +46,16 @@ class Trainer:
         self.num_updates = 0
 
     @torch.no_grad()
-    def score(self, response: Response) -> Tensor:
-        """Sets what is computed before the updates. Returns the policy's log-probs, [T, V]."""
+    def score(self, response: Response) -> None:
+        """Sets what is computed before the updates."""
         models = self.models
-        response.old, distributions = models.logprobs(models.policy, response)
+        response.old, _ = models.logprobs(models.policy, response)
         if self.algo.kl_coef or getattr(self.algo, "reference", None) == "initial":
             response.ref, _ = models.logprobs(models.initial, response)
         if self.algo.name == "PPO":
             response.old_values = models.values(response)
         limit = self.run.data.max_response_tokens
         response.token_rewards = token_rewards(response, self.algo, limit)
-        return distributions
 
     def select(self, responses: list[Response]) -> list[Unit]:
         """Sets advantages and weights, and returns the units that train (7.4)."""
