@@ -26,6 +26,7 @@ from rlzoo.models.checkpoints import is_checkpoint, read_state, saved_weights, w
 from rlzoo.models.frozen import frozen_models
 from rlzoo.models.gather import is_partitioned, replaced_forward
 from rlzoo.rollouts.plain.connection import is_plain_module
+from rlzoo.strategies.earlier_engines import detach_engines, track_engine
 from rlzoo.strategies.optimizer_check import check_optimizer
 from rlzoo.strategies.single_files import is_fitting, load_file_weights, read_single_file
 from rlzoo.strategies.zero3_hooks import NO_LEAF_MODULES, adapt_hooks, allowing_no_leaf_modules
@@ -195,7 +196,9 @@ class DeepSpeed(DeepSpeedStrategy):
             del config
 
     def _initialize_deepspeed_train(self, model: nn.Module) -> None:
+        detach_engines(model)
         super()._initialize_deepspeed_train(model)
+        track_engine(self.deepspeed_engine)
         if not self.zero_stage_3:
             return
         import deepspeed
@@ -206,6 +209,7 @@ class DeepSpeed(DeepSpeedStrategy):
         zero = dict(config["zero_optimization"])
         zero.pop("offload_optimizer", None)
         for side_model in frozen_models(self.lightning_module):
+            detach_engines(side_model)
             # Each frozen model needs its own DeepSpeed engine to gather its sharded weights. This
             # engine has no optimizer.
             engine = deepspeed.initialize(
@@ -214,6 +218,7 @@ class DeepSpeed(DeepSpeedStrategy):
                 model=side_model,
                 dist_init_required=False,
             )[0]
+            track_engine(engine)
             adapt_hooks(engine)
             self._side_engines.append(engine.eval())
 
@@ -229,6 +234,7 @@ class DeepSpeed(DeepSpeedStrategy):
             super()._initialize_deepspeed_inference(model)
         finally:
             self.parallel_devices = devices
+        track_engine(self.deepspeed_engine)
         if self.zero_stage_3:
             adapt_hooks(self.deepspeed_engine)
 

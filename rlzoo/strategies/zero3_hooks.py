@@ -51,6 +51,13 @@ def unhook_weightless_modules(offload: Any) -> None:
             handle.remove()
 
 
+def remove_backward_functions(model: nn.Module) -> None:
+    """Removes ZeRO-3's autograd functions, which are bound to the engine that made them."""
+    for module in model.modules():
+        for name in ("pre_bwd_fn", "post_bwd_fn"):
+            vars(module).pop(name, None)
+
+
 class ExternalWeights:
     """Lets a model's modules read the weights of other modules in each of its forward passes.
 

@@ -56,6 +56,8 @@ class Case(NamedTuple):
     event: str | None = None
     # Whether to validate before and after the fit, with the same Trainer.
     validates: bool = False
+    # Whether to fit for one more step afterwards, with a new optimizer.
+    refits: bool = False
 
     @property
     def name(self):
@@ -243,9 +245,12 @@ def fit(case, folder, num_ranks=1):
         trainer.validate(module, datamodule=data, verbose=False)
     resumed = checkpoints / f"step={NUM_STEPS - 1}.ckpt" if case.event == "resume" else None
     trainer.fit(module, datamodule=data, ckpt_path=resumed, weights_only=True)
-    data.save_policy(folder / case.name / "policy")
     if case.validates:
         trainer.validate(module, datamodule=data, verbose=False)
+    if case.refits:
+        trainer.fit_loop.epoch_loop.max_steps += 1
+        trainer.fit(module, datamodule=data)
+    data.save_policy(folder / case.name / "policy")
     seen = dict(vars(observer))
     del seen["case"], seen["log"], seen["log_dict"]
     seen["val_tokens"] = data.rollout_metrics.get("tokens/val")

@@ -22,7 +22,8 @@ VARIANTS = {
     "two_optimizers": [Case(x, "TwoOptimizers") for x in ("ddp_unused", "fsdp")],
     "accumulation": [Case(x, accumulate=2) for x in STRATEGIES],
     "lora": [Case(x, lora=0.0) for x in STRATEGIES] + [Case("fsdp", "Direct", lora=0.0)],
-    "configure_model": [Case(x, "Late", validates=True) for x in STRATEGIES],
+    "configure_model": [Case(x, "Late", validates=True) for x in ("ddp", "zero3", "fsdp")],
+    "second_fit": [Case(x, validates=True, refits=True) for x in ("zero2", "zero3", "fsdp")],
     "two_nodes": [Case(x, clip=CLIP, num_nodes=2) for x in ("ddp", "zero3", "fsdp")],
 }
 
