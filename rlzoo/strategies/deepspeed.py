@@ -280,6 +280,11 @@ class DeepSpeed(DeepSpeedStrategy):
         assert self.lightning_module is not None
         return not self.lightning_module.trainer.fit_loop._should_accumulate()
 
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        """Does nothing, since the accumulation boundary tells DeepSpeed when to communicate."""
+        yield
+
     def forward_microbatch(self, compute_loss: Callable[[], Tensor], is_last: bool) -> Tensor:
         """Computes a microbatch's loss within `training_step`, as a forward pass of the engine.
 
