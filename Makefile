@@ -257,13 +257,19 @@ build/oracles/%/.installed: tests/oracles/requirements/%.txt $(STAMP)
 	rm -rf $(@D) && .venv/bin/python -m venv $(@D)
 	where='import sysconfig; print(sysconfig.get_path("purelib"))'; \
 		.venv/bin/python -c "$$where" > "$$($(@D)/bin/python -c "$$where")/rlzoo_venv.pth"
-	$(@D)/bin/python -m pip install --no-deps -r $< $(PIP_ARGS)
+	$(@D)/bin/python -m pip install --no-deps --no-compile --ignore-requires-python -r $< \
+		$(WHEEL_ARGS) $(PIP_ARGS)
 	@touch $@
+
+# The peers declare older versions of Python, but the code that is compared runs on this one.
+# OpenRLHF's wheels are pure Python, although they are tagged for one version and platform.
+build/oracles/openrlhf/.installed: WHEEL_ARGS = --python-version 3.12 --platform manylinux1_x86_64 \
+	--target "$$($(@D)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 
 oracles: venv $(PEERS:%=build/oracles/%/.installed)
 	.venv/bin/python tests/oracles/make.py inputs
 	for peer in $(PEERS); do \
-		OMP_NUM_THREADS=1 build/oracles/$$peer/bin/python tests/oracles/make.py $$peer || exit; \
+		OMP_NUM_THREADS=1 PYTHONPATH=. build/oracles/$$peer/bin/python tests/oracles/make.py $$peer || exit; \
 	done
 
 trl: build/oracles/trl/.installed

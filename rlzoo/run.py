@@ -70,6 +70,8 @@ EXCLUDE_KEYS = "hydra.job.config.override_dirname.exclude_keys"
 PARTS = {
     # This function expands the arguments `--config FILE` and `reward=[a,b]`.
     "values": "rlzoo.config.config_file.expand_config_file",
+    # This function translates a rejected command line, if it is a recipe of TRL or verl.
+    "recipe": "rlzoo.config.translation.message.explain_recipe",
     "help": "rlzoo.cli.usage.help_text",
     "plan": "rlzoo.cli.plan.plan_lines",
     "trial": "rlzoo.cli.trial.try_run",
@@ -90,6 +92,7 @@ class Failure(SystemExit):
 
 def main() -> None:
     """Entry point; exits with 2 on an error, 130 on Ctrl-C, 143 on SIGTERM."""
+    given = sys.argv[1:]
     try:
         if {"-h", "--help"} & {*sys.argv[1:]}:
             # `--help` prints the overview without reading the other arguments, since they may name
@@ -120,7 +123,7 @@ def main() -> None:
                 if cfg.hydra.mode != RunMode.MULTIRUN:
                     return start(cfg)
     except UserError as error:
-        fail(message_of(error))
+        fail(get_method(PARTS["recipe"])(given, message_of(error)))
     start_with_hydra()
 
 

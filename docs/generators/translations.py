@@ -8,9 +8,8 @@ from rlzoo.utils.other_libraries import KEY, settings
 from .markdown import code, contents, document, table
 
 INTRODUCTION = """\
-The names are those of `GRPOConfig` in TRL 1.20, and of verl 0.9.1 without `actor_rollout_ref.`. If
-you pass one of them to `rlzoo run`, the error gives the translation for your value.
-[Coming from TRL or verl](../coming_from.md) has a whole run, and the defaults that differ."""
+The names are those of `GRPOConfig` in TRL 1.21, and of verl 0.10 without `actor_rollout_ref.`. To
+translate a whole recipe, [pass it to `rlzoo run`](../coming_from.md#translate-a-run)."""
 
 
 def cells(row: dict[str, Any]) -> list[str]:

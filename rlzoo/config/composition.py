@@ -357,6 +357,7 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
     keys = [*all_keys(cfg)]
     complete = []
     unknown = dict[str, str]()
+    ambiguous = dict[str, str]()
     added = {override.key_or_group for override in single if override.is_force_add()}
     new_nodes = tuple(f"{x.key_or_group}." for x in single if adds_component(x))
     for override, text in zip(parsed, overrides, strict=True):
@@ -370,7 +371,12 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
             # component's signature.
             text = f"++{text}"
         elif not (is_choice(override) or override.is_add()):
-            key = name if override.is_delete() else full_name(cfg, name)
+            try:
+                key = name if override.is_delete() else full_name(cfg, name)
+            except UserError as error:
+                # Report an ambiguous name together with the other problems.
+                ambiguous[text] = unknown[text] = str(error)
+                continue
             is_new = key not in keys and not override.is_force_add()
             is_unknown = key in (None, *OPTIONAL_KEYS) and name not in added
             if is_new and (override.is_delete() or is_unknown):
@@ -382,8 +388,8 @@ def complete_keys(overrides: Sequence[str], config_name: str) -> list[str]:
         complete.append(text)
     # Raise an error for unknown keys only if this is not a Hydra sweep. In a sweep, the swept
     # config files may still define these keys.
-    if unknown and len(single) == len(parsed):
-        raise UnknownKeys(unknown, keys if config_name == "train" else ())
+    if problems := unknown if len(single) == len(parsed) else ambiguous:
+        raise UnknownKeys(problems, keys if config_name == "train" else ())
     return complete
 
 

@@ -57,6 +57,7 @@ MISSPELT = 0.88
 ENGINES = ("engine", "engine.vllm", "engine.transformers")
 # Hydra's own keys, such as `output_dir`, have no short names, except those of its plugins.
 HYDRA_KEY = re.compile(r"hydra\.(?!sweeper\.|launcher\.)")
+AMBIGUOUS = "is ambiguous"
 AUTO_STRATEGY = "rlzoo.strategies.auto"
 PADDING = "It comes from the tokenizer, which you can replace with tokenizer=DIRECTORY."
 END_TOKENS = "They come from the model. Use stop=TEXT to end responses earlier."
@@ -172,7 +173,7 @@ def full_name(cfg: DictConfig, name: str) -> str | None:
         raise UserError(f"{name}= is not a setting. Specify the revision as model=NAME@REVISION.")
     if len(matches) > 1:
         raise UserError(
-            f"{name}= is ambiguous: it could mean {' or '.join(matches)}. Use the full name."
+            f"{name}= {AMBIGUOUS}: it could mean {' or '.join(matches)}. Use the full name."
         )
     return matches[0] if matches else None
 

@@ -2,12 +2,12 @@
 
 import difflib
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from functools import cache
 from typing import Any
 
 from rlzoo.config.composition import UnknownKeys
-from rlzoo.config.names import OPTIONAL_KEYS
+from rlzoo.config.names import AMBIGUOUS, OPTIONAL_KEYS
 from rlzoo.utils.other_libraries import KEY, settings
 
 # These prefixes identify verl's config keys. No rlzoo key starts with one of them.
@@ -24,6 +24,8 @@ VERL = (
     "data.custom_cls.",
     "trainer.v1.",
     "skip.",
+    "distillation.",
+    "ray_kwargs.",
 )
 # A name counts as a misspelling if its similarity to a known name is at least this high. The
 # threshold is high because TRL has similar names, such as num_generations and num_generations_eval.
@@ -45,11 +47,21 @@ def explain(error: UnknownKeys) -> str:
     # calls. For other configs, do not translate TRL's and verl's names.
     if not error.keys:
         return str(error)
-    lines = []
+    advice = "\n".join(advice_lines(error, error.keys))
+    # If the advice selects an engine, the nested keys of engine=auto no longer apply.
+    if re.search(r": engine=\w", advice):
+        keys = [key for key in error.keys if not key.startswith("engine.")]
+        return "\n".join(advice_lines(error, keys))
+    return advice
+
+
+def advice_lines(error: UnknownKeys, keys: Collection[str]) -> Iterator[str]:
     for override, message in error.messages.items():
         key, _, value = override.lstrip("~+").partition("=")
-        lines.append(translate(key, value, error.keys, "Did you mean" not in message) or message)
-    return "\n".join(lines)
+        if AMBIGUOUS in message:
+            yield message
+        else:
+            yield translate(key, value, keys, "Did you mean" not in message) or message
 
 
 def translate(key: str, value: str, keys: Collection[str], or_similar: bool = False) -> str | None:

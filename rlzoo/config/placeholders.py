@@ -5,9 +5,11 @@ no more responses than the whole run trains on.
 
 `rlzoo.config.assembly.sizes` replaces `${at_most:1024}` and `${passes:3}` once the data and the
 model are known. `rlzoo.config.assembly.learning_rate` replaces `${default_lr:RATE}`. Unless RATE is
-null, it is used as if the model had declared that rate.
+null, it is used as if the model had declared that rate. `rlzoo.config.assembly.schedule` replaces
+`${updates:0.1}` with that fraction of the run's updates.
 """
 
+import math
 from collections.abc import Mapping
 from os.path import expanduser, expandvars
 from typing import Any, NamedTuple
@@ -28,7 +30,10 @@ PLACEHOLDERS = (
     "passes",
     "unless_class_sets",
     "unless_trained",
+    "updates",
 )
+# `${updates:FRACTION}` assumes this many updates until the run's length is known.
+PROVISIONAL_UPDATES = 1000
 
 
 class Placeholder(NamedTuple):
@@ -134,11 +139,19 @@ def register() -> None:
         OmegaConf.register_new_resolver("auto_precision", str)
         OmegaConf.register_new_resolver("passes", lambda number: None)
         OmegaConf.register_new_resolver("unless_trained", lambda value: value)
+        OmegaConf.register_new_resolver("updates", provisional_updates)
         OmegaConf.register_new_resolver("run_name", lambda *_: run_name(), use_cache=True)
         OmegaConf.register_new_resolver("job_name", job_name)
     # This resolver expands ~ and environment variables early, because Hydra creates a sweep's
     # directory before `rlzoo.config.schema` expands them.
     OmegaConf.register_new_resolver("path", lambda path: expandvars(expanduser(path)), replace=True)
+
+
+def provisional_updates(fraction: float) -> int:
+    """Resolves `${updates:FRACTION}` provisionally, so that the settings can be checked."""
+    if not isinstance(fraction, int | float) or not 0 <= fraction < math.inf:
+        raise UserError(f"${{updates:{fraction}}} needs a fraction of the run, such as 0.1.")
+    return math.ceil(fraction * PROVISIONAL_UPDATES)
 
 
 def automatic_sizes(cfg: DictConfig) -> list[str]:

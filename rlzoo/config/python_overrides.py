@@ -172,7 +172,13 @@ def set_values(cfg: DictConfig, settings: Mapping[str, Any]) -> None:
     # Treat the config nodes that these settings will add as if they already existed. One call can
     # then add a list of rewards and also set the weight of one of them.
     nodes = {*keys, *settings}
-    names = {name: full_name(cfg, name) for name in settings if name not in classes}
+    names = {}
+    for name in (name for name in settings if name not in classes):
+        try:
+            names[name] = full_name(cfg, name)
+        except UserError as error:
+            # Report an ambiguous name together with the other problems.
+            problems[f"{name}={text(settings[name])}"] = str(error)
     for name, key in names.items():
         value = settings[name]
         if key is None and parent_node(name) not in nodes:

@@ -18,7 +18,7 @@ from rlzoo.types.conversion import Mask, as_named, as_scalar, converts_tensors, 
 
 # Log-ratios are clamped to this many nats, so that exp does not overflow.
 MAX_LOG_RATIO = 20.0
-KLEstimator = Literal["k1", "k2", "k3"]
+KLEstimator = Literal["k1", "k2", "k3", "k3_ratio"]
 KL_ESTIMATORS = get_args(KLEstimator)
 TISMode = Literal["token_truncate", "token_mask", "geometric_mask"]
 
@@ -208,14 +208,14 @@ def kl_estimate(logprobs: Tensor, other_logprobs: Tensor, estimator: str = "k3")
     With d = other_logprobs - logprobs: k1 is -d, k2 is d^2 / 2, k3 is exp(d) - d - 1 with d clamped
     to [-10, 10] (docs/formulas.md 4.1; Schulman, "Approximating KL divergence"). k1 and k3
     are unbiased. As losses, k2 has the gradient of KL(pi || other) and k3 that of KL(other || pi),
-    while the gradient of k1 has mean 0.
+    while the gradient of k1 has mean 0. k3_ratio equals k3 here; `kl_to_reference` adds its ratio.
     """
     d = other_logprobs - logprobs
     if estimator == "k1":
         return -d
     if estimator == "k2":
         return d**2 / 2
-    if estimator == "k3":
+    if estimator in ("k3", "k3_ratio"):
         d = d.clamp(-10, 10)
         return d.exp() - d - 1
     raise ValueError(f"estimator must be one of {KL_ESTIMATORS}, got {estimator!r}")
@@ -223,14 +223,25 @@ def kl_estimate(logprobs: Tensor, other_logprobs: Tensor, estimator: str = "k3")
 
 @converts_tensors
 def kl_to_reference(
-    logprobs: Tensor, ref_logprobs: Tensor, weights: Tensor, estimator: str = "k3"
+    logprobs: Tensor,
+    ref_logprobs: Tensor,
+    weights: Tensor,
+    estimator: str = "k3",
+    old_logprobs: Tensor | None = None,
 ) -> Tensor:
     """Returns the weighted sum of KL(pi_theta || pi_ref) over response tokens, in nats.
 
-    The arguments are those of `clipped_surrogate_loss` and `kl_estimate`.
+    The arguments are those of `clipped_surrogate_loss` and `kl_estimate`. The estimator "k3_ratio"
+    multiplies k3 by pi_theta / pi_old, with gradient (DeepSeek-V3.2, arXiv:2512.02556). It then has
+    the gradient of KL(pi_theta || pi_ref), also for tokens that pi_old sampled. Without
+    `old_logprobs`, pi_old is the current policy.
     """
     policy, reference = (torch.where(weights != 0, x, 0.0) for x in (logprobs, ref_logprobs))
-    return (weights * kl_estimate(policy, reference, estimator)).sum()
+    estimates = kl_estimate(policy, reference, estimator)
+    if estimator == "k3_ratio":
+        old = logprobs.detach() if old_logprobs is None else old_logprobs
+        estimates = estimates * policy_log_ratio(logprobs, old, weights).exp()
+    return (weights * estimates).sum()
 
 
 @converts_tensors

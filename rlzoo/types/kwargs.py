@@ -9,7 +9,7 @@ from typing import Any, Literal, TypedDict
 class SharedKwargs(TypedDict, total=False):
     quantization: Literal["nf4", "fp4"] | None
     kl_coef: float
-    kl_estimator: Literal["k1", "k2", "k3"]
+    kl_estimator: Literal["k1", "k2", "k3", "k3_ratio"]
     kl_in: Literal["loss", "reward"]
     entropy_coef: float
     tis_cap: float | None | Literal["auto"]

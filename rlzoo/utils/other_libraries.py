@@ -19,6 +19,13 @@ def settings() -> dict[str, list[dict[str, Any]]]:
     return yaml.safe_load(text)  # type: ignore[no-any-return]
 
 
+@cache
+def names_of(library: str) -> frozenset[str]:
+    """Returns the names that the table lists for "trl" or "verl"."""
+    rows = (row for group in settings().values() for row in group)
+    return frozenset(name for row in rows for name in row.get(library, "").split())
+
+
 def advice_for_program(name: str, arguments: Collection[str]) -> str | None:
     """Returns advice for a TRL setting that was passed to an algorithm.
 

@@ -1,6 +1,6 @@
-# Settings of TRL 1.20 (GRPOConfig, its command line; AsyncGRPOConfig as of 1.16) and verl 0.9.1
+# Settings of TRL 1.21 (GRPOConfig, its command line; AsyncGRPOConfig as of 1.16) and verl 0.10
 # (without `actor_rollout_ref.`), and what does the same here. Error messages and the manual's tables
-# are made from this file.
+# are made from this file. rlzoo/config/translation combines the settings that depend on each other.
 #   to      overrides, with VALUE for the user's value; without "=" if values differ in meaning
 #   values  the user's values that are written differently here, or select other overrides
 #   note    what differs
@@ -42,7 +42,9 @@ Loss:
   - {verl: actor.clip_ratio_low, to: algo.clip_low=VALUE}
   - {trl: epsilon_high, verl: actor.clip_ratio_high, to: algo.clip_high=VALUE}
   - {trl: delta, verl: actor.clip_ratio_c, to: algo.dual_clip=VALUE}
-  - {trl: beta, verl: actor.kl_loss_coef algorithm.kl_ctrl.kl_coef, to: algo.kl_coef=VALUE}
+  - {trl: beta, to: algo.kl_coef=VALUE algo.kl_estimator=k3_ratio}
+  - {trl: use_bias_correction_kl, to: algo.kl_estimator, values: {"true": k3_ratio, "false": k3}}
+  - {verl: actor.kl_loss_coef algorithm.kl_ctrl.kl_coef, to: algo.kl_coef=VALUE}
   - {verl: actor.use_kl_loss, to: algo.kl_coef, values: {"false": 0}, note: "the weight: 0.001 in verl"}
   - {verl: algorithm.use_kl_in_reward, to: algo.kl_in, values: {"true": reward, "false": loss}, note: "with `algo.kl_coef`"}
   - {verl: actor.kl_loss_type algorithm.kl_penalty, to: algo.kl_estimator, values: {low_var_kl: k3, kl: k1, mse: k2, k1: k1, k2: k2, k3: k3}}
@@ -85,10 +87,10 @@ Optimizer:
     values:
       constant: transformers.get_constant_schedule_with_warmup
       constant_with_warmup: transformers.get_constant_schedule_with_warmup
-      linear: transformers.get_linear_schedule_with_warmup +algo.scheduler.num_training_steps=UPDATES
-      cosine: transformers.get_cosine_schedule_with_warmup +algo.scheduler.num_training_steps=UPDATES
-  - {trl: warmup_steps, verl: actor.optim.lr_warmup_steps, to: algo.scheduler.num_warmup_steps=VALUE}
-  - {trl: warmup_ratio, verl: actor.optim.lr_warmup_steps_ratio, to: algo.scheduler.num_warmup_steps, note: "optimizer steps, not a fraction of them"}
+      linear: "transformers.get_linear_schedule_with_warmup '+algo.scheduler.num_training_steps=${updates:1}'"
+      cosine: "transformers.get_cosine_schedule_with_warmup '+algo.scheduler.num_training_steps=${updates:1}'"
+  - {trl: warmup_steps, verl: actor.optim.lr_warmup_steps, to: algo.scheduler.num_warmup_steps=VALUE, note: "optimizer steps; verl counts rollout steps"}
+  - {trl: warmup_ratio, verl: actor.optim.lr_warmup_steps_ratio, to: "'algo.scheduler.num_warmup_steps=${updates:VALUE}'"}
 Generation:
   - {trl: max_completion_length, verl: data.max_response_length rollout.response_length, to: datamodule.max_response_tokens=VALUE}
   - {trl: max_prompt_length, verl: data.max_prompt_length rollout.prompt_length, to: datamodule.max_prompt_tokens=VALUE}
@@ -153,6 +155,9 @@ Data and rewards:
   - {trl: dataset_config, to: data.subset=VALUE, note: "with `data=file`"}
   - {trl: dataset_train_split, to: data.split=VALUE, note: "with `data=file`"}
   - {verl: data.prompt_key, to: data.question_column=VALUE, note: "with `data=file`"}
+  - {trl: dataset_prompt_column, to: data.question_column=VALUE, note: "a setting of open-r1; with `data=file`"}
+  - {trl: system_prompt, to: data.template.system=VALUE, note: "a setting of open-r1"}
+  - {verl: data.val_max_samples, to: data.val_prompts=VALUE, values: {"-1": "null"}, note: "with `data=file`"}
   - {verl: data.answer_key, to: data.answer_column=VALUE, note: "a setting of EasyR1; with `data=file`"}
   - {verl: data.image_key, to: data.image_column=VALUE, note: "with `data=file`"}
   - {verl: data.max_pixels, to: data.template.max_image_pixels=VALUE, note: "a setting of EasyR1"}
@@ -172,10 +177,12 @@ Model and hardware:
   - {trl: dtype torch_dtype, verl: actor.fsdp_config.model_dtype, to: model.dtype=VALUE, values: {fp32: float32, bf16: bfloat16}, note: "of the weights"}
   - {trl: bf16, to: trainer.precision, values: {"true": bf16-mixed, "false": 32-true}, python: 'Trainer(precision="bf16-mixed")'}
   - {verl: actor.fsdp_config.dtype, to: trainer.precision, values: {bfloat16: bf16-mixed, float32: 32-true}}
-  - {trl: gradient_checkpointing, verl: model.enable_gradient_checkpointing, to: model.gradient_checkpointing=VALUE}
+  - {trl: gradient_checkpointing activation_checkpointing, verl: model.enable_gradient_checkpointing, to: model.gradient_checkpointing=VALUE}
   - {trl: attn_implementation, to: model.attention=VALUE}
   - {verl: model.use_remove_padding, to: model.attention, values: {"true": packed, "false": sdpa}, note: "by default packed, if the model supports it"}
   - {trl: peft_config use_peft lora_r lora_alpha lora_target_modules, verl: model.lora_rank model.lora_alpha model.target_modules, to: model.lora, note: "`{r: 16, alpha: 32}`", python: 'lora='}
+  - {trl: cast_lm_head_to_fp32, to: algo.head_dtype, values: {"true": float32, "false": auto}}
+  - {verl: rollout.enable_rollout_routing_replay, to: algo.routing_replay=VALUE}
   - {trl: fp16, note: "not supported: `trainer.precision=bf16-mixed` (T4, V100: `32-true`)"}
   - {trl: load_in_4bit, to: model.quantization, values: {"true": nf4}, note: "with `model.lora`", python: 'quantization='}
   - {trl: load_in_8bit, note: "not supported: `model.quantization=nf4` is the closest"}
@@ -183,10 +190,11 @@ Model and hardware:
   - {verl: actor.fsdp_config.param_offload actor.fsdp_config.optimizer_offload ref.fsdp_config.param_offload, to: datamodule.offload_trainer, values: {"true": auto, "false": "false"}, note: "models and optimizer states are offloaded to CPU memory while the engine generates, if that helps. Under FSDP and ZeRO, the models stay on their GPUs"}
   - {verl: actor.fsdp_config.offload_policy, to: strategy, values: {"true": deepspeed_zero3_offload}, note: "this strategy offloads weights and optimizer states to CPU memory, and updates them on the CPU"}
   - {verl: actor.ulysses_sequence_parallel_size ref.ulysses_sequence_parallel_size actor.fsdp_config.fsdp_size, note: not supported}
-  - {verl: trainer.n_gpus_per_node, to: trainer.devices=VALUE}
-  - {verl: trainer.nnodes, to: trainer.num_nodes=VALUE}
+  - {trl: nproc_per_node, verl: trainer.n_gpus_per_node, to: trainer.devices=VALUE}
+  - {trl: num_processes, to: trainer.devices, note: "per node. accelerate counts the processes of all nodes"}
+  - {trl: num_machines nnodes, verl: trainer.nnodes, to: trainer.num_nodes=VALUE}
   - {verl: data.tokenizer model.tokenizer_path, to: tokenizer=VALUE}
-  - {verl: data.trust_remote_code, to: model.trust_remote_code=VALUE}
+  - {trl: trust_remote_code, verl: data.trust_remote_code model.trust_remote_code, to: model.trust_remote_code=VALUE}
   - {verl: trainer.device, to: trainer, values: {cuda: gpu, cpu: cpu}}
   - {trl: disable_dropout, verl: model.override_config.attention_dropout model.override_config.embd_pdrop model.override_config.resid_pdrop, note: "not needed: rlzoo trains without dropout"}
 Run:

@@ -84,6 +84,16 @@ def test_single_word_is_not_taken_for_a_key_of_verl(word):
     assert translate(word, "1", ()) is None
 
 
+@pytest.mark.slow
+def test_ambiguous_setting_hides_no_other():
+    overrides = ["dtype=bfloat16", "use_vllm=true", "vllm_tensor_parallel_size=2"]
+    with pytest.raises(UnknownKeys) as raised, hydra_config(overrides):
+        pass
+    message = message_of(raised.value)
+    assert "dtype= is ambiguous" in message
+    assert "engine=vllm" in message and "engine.tensor_parallel=2" in message
+
+
 def test_epsilon_sets_both_bounds_in_a_program():
     advice = advice_for_program("epsilon", ("clip_low", "clip_high"))
     assert "clip_low" in advice and "clip_high" in advice

@@ -19,7 +19,7 @@ def test_examples_run(tmp_path):
         run_settings=SETTINGS,
         refused=["# refused"],
     )
-    assert "algo.passes=2" in reader.output_of("num_iterations")
-    assert "datamodule.responses_per_prompt=16" in reader.output_of("rollout.n=16")
+    assert "datamodule.responses_per_step=256" in reader.output_of("--num_processes")
+    assert "datamodule.responses_per_step=4096" in reader.output_of("rollout.n=8")
     for name in ("trl", "verl"):  # the tiny policy solves some of the sums
         assert {*rlzoo.load(tmp_path / "outputs" / name).rollouts["reward"]} == {0.0, 1.0}

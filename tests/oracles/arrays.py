@@ -1,5 +1,6 @@
 """Reads the recorded inputs and results of data/."""
 
+import json
 from functools import cache
 from pathlib import Path
 
@@ -14,6 +15,11 @@ MAX_LENGTH = 20
 def stored(name: str) -> dict[str, Tensor]:
     with np.load(Path(__file__).with_name("data") / f"{name}.npz") as arrays:
         return {key: torch.from_numpy(arrays[key]) for key in arrays.files if key != "header"}
+
+
+def header(name: str) -> dict:
+    with np.load(Path(__file__).with_name("data") / f"{name}.npz") as arrays:
+        return json.loads(str(arrays["header"]))
 
 
 def given(name: str) -> Tensor:

@@ -2,16 +2,19 @@
 
 `make oracles` runs it once per peer, each in an environment of its own under build/oracles, and
 first for the inputs, which every peer gets alike. The arrays of data/PEER.npz are named
-function/batch/options/quantity; its `header` is JSON with versions. Tests need only these files.
+function/batch/options/quantity; its `header` is JSON with versions, and with the defaults
+that a translation assumes. Tests need only these files.
 """
 
 import json
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import torch
@@ -292,12 +295,53 @@ def trl(x: Arrays) -> Arrays:
         out.update({f"gspo/{batch}/grpo/{key}": v for key, v in result.items()})
         result = trl_loss(x, f"logprobs/{batch}", loss_type="cispo", epsilon_high=1 + CLIP_HIGH)
         out.update({f"cispo/{batch}/{key}": v for key, v in result.items()})
-        result = trl_loss(
-            x, "old_logprobs", "bnpo", beta=1.0, advantage=0.0, ref=x[f"ref_logprobs/{batch}"]
-        )
-        out.update({f"kl/{batch}/k3/bnpo/{key}": v for key, v in result.items()})
+        for estimator, has_ratio in (("k3", False), ("k3_ratio", True)):
+            result = trl_loss(
+                x,
+                "logprobs/ordinary",
+                "dapo",
+                beta=1.0,
+                advantage=0.0,
+                ref=x[f"ref_logprobs/{batch}"],
+                use_bias_correction_kl=has_ratio,
+            )
+            out.update({f"kl/{batch}/{estimator}/{key}": v for key, v in result.items()})
     out.update({f"sapo/{key}": v for key, v in trl_loss(x, "logprobs/ordinary", "sapo").items()})
-    return out | trl_overlong(x) | trl_distillation(x)
+    return out | trl_overlong(x) | trl_distillation(x) | trl_runs()
+
+
+def trl_runs() -> Arrays:
+    """The gradient of each update that `GRPOTrainer` makes in the runs of small_run.py."""
+    import small_run
+    from datasets import Dataset
+    from transformers import TrainerCallback
+    from trl import GRPOConfig, GRPOTrainer
+
+    class FixedResponses(GRPOTrainer):
+        def _generate_single_turn(self, prompt_ids, images, num_generations):
+            prompts = enumerate(prompt_ids)
+            return [small_run.response(ids, i % num_generations) for i, ids in prompts], None, None
+
+    class Gradients(TrainerCallback):
+        def __init__(self) -> None:
+            self.updates: list[Tensor] = []
+
+        def on_pre_optimizer_step(self, args, state, control, model, **kwargs):
+            self.updates.append(small_run.flat_gradient(model))
+
+    out = {}
+    for name, settings in small_run.CASES.items():
+        gradients = Gradients()
+        with tempfile.TemporaryDirectory() as folder:
+            FixedResponses(
+                model=small_run.save_model(Path(folder, "model")),
+                args=GRPOConfig(output_dir=folder, **settings),
+                reward_funcs=small_run.reward,
+                train_dataset=Dataset.from_list(small_run.ROWS),
+                callbacks=[gradients],
+            ).train()
+        out[f"run/{name}/gradients"] = torch.stack(gradients.updates)
+    return out
 
 
 def trl_loss(
@@ -311,6 +355,7 @@ def trl_loss(
     beta: float = 0.0,
     advantage: float = 1.0,
     ref: Tensor | None = None,
+    use_bias_correction_kl: bool = True,
 ) -> Arrays:
     """`GRPOTrainer._compute_loss` on a stand-in for the trainer: its private part, hence the pin.
 
@@ -343,7 +388,7 @@ def trl_loss(
             ),
             args=SimpleNamespace(
                 delta=delta,
-                use_bias_correction_kl=False,
+                use_bias_correction_kl=use_bias_correction_kl,
                 steps_per_generation=1,
                 sapo_temperature_pos=1.0,
                 sapo_temperature_neg=1.05,
@@ -377,7 +422,9 @@ def trl_distillation(x: Arrays) -> Arrays:
     teacher, tokens, out = x["teacher_logits"], x["sampled_tokens"], {}
 
     def store(name: str, function: Callable[[Tensor], Tensor]) -> None:
-        result = with_gradient(function, x["student_logits"])
+        # GKD's loss casts its logits to float32, which would hide small differences.
+        with mock.patch.object(Tensor, "float", lambda tensor: tensor):
+            result = with_gradient(function, x["student_logits"])
         out.update({f"distillation/{name}/{key}": value for key, value in result.items()})
 
     for name, beta in (("forward", 0), ("mixed", 0.5), ("reverse", 1)):
@@ -561,6 +608,34 @@ def trinity_modules() -> tuple[ModuleType, ModuleType]:
 PEERS = {"verl": verl, "trl": trl, "openrlhf": openrlhf, "trinity-rft": trinity}
 
 
+def trl_defaults() -> dict[str, object]:
+    from dataclasses import fields
+
+    from trl import GRPOConfig, ModelConfig, ScriptArguments
+
+    from rlzoo.config.translation.trl import DEFAULTS
+
+    classes = (GRPOConfig, ModelConfig, ScriptArguments)
+    defaults = {field.name: field.default for cls in classes for field in fields(cls)}
+    return {name: defaults[name] for name in DEFAULTS}
+
+
+def verl_defaults() -> dict[str, object]:
+    from omegaconf import OmegaConf
+
+    from rlzoo.config.translation.verl import DEFAULTS
+    from rlzoo.utils.plain_values import leaves
+
+    (root,) = find_spec("verl").submodule_search_locations
+    config = OmegaConf.load(Path(root, "trainer/config/_generated_ppo_trainer.yaml"))
+    values = leaves(OmegaConf.to_container(config))
+    defaults = {name.removeprefix("actor_rollout_ref."): value for name, value in values}
+    return {name: defaults[name] for name in DEFAULTS}
+
+
+DEFAULTS_OF = {"trl": trl_defaults, "verl": verl_defaults}
+
+
 def save(name: str, arrays: Arrays, header: dict[str, object]) -> None:
     DATA.mkdir(exist_ok=True)
     path = DATA / f"{name}.npz"
@@ -582,7 +657,8 @@ def main(name: str) -> None:
         save(name, make_inputs(), {"torch": torch_version, "seed": SEED})
     else:
         arrays = PEERS[name](load_inputs())
-        save(name, arrays, {name: version(name), "torch": torch_version})
+        defaults = {"defaults": DEFAULTS_OF[name]()} if name in DEFAULTS_OF else {}
+        save(name, arrays, {name: version(name), "torch": torch_version, **defaults})
 
 
 if __name__ == "__main__":

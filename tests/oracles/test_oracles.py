@@ -299,11 +299,15 @@ def test_kl_estimates_are_those_of_openrlhf_which_caps_all(estimator, batch):
 
 
 @pytest.mark.parametrize("batch", ["ordinary", "wild"])
-def test_the_kl_term_is_that_of_trl_which_caps_nothing(batch):
+@pytest.mark.parametrize("estimator", ["k3", "k3_ratio"])
+def test_the_kl_term_is_that_of_trl_which_caps_nothing(estimator, batch):
     weights, divisor = averaging("token_mean")
-    reference = given(f"ref_logprobs/{batch}")
-    loss = lambda lp: kl_to_reference(lp, reference, weights, "k3") / divisor  # noqa: E731
-    assert_as_peer(loss, given("old_logprobs"), "trl", f"kl/{batch}/k3/bnpo")
+    reference, old = given(f"ref_logprobs/{batch}"), given("old_logprobs")
+
+    def loss(logprobs: Tensor) -> Tensor:
+        return kl_to_reference(logprobs, reference, weights, estimator, old) / divisor
+
+    assert_as_peer(loss, given("logprobs/ordinary"), "trl", f"kl/{batch}/{estimator}")
 
 
 # --- advantages -----------------------------------------------------------------------------

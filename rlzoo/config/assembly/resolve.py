@@ -27,6 +27,7 @@ from rlzoo.config.assembly.memory import described_sampler, estimate_memory, fit
 from rlzoo.config.assembly.parts import build_tokenizer
 from rlzoo.config.assembly.precision import resolve_precision
 from rlzoo.config.assembly.run_config import make_config
+from rlzoo.config.assembly.schedule import resolve_schedule
 from rlzoo.config.assembly.sizes import (
     find_data_size,
     limit_own_responses,
@@ -102,6 +103,7 @@ def resolve(
         lora = continued_settings(model_node.lora, model_node.path, model_node.trust_remote_code)
         add_settings(model_node, {"lora": lora})
     model, size = resolve_data(cfg, given, resumed, assumptions)
+    resolve_schedule(cfg, resumed, is_dry_run=assumptions is not None)
     # A user's own training code gives a `PlainTraining`. Its settings have no `algo` node, so the
     # steps below read only the members of a `Trainee` from it.
     algo = cast("PolicyAlgorithm | None", given.algo)

@@ -1,0 +1,1 @@
+"""Translates a whole TRL or verl recipe into one `rlzoo run` command."""
