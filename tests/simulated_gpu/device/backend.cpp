@@ -10,6 +10,7 @@
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/DeviceGuard.h>
 #include <sys/mman.h>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include <atomic>
@@ -348,6 +349,8 @@ struct IgnoreWarnings final : c10::WarningHandler {
 
 TORCH_LIBRARY_FRAGMENT(simulated_gpu, library) {
   c10::SetAllocator(at::kCUDA, &allocator);
+  auto no_timer = [](Device) { return nullptr; };  // DDP's timer would record CUDA's events
+  c10d::TimerRegistry()->Register(at::kCUDA, no_timer, c10::REGISTRY_PREFERRED);
   library.def("on_host", on_host);
   library.def("on_gpu", on_gpu);
 }
