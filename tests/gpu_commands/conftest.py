@@ -2,13 +2,12 @@ import functools
 import sys
 
 import pytest
-import torch
 
 
 @pytest.fixture(scope="session")
 def machine(tmp_path_factory):
-    if torch.backends.cuda.is_built() or sys.platform != "linux":
-        pytest.skip("vLLM on the simulated GPU needs Linux and a CPU build of PyTorch")
+    if sys.platform != "linux":
+        pytest.skip("vLLM on the simulated GPU needs Linux")
     from tests.gpu_commands.shell import gpu_machine
 
     with gpu_machine(tmp_path_factory.mktemp("hf_home")) as variables:

@@ -22,12 +22,9 @@ def run_on_simulated_gpu(function: Callable[..., None], *arguments: Any, ranks: 
         Exception: it failed in one of them.
     """
     import pytest
-    import torch
 
     from tests.helpers import forked
 
-    if torch.backends.cuda.is_built():
-        pytest.skip("this build of PyTorch has CUDA: `pytest -m gpu` tests it on a real GPU")
     if shutil.which("g++") is None:
         pytest.skip("needs g++, which compiles tests/simulated_gpu/device/backend.cpp")
     forked.on_ranks(call_on_simulated_gpu, (ranks, function, arguments), ranks)

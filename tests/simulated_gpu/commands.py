@@ -8,9 +8,6 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-import pytest
-import torch
-
 from tests.helpers.warm import ROOT
 from tests.simulated_gpu.device.pools import RELEASED_TWICE
 from tests.simulated_gpu.patches import NUM_GPUS, gpu_names
@@ -18,8 +15,6 @@ from tests.simulated_gpu.patches import NUM_GPUS, gpu_names
 
 def run_module(module: str, *arguments: object, gpus: int = NUM_GPUS) -> None:
     """Runs `python -m MODULE ARGUMENTS`, which must succeed and print no stack trace."""
-    if torch.backends.cuda.is_built():
-        pytest.skip("the simulated GPU needs a CPU build of PyTorch")
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.simulated_gpu", module, *map(str, arguments)],
         cwd=ROOT,
