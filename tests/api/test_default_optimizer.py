@@ -98,7 +98,7 @@ def test_setting_that_replaces_a_hook_is_named(tmp_path):
     ],
 )
 def test_run_resumes_with_its_optimizer(name, settings, optimizer, tmp_path, monkeypatch):
-    """Runs with AdamW begin as in the released versions, which did not look for the hooks."""
+    """Runs with AdamW begin as in early versions, which did not look for the hooks."""
     settings = (*SHORT, f"algo={__name__}.{name}", *settings)
     with monkeypatch.context() as released:
         if optimizer == "AdamW":
@@ -106,6 +106,8 @@ def test_run_resumes_with_its_optimizer(name, settings, optimizer, tmp_path, mon
         warm.passed(tmp_path / "whole", *settings, small=False)
         warm.passed(tmp_path / "parts", *settings, "limits.max_responses=16", small=False)
     mark_as_other_version(tmp_path / "parts")
+    if optimizer == "AdamW":
+        settings += ("algo.optimizer.weight_decay=0.01",)  # as docs/upgrading.md says
     output = warm.passed(tmp_path / "parts", *settings, "ckpt_path=last", small=False)
     assert trained_with(tmp_path / "parts") == optimizer
     assert ("default_optimizer is not used" in output) == (optimizer == "AdamW")

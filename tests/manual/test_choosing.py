@@ -34,7 +34,8 @@ def test_sweep_has_a_run_for_each_rate(reader):
 def test_automatic_rate_starts_low_and_is_measured(reader):
     steps = rlzoo.load(reader.folder / "outputs/auto_lr").metrics.dropna(subset="reward")
     assert steps["lr"].iloc[0] <= 1e-6 < steps["lr"].iloc[-1]
-    assert steps["step_kl"].notna().all()
+    trained = steps.dropna(subset="grad_norm")  # a step whose groups have no signal changes nothing
+    assert len(trained) > 1 and trained["step_kl"].notna().all()
 
 
 def test_oversampled_steps_have_one_round(reader):

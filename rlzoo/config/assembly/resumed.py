@@ -14,7 +14,6 @@ from rlzoo.config.import_guard import resumed_settings
 from rlzoo.config.origins import Origin, is_set_by_user, origin_of
 from rlzoo.config.placeholders import written_values
 from rlzoo.config.settings import Settings, add_settings, set_setting
-from rlzoo.config.subclasses import class_with_defaults, overridden_defaults
 from rlzoo.migration.defaults import is_changed_default, kept_choice
 from rlzoo.migration.records import restorable_settings
 from rlzoo.models.checkpoints import data_state, run_state
@@ -49,34 +48,14 @@ def keep_recorded_settings(
 
 
 def keep_changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> None:
-    """Sets `CHANGED_DEFAULTS` and a default sampler, optimizer and `lr` to the recorded ones."""
+    """Sets the sampler, the keys of `CHANGED_DEFAULTS` and a default `lr` to the recorded ones."""
     if has_changed_default_sampler(cfg, resumed):
         add_settings(cfg.sampler, resumed["sampler"])
     for key in changed_defaults(cfg, resumed):
         set_setting(cfg, key, value_at(resumed, key))
-    if "algo" in cfg:
-        keep_optimizer(cfg, resumed.get("algo") or {})
     has_default_lr = "algo" in cfg and is_lr_unset(cfg) and keys_reading_lr(cfg)
     if has_default_lr and isinstance(lr := recorded_lr(resumed), float):
         add_settings(cfg, {"lr": lr})
-
-
-def keep_optimizer(cfg: Settings, recorded: Mapping[str, Any]) -> None:
-    """Keeps the optimizer and schedule of conf/ if the run had them in place of its class's own.
-
-    Args:
-        recorded: the `algo` node of the checkpoint's settings.
-    """
-    algorithm = class_with_defaults(cfg.algo)
-    if algorithm is None or not overridden_defaults(algorithm) or "optimizer" in cfg.algo:
-        return
-    optimizer = recorded.get("optimizer")
-    if isinstance(optimizer, Mapping) and {"_partial_", "lr"} <= optimizer.keys():
-        if is_lr_unset(cfg):
-            add_settings(cfg, {"lr": optimizer["lr"]})
-        add_settings(cfg.algo, {"optimizer": {**optimizer, "lr": "${lr}"}})
-        if "scheduler" not in cfg.algo:
-            add_settings(cfg.algo, {"scheduler": recorded.get("scheduler")})
 
 
 def changed_defaults(cfg: Settings, resumed: Mapping[str, Any]) -> Iterator[str]:
