@@ -230,7 +230,6 @@ def save_after_offloading(folder: Path) -> None:
 
 @pytest.mark.heavy
 @pytest.mark.linux
-@pytest.mark.skipif(torch.backends.cuda.is_built(), reason="needs the simulated GPUs")
 def test_host_memory_of_fsdp_saves_matches_the_estimate(capsys):
     memory_bench.main(["--saves", "full", "--width", "384", "--layers", "4"])
     ratios = json.loads(capsys.readouterr().out.splitlines()[-1])

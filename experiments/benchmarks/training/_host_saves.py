@@ -39,6 +39,7 @@ SETTINGS = (
     *("prompts_per_epoch=2", "responses_per_prompt=2", "responses_per_step=4", "max_responses=8"),
     *("max_response_tokens=4", "val_every=1", "logger=csv", "report=false"),
     *("callbacks.logprob_check=null", "callbacks.weight_sync.check=never"),
+    "tokens_per_microbatch=512",  # Rehearsing the largest one that fits would take minutes.
     "reward=rlzoo_bench.runs.checkpoints.arbitrary_reward",
     f"callbacks.checkpoint._target_={__name__}.MeasuredSaves",
     *("callbacks.checkpoint.every=1", "callbacks.checkpoint.keep_best=4", "callbacks.export=null"),
@@ -160,10 +161,10 @@ def train(run_dir: Path, settings: Sequence[str]) -> dict[str, list[float]]:
 
 def compare_saves(cases: Sequence[str], width: int, layers: int) -> None:
     """Prints measured and estimated host memory, and then their ratios as one line of JSON."""
-    if not IS_LINUX or torch.backends.cuda.is_built() or not (ROOT / "tests").is_dir():
+    if not IS_LINUX or not (ROOT / "tests").is_dir():
         raise UserError(
             "rlzoo bench memory --saves uses the simulated GPUs. Run it on Linux, in a checkout of"
-            " rlzoo, with a CPU build of PyTorch."
+            " rlzoo."
         )
     ratios = {}
     print(f"{'MB of both ranks':20}{'measured':>10}{'estimated':>11}{'ratio':>7}")
