@@ -19,7 +19,6 @@ from rlzoo.data.rows import RowReader
 from rlzoo.data.source_column import column_weights, read_sources
 from rlzoo.data.table_scan import TableScan, scan
 from rlzoo.data.tables import Table, open_table
-from rlzoo.data.templates import PromptSource as PromptSource
 from rlzoo.data.templates import PromptTemplate
 from rlzoo.errors import UserError
 from rlzoo.types import Prompt

@@ -96,6 +96,21 @@ def test_own_alarm_ends_a_huge_power(run, grade):
 
 
 @pytest.mark.slow
+@THREADS
+def test_uncaught_alarm_costs_only_its_response_the_score(run):
+    def check(solution_str):
+        signal.signal(signal.SIGALRM, ring)
+        signal.setitimer(signal.ITIMER_REAL, 0.05 if solution_str == HUGE else 60)
+        return float(power(solution_str) == 8)
+
+    previous = signal.getsignal(signal.SIGALRM)
+    try:
+        assert run(partial(score, single(check), ["2^3", HUGE, "8^1"])) == [1, 0, 1]
+    finally:
+        signal.signal(signal.SIGALRM, previous)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
