@@ -44,6 +44,7 @@ from rlzoo.migration.component_states import add_supervised_seed, dropped_keys
 from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
 from rlzoo.models.resumed_run import resumed_data_state
+from rlzoo.models.resumed_run import CKPT_PATH, readable_state
 from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
@@ -51,6 +52,7 @@ from rlzoo.types.prompts import text_hash, to_bytes
 from rlzoo.utils.input_limits import ROW, find_excess
 from rlzoo.utils.introspection import checked
 from rlzoo.utils.overriding import default_hooks
+from rlzoo.utils.plain_values import value_at
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import default_seed, derive_seed, shuffled
 from rlzoo.utils.values import AtLeast1, PathText, Seed
@@ -186,6 +188,11 @@ class SFTDataModule(lightning.LightningDataModule):
         defaults = model_defaults(tokenizer.name_or_path)
         self.max_prompt_tokens = max_prompt_tokens or defaults.max_prompt_tokens
         self.max_response_tokens = max_response_tokens or defaults.max_solution_tokens
+        limits = {
+            "max_prompt_tokens": max_prompt_tokens,
+            "max_response_tokens": max_response_tokens,
+        }
+        self._default_limits = [name for name, limit in limits.items() if limit is None]
         self.on_too_long = on_too_long
         self.on_overlap = on_overlap
         self.seed = default_seed() if seed is None else seed
@@ -223,8 +230,19 @@ class SFTDataModule(lightning.LightningDataModule):
 
     # --- examples ---------------------------------------------------------------------------
 
+    def _keep_recorded_limits(self) -> None:
+        """Gives a resumed run its recorded value of each length limit that the user has not set."""
+        if self.trainer is None or not self._default_limits:
+            return
+        state = readable_state(vars(self.trainer).get(CKPT_PATH))
+        for name in self._default_limits:
+            if limit := value_at(state, f"callbacks.Loop.record.settings.datamodule.{name}"):
+                setattr(self, name, limit)
+
     def setup(self, stage: str) -> None:
         self.is_set_up = True
+        if stage == "fit":
+            self._keep_recorded_limits()
         # All ranks need the same seed, since they split the same examples of each update among
         # themselves.
         share_seed(self)

@@ -204,6 +204,26 @@ def test_other_order_of_supervised_examples_is_refused(tmp_path):
             fit_supervised(ckpt_path=file, **{name: value})
 
 
+def test_supervised_run_keeps_length_limits_that_the_program_does_not_give(tmp_path):
+    def fit_supervised(*callbacks, ckpt_path=None, **limits):
+        source = ArithmeticPrompts(num_train=4, num_val=2)
+        sizes = {"batch_size": 2, "updates_per_step": 1}
+        data = SFTDataModule(source, load_tokenizer("tiny"), **sizes, **limits)
+        trainer = make_trainer(tmp_path, *callbacks, max_epochs=2 if ckpt_path else 1)
+        with warm.process_kept():
+            trainer.fit(SFT("tiny"), datamodule=data, ckpt_path=ckpt_path)
+        return trainer
+
+    file = tmp_path / "first.ckpt"
+    fit_supervised(max_prompt_tokens=200, max_response_tokens=300).save_checkpoint(file)
+    trainer = fit_supervised(ckpt_path=file)
+    assert trainer.datamodule.max_prompt_tokens == 200
+    assert trainer.datamodule.max_response_tokens == 300
+    trainer.save_checkpoint(file)
+    with pytest.raises(UserError, match="max_response_tokens: 300 -> 400"):
+        fit_supervised(ckpt_path=file, max_response_tokens=400)
+
+
 def command(algo, *overrides):
     """The overrides for the run of `fit`."""
     sizes = [f"{name}={value}" for name, value in DATA.items()]
