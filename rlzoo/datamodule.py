@@ -393,7 +393,7 @@ class RolloutDataModule(RolloutData):
             if self.resolved is None:
                 self.resolved = self._assemble(algo, model)
                 # The engine keeps reading a loaded model's config from this temporary folder.
-                self._model_folder = getattr(algo.policy_source, "folder", None)
+                self.temporary_model_folder = getattr(algo.policy_source, "folder", None)
                 self.log_arguments()
             else:
                 node = self.resolved.settings.model

@@ -121,7 +121,7 @@
 - [options are added again to curated questions, stage.read_table, "field in ('question', 'options', 'answer', 'solution')", "field in ('question', 'answer', 'solution')", tests/cli/curate/test_curation.py]
 - [suites cost nothing in a plan, plan_work.validations, "(questions(name, suite) or 0) * (suite.k or k)", "0", tests/cli/test_plan.py]
 - [a study kills its runs instead of letting them save, stop_runs, "for process in psutil.Process().children():\n    process.terminate()", "for process in psutil.Process().children():\n    process.kill()", tests/cli/study/test_study_jobs.py]
-- [a study takes results of other settings, changed_overrides, "sorted(old) == sorted(new)", "True", tests/cli/study/test_study_changes.py]
+- [a study takes results of other settings, changed_jobs, "refused_changes(stored, current[job.variant], run_dir)", "[]", tests/cli/study/test_study_changes.py]
 - [a study forgets the runs of earlier commands, command.finished_jobs, "seed.isdecimal()", "False", tests/evaluation/report/test_comparison.py]
 
 # rlzoo/rewards/inference.py
@@ -381,7 +381,7 @@
 - [a job script overwrites a finished run, run_folder.folder_content, "if own_names(run_dir, RESULTS):\n    return Content.RESULTS", pass, tests/sequences/test_sequences.py]
 - [a Trainer at its limit trains one more step, LoopCallback.skip_if_ended, trainer.should_stop = True, pass, tests/loop/test_one_loop.py -k its_limit]
 - [a monitored loss is maximized, monitor.declared_mode, column in LOSSES, "False", tests/loop/test_run_folders.py -k ranking]
-- ["a resume between two epochs is one within an epoch", "correct_progress", "loop.reset_restart_stage()", "pass", tests/loop/test_one_loop.py -k trainer-trainer-between_epochs]
+- ["a resume between two epochs is one within an epoch", "correct_progress", "loop.restarted_mid_epoch", "False", tests/loop/test_one_loop.py -k trainer-trainer-between_epochs]
 - [an error in an algorithm's hook reaches no other rank, call_unless_others_failed, raise_errors_of_others(), pass, tests/loop/test_stops.py -k "own_batch_end and ddp"]
 - ["an outage loses the trained step", "ErrorExit.handle", "self._try_to_save(step, checkpoint, trainer)", "pass", "tests/loop/test_stops.py -k outage-reward-on_policy-auto"]
 - [a run leaves its log handlers to the program, restored_process, "logger.handlers[:] = handlers", pass, tests/api/test_library_use.py]
@@ -583,7 +583,7 @@
 - [any positive reward is right, base.is_correct, "1 - ROUNDING", "0", tests/rewards/test_base.py]
 - [a number is taken for a verdict, is_graded, "rewards.abs() < 1.5", "rewards.abs() < 2.5", tests/rewards/test_without_verdicts.py]
 - [the limit of a correct response is ignored, base.is_correct, "1 - ROUNDING if above is None else above", "1 - ROUNDING", tests/rewards/test_without_verdicts.py]
-- [a part that hangs blocks the run, Part.call, future.result(self.seconds), future.result(), tests/rewards/test_weighted.py]
+- [a part that hangs blocks the run, call_in_thread, "min(seconds, threading.TIMEOUT_MAX)", None, tests/rewards/test_weighted.py]
 - [an outage of a reward counts as a wrong answer, ScoreTable.ungraded_mask, self.excluded.any(), "False", tests/rewards/test_ungraded.py -k leave_out]
 - [padding is taken for the end of a text, Classifier.score, "token is not None and token not in ends", "token is not None", tests/rewards/test_classifier.py]
 - [files of a program stay for the next one, sandbox.run_once, not outcome.is_clean, "False", tests/rewards/test_code.py]

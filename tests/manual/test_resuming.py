@@ -26,7 +26,8 @@ def reader(tmp_path_factory):
         PAGE,
         tmp_path_factory.mktemp("resuming"),
         replace=shorter_limits(PAGE) | few,
-        run_settings=SETTINGS,
+        # With this sampler, every short step has groups to train on, so the warm-up ends.
+        run_settings=(*SETTINGS, "sampler=auto"),
     )
 
 

@@ -26,7 +26,6 @@ from tests.helpers.doc_pages import ROOT
 def like_macos(monkeypatch):
     """For the processes that a test starts."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("like_macos")), os.pathsep)
-    monkeypatch.setattr("multiprocessing.reduction.ACKNOWLEDGE", True)  # both ends must agree
 
 
 @pytest.fixture(params=["native", "like_macos"])

@@ -1,7 +1,7 @@
 """Only a command of rlzoo freezes objects, and its early exit loses no data."""
 
 import gc
-import gzip
+import lzma
 import subprocess
 import sys
 
@@ -27,7 +27,7 @@ with command_process():
     print(is_paused, gc.isenabled(), 0 < gc.get_freeze_count() <= num_frozen)
 """
 WRITER = """
-import gzip
+import lzma
 class Writer:
     file = {opener}({path!r}, "wt")
     def write(self): ...
@@ -48,7 +48,7 @@ def test_program_keeps_its_collector(is_enabled, monkeypatch):
         gc.enable()
 
 
-@pytest.mark.parametrize(("folder", "opener"), [("site-packages", "open"), ("own", "gzip.open")])
+@pytest.mark.parametrize(("folder", "opener"), [("site-packages", "open"), ("own", "lzma.open")])
 def test_command_freezes_imports_and_loses_no_open_file(folder, opener, tmp_path):
     path = tmp_path / "written"
     (tmp_path / folder).mkdir()
@@ -57,4 +57,4 @@ def test_command_freezes_imports_and_loses_no_open_file(folder, opener, tmp_path
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "True", "True"]
     content = path.read_bytes()
-    assert (content if opener == "open" else gzip.decompress(content)) == b"unflushed"
+    assert (content if opener == "open" else lzma.decompress(content)) == b"unflushed"

@@ -43,8 +43,7 @@ from rlzoo.migration.checkpoints import SCHEMA, SCHEMA_KEY, migrate_data_state
 from rlzoo.migration.component_states import add_supervised_seed, dropped_keys
 from rlzoo.models.defaults import model_defaults
 from rlzoo.models.loading import TokenLimits, check_ids, check_prompts, limits_of
-from rlzoo.models.resumed_run import resumed_data_state
-from rlzoo.models.resumed_run import CKPT_PATH, readable_state
+from rlzoo.models.resumed_run import CKPT_PATH, readable_state, resumed_data_state
 from rlzoo.records.cross_version_prompts import unexplained_changes
 from rlzoo.rollouts.loader import UpdateLoader, placeholder_loader
 from rlzoo.types import BatchRow, Prompt, RolloutBatch, Update, collate
