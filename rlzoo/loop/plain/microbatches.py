@@ -10,6 +10,7 @@ import torch
 from lightning import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
+from transformers import PreTrainedModel
 
 from rlzoo.algos.base.trainer_patches import zero_grad_early
 from rlzoo.errors import UserError
@@ -190,13 +191,13 @@ class Passes:
         return compute_loss()
 
     def backward(self, loss: Tensor) -> None:
-        loss.backward()  # type: ignore[no-untyped-call]
+        loss.backward()
 
 
 class TrainerPasses(Passes):
     """Runs the passes within a `training_step`, through the Trainer's strategy."""
 
-    def __init__(self, module: nn.Module, policy: nn.Module) -> None:
+    def __init__(self, module: nn.Module, policy: PreTrainedModel) -> None:
         self.module = cast(LightningModule, module)
         self.trainer = self.module.trainer
         self.device = self.module.device
@@ -246,7 +247,7 @@ def accumulate(passes: Passes, losses: Sequence[Callable[[], Tensor]]) -> Tensor
         rank_status.record_progress()
     loss = passes.forward(last, len(earlier), is_last=True)
     if loss.requires_grad:
-        loss.register_hook(partial(check_scale, passes.scale))  # type: ignore[no-untyped-call]
+        loss.register_hook(partial(check_scale, passes.scale))
     return loss + total
 
 
