@@ -196,7 +196,7 @@ def gather_masks(masks: Mapping[Entry, SamplingMask]) -> dict[Entry, SamplingMas
     """Returns the sampling masks of all ranks, given those of this rank."""
     ids = PackedScores.of({entry: mask.ids for entry, mask in masks.items()})
     counts = PackedScores.of({entry: mask.counts for entry, mask in masks.items()})
-    gathered = {}
+    gathered: dict[Entry, SamplingMask] = {}
     for rank_ids, rank_counts in all_gather((ids, counts)):
         counts_of = dict(rank_counts.items())
         gathered |= {entry: SamplingMask(x, counts_of[entry]) for entry, x in rank_ids.items()}
