@@ -219,9 +219,8 @@ def test_supervised_run_keeps_length_limits_that_the_program_does_not_give(tmp_p
     trainer = fit_supervised(ckpt_path=file)
     assert trainer.datamodule.max_prompt_tokens == 200
     assert trainer.datamodule.max_response_tokens == 300
-    trainer.save_checkpoint(file)
-    with pytest.raises(UserError, match="max_response_tokens: 300 -> 400"):
-        fit_supervised(ckpt_path=file, max_response_tokens=400)
+    data = fit_supervised(ckpt_path=file, max_response_tokens=400).datamodule
+    assert (data.max_prompt_tokens, data.max_response_tokens) == (200, 400)
 
 
 def command(algo, *overrides):
