@@ -68,7 +68,7 @@ class StudyTrainer(GRPOTrainer):  # type: ignore[misc]  # TRL is not here when t
 
     def _generate_single_turn(self, prompt_ids: Any, *args: Any, **kwargs: Any) -> Any:
         if self.replay is not None:
-            return [next(self.replay).tolist() for _ in prompt_ids], None
+            return [next(self.replay).tolist() for _ in prompt_ids], None, None
         return self.timed("generation", super()._generate_single_turn, prompt_ids, *args, **kwargs)
 
     def _calculate_rewards(self, *args: Any, **kwargs: Any) -> Any:
@@ -129,7 +129,7 @@ def trl_settings(options: argparse.Namespace, folder: str) -> GRPOConfig:
         epsilon=0.2,
         scale_rewards="group",
         loss_type="dapo",  # the mean over all tokens of an update
-        use_bias_correction_kl=False,  # k3 alone, as in rlzoo
+        use_bias_correction_kl=False,  # k3 alone, which is rlzoo's default
         disable_dropout=not options.dropout,
         max_grad_norm=1.0,
         gradient_checkpointing=False,
