@@ -60,6 +60,7 @@ from rlzoo.rollouts.position import NUM_CHECKED, BudgetPosition, without_allocat
 from rlzoo.samplers.base import Sampler, Uniform, callback_sampler
 from rlzoo.samplers.hook_results import checked_bounds
 from rlzoo.types import Prompt, Rollouts
+from rlzoo.types.truncation import IMPLIED_TOP_K
 from rlzoo.utils.overriding import default_hooks
 from rlzoo.utils.ranks import share_seed, world
 from rlzoo.utils.rng import shuffled
@@ -72,8 +73,6 @@ log = logging.getLogger(__name__)
 # At most this many training prompts are passed to `try_reward`, which tests the reward on a smaller
 # sample of them.
 MAX_ANSWERS = 8192
-# Training with `top_p` alone also uses this top-k, which limits the size of the sampling masks.
-IMPLIED_TOP_K = 512
 
 
 def length_bound(prompts: LazyPrompts, room: int) -> int:

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 # The name of the per-token score with the log of the probability that the sampling mask keeps.
 LOG_KEPT_MASS = "log_kept_mass"
+# Training with `top_p` alone also uses this top-k, which limits the size of the sampling masks.
+IMPLIED_TOP_K = 512
 
 
 class Truncation(NamedTuple):

@@ -9,6 +9,7 @@ from typing import Any
 from hydra.core.override_parser.types import Quote, QuotedString
 
 from rlzoo.config.translation.arguments import parse_value
+from rlzoo.types.truncation import IMPLIED_TOP_K, Truncation
 
 WIDTH = 100
 # Hydra reads such a string without quotes.
@@ -47,6 +48,33 @@ class Command:
         self["datamodule.prompts_per_epoch"] = prompts
         self["algo.updates"] = updates
         self["algo.passes"] = passes
+
+    def set_truncation(self, top_k: int, top_p: float, has_masks: bool) -> None:
+        """Sets the top-k and top-p of training. Call it after setting `max_staleness`.
+
+        Args:
+            top_k: any value below 1 turns top-k off.
+            has_masks: whether the library also normalizes log-probs over the kept tokens.
+        """
+        top_k = max(0, top_k)
+        self["datamodule.top_k"] = top_k
+        self["datamodule.top_p"] = top_p
+        if Truncation.of(top_k, top_p) is None:
+            return
+        setting = ("top_p", top_p) if top_p < 1 else ("top_k", top_k)
+        if not has_masks:
+            self.differs(
+                *setting,
+                "log-probs are normalized over the tokens that could have been sampled, not over"
+                " the full vocabulary. This removes a bias of the gradient.",
+            )
+        if not top_k:
+            self.differs(
+                *setting,
+                f"training also uses `top_k={IMPLIED_TOP_K}`, unless you set a larger `top_k`.",
+            )
+        if self.settings.get("datamodule.max_staleness"):
+            self["datamodule.allow_truncated_sampling"] = True
 
     def set_schedule(
         self, function: str, warmup: float, length: int | None, **arguments: Any

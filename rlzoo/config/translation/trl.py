@@ -265,6 +265,8 @@ def translate_engine(recipe: Recipe, command: Command) -> None:
     uses_vllm = recipe.get("use_vllm")
     command["engine"] = "vllm" if uses_vllm else "transformers"
     command["algo.tis_cap"] = cap if uses_vllm and is_corrected else None
+    has_masks = bool(uses_vllm and is_corrected)
+    command.set_truncation(int(recipe.number("top_k")), recipe.number("top_p"), has_masks)
     if not uses_vllm:
         return
     # The share and the split of a server's GPUs don't apply to a colocated engine.

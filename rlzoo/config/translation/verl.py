@@ -288,6 +288,8 @@ def translate_engine(recipe: Recipe, command: Command) -> None:
         )
     else:
         recipe.skip("trainer.v1.*")
+    top_k = int(recipe.number("rollout.top_k"))
+    command.set_truncation(top_k, recipe.number("rollout.top_p"), has_masks=False)
     prefix = "algorithm.rollout_correction"
     level = recipe.get(f"{prefix}.rollout_is")
     cap = recipe.get(f"{prefix}.rollout_is_threshold")

@@ -45,6 +45,10 @@ CASES = {
         " actor_rollout_ref.rollout.tensor_model_parallel_size=2",
         "engine=vllm engine.tensor_parallel=2 trainer=gpu algo=ppo",
     ),
+    "verl_async_top_p": (
+        f"{VERL} actor_rollout_ref.rollout.top_p=0.9 trainer.v1.trainer_mode=colocate_async",
+        "datamodule.top_p=0.9 datamodule.max_staleness=1 datamodule.allow_truncated_sampling=true",
+    ),
     "verl_dapo": (
         f"{VERL} algorithm.filter_groups.enable=True data.max_response_length=1000"
         " +reward.reward_kwargs.overlong_buffer_cfg.enable=True"
@@ -62,6 +66,21 @@ def test_command_has_the_recipes_settings(name):
     command = printed_command(message_for(recipe))
     assert {*expected.split()} <= {*command}
     compose_config([x for x in command if x != "model=a/b"], "train")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "recipe, changes_loss, adds_top_k",
+    [
+        (f"{TRL} --top_k 20", True, False),
+        (f"{TRL} --top_p 0.9 --use_vllm", False, True),
+        (f"{VERL} actor_rollout_ref.rollout.top_p=0.9", True, True),
+    ],
+)
+def test_differences_of_top_p_and_top_k_are_listed(recipe, changes_loss, adds_top_k):
+    message = message_for(recipe)
+    assert ("log-probs are normalized" in message) == changes_loss
+    assert ("`top_k=512`" in message) == adds_top_k
 
 
 @pytest.mark.slow
